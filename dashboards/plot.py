@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Renders a dashboard as SVG from a running Prometheus server, for documents and reports.
 
-    dashboards/plot.py --prometheus http://127.0.0.1:9090 --minutes 60 --out hour.svg dashboards/grafana/overview.json
+    dashboards/plot.py --prometheus http://127.0.0.1:9090 --minutes 60 --out hour.svg \
+        dashboards/grafana/overview.json
 
 Requires only Python. Renders row, stat and time series panels, followed by the alerts that fired.
 """
@@ -19,24 +20,26 @@ COLORS = ["#3274d9", "#e0752d", "#37872d", "#a352cc", "#c4162a", "#8f8f00", "#0a
 LEGENDS_MAX = 5
 
 
-def fetch(server, path, **arguments):
-    url = f"{server}/api/v1/{path}?{urllib.parse.urlencode(arguments)}"
+def fetch(server, path, **params):
+    url = f"{server}/api/v1/{path}?{urllib.parse.urlencode(params)}"
     with urllib.request.urlopen(url, timeout=30) as response:
         return json.load(response)["data"]["result"]
 
 
-def series(arguments, target):
+def query_series(args, target):
     """Yields the label and the (timestamp, value) pairs of each series that a query returns."""
-    step = max(5, (arguments.end - arguments.start) / 240)
-    query = target["expr"].replace("$job", arguments.job).replace("$instance", ".*")
+    step = max(5, (args.end - args.start) / 240)
+    query = target["expr"].replace("$job", args.job).replace("$instance", ".*")
     query = query.replace("$__rate_interval", f"{max(60, math.ceil(4 * step))}s")
-    query = query.replace("$__range", f"{arguments.minutes}m")
-    for result in fetch(arguments.prometheus, "query_range", query=query, start=arguments.start, end=arguments.end, step=step):
+    query = query.replace("$__range", f"{args.minutes}m")
+    for result in fetch(
+        args.prometheus, "query_range", query=query, start=args.start, end=args.end, step=step
+    ):
         label = target.get("legendFormat", "")
         for name, value in result["metric"].items():
             label = label.replace("{{" + name + "}}", value)
-        points = [(at, float(value)) for at, value in result["values"]]
-        yield label, [(at, value) for at, value in points if math.isfinite(value)]
+        points = [(timestamp, float(value)) for timestamp, value in result["values"]]
+        yield label, [(timestamp, value) for timestamp, value in points if math.isfinite(value)]
 
 
 def format_value(value, unit):
@@ -45,7 +48,11 @@ def format_value(value, unit):
         return f"{100 * value:.3g} %"
     if unit == "s" and 0 < value < 1:
         return f"{1000 * value:.3g} ms"
-    base, prefixes = (1024, ["", " Ki", " Mi", " Gi", " Ti"]) if unit == "bytes" else (1000, ["", " k", " M", " G"])
+    base, prefixes = (
+        (1024, ["", " Ki", " Mi", " Gi", " Ti"])
+        if unit == "bytes"
+        else (1000, ["", " k", " M", " G"])
+    )
     power = 0
     while abs(value) >= base and power + 1 < len(prefixes):
         value, power = value / base, power + 1
@@ -53,31 +60,36 @@ def format_value(value, unit):
     return f"{value:.3g}{prefixes[power]}{suffix}"
 
 
-def chart(arguments, lines, unit, left, top, width, height):
+def draw_chart(args, lines, unit, left, top, width, height):
     """Draws a time series chart with axis labels and a legend."""
     base, right = top + height - 34, left + width - 10
     left, top = left + 62, top + 30
     highest = max((value for _, points in lines for _, value in points), default=0) or 1
-    across = lambda at: left + (at - arguments.start) / (arguments.end - arguments.start) * (right - left)
-    for part in (0, 0.5, 1):
-        y = base - part * (base - top)
+    x_position = lambda timestamp: (
+        left + (timestamp - args.start) / (args.end - args.start) * (right - left)
+    )
+    for fraction in (0, 0.5, 1):
+        y = base - fraction * (base - top)
         yield f'<path d="M{left} {y:.1f}H{right}" stroke="#e3e3e3"/>'
-        yield f'<text x="{left - 6}" y="{y + 4:.1f}" text-anchor="end" fill="#666">{format_value(part * highest, unit)}</text>'
-    for part in (0, 0.5, 1):
-        at = arguments.start + part * (arguments.end - arguments.start)
-        minutes = round((at - arguments.start) / 60)
-        anchor = {0: "start", 0.5: "middle", 1: "end"}[part]
-        yield f'<text x="{across(at):.1f}" y="{base + 14}" text-anchor="{anchor}" fill="#666">{minutes} min</text>'
+        yield f'<text x="{left - 6}" y="{y + 4:.1f}" text-anchor="end" fill="#666">{format_value(fraction * highest, unit)}</text>'
+    for fraction in (0, 0.5, 1):
+        timestamp = args.start + fraction * (args.end - args.start)
+        minutes = round((timestamp - args.start) / 60)
+        anchor = {0: "start", 0.5: "middle", 1: "end"}[fraction]
+        yield f'<text x="{x_position(timestamp):.1f}" y="{base + 14}" text-anchor="{anchor}" fill="#666">{minutes} min</text>'
     x = left
     for color, (label, points) in zip(COLORS * 9, lines):
-        path = " ".join(f"{across(at):.1f},{base - value / highest * (base - top):.1f}" for at, value in points)
+        path = " ".join(
+            f"{x_position(timestamp):.1f},{base - value / highest * (base - top):.1f}"
+            for timestamp, value in points
+        )
         yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="1.5"/>'
         if label and x < right - 40 and len(lines) <= LEGENDS_MAX:
             yield f'<text x="{x}" y="{base + 29}" fill="{color}">{escape(label)}</text>'
             x += 7.5 * len(label) + 14
 
 
-def draw(arguments, dashboard):
+def draw_dashboard(args, dashboard):
     bottom = 0
     for panel in dashboard["panels"]:
         grid = panel["gridPos"]
@@ -90,16 +102,23 @@ def draw(arguments, dashboard):
         yield f'<rect x="{left}" y="{top}" width="{width}" height="{height}" fill="#fff" stroke="#d5d5d5"/>'
         yield f'<text x="{left + 10}" y="{top + 18}" font-weight="bold">{escape(panel["title"])}</text>'
         unit = panel["fieldConfig"]["defaults"].get("unit")
-        lines = [line for target in panel.get("targets", []) for line in series(arguments, target)]
+        lines = [line for target in panel.get("targets", []) for line in query_series(args, target)]
         if panel["type"] == "stat":
             last = [format_value(points[-1][1], unit) for _, points in lines if points]
             yield f'<text x="{left + 10}" y="{top + 70}" font-size="28">{escape(", ".join(last) or "no data")}</text>'
         else:
-            yield from chart(arguments, lines, unit, left, top, width, height)
-    alerts = fetch(arguments.prometheus, "query_range", query='ALERTS{alertstate="firing"}', start=arguments.start, end=arguments.end, step=15)
+            yield from draw_chart(args, lines, unit, left, top, width, height)
+    alerts = fetch(
+        args.prometheus,
+        "query_range",
+        query='ALERTS{alertstate="firing"}',
+        start=args.start,
+        end=args.end,
+        step=15,
+    )
     names = sorted({result["metric"]["alertname"] for result in alerts})
     yield f'<text x="{GAP}" y="{bottom + 24}">Alerts that fired: {", ".join(names) or "none"}</text>'
-    yield f'<!-- {bottom + 40} -->'
+    yield f"<!-- {bottom + 40} -->"
 
 
 def main():
@@ -108,17 +127,32 @@ def main():
     parser.add_argument("--prometheus", default="http://127.0.0.1:9090")
     parser.add_argument("--job", default="roost")
     parser.add_argument("--minutes", type=int, default=60, help="length of the time range")
-    parser.add_argument("--end", type=float, default=time.time(), help="end of the time range, in Unix seconds [default: now]")
+    parser.add_argument(
+        "--end",
+        type=float,
+        default=time.time(),
+        help="end of the time range, in Unix seconds [default: now]",
+    )
     parser.add_argument("--out", required=True)
-    arguments = parser.parse_args()
-    arguments.start = arguments.end - 60 * arguments.minutes
-    with open(arguments.dashboard) as file:
+    args = parser.parse_args()
+    args.start = args.end - 60 * args.minutes
+    with open(args.dashboard) as file:
         dashboard = json.load(file)
-    *parts, height = draw(arguments, dashboard)
+    *parts, height = draw_dashboard(args, dashboard)
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {24 * COLUMN + GAP} {height.split()[1]}" font-family="sans-serif" font-size="12">'
     title = f'<text x="{GAP}" y="26" font-size="18">{escape(dashboard["title"])}</text>'
-    with open(arguments.out, "w") as file:
-        file.write("\n".join([head, '<rect width="100%" height="100%" fill="#f7f7f7"/>', title, *parts, "</svg>\n"]))
+    with open(args.out, "w") as file:
+        file.write(
+            "\n".join(
+                [
+                    head,
+                    '<rect width="100%" height="100%" fill="#f7f7f7"/>',
+                    title,
+                    *parts,
+                    "</svg>\n",
+                ]
+            )
+        )
 
 
 if __name__ == "__main__":

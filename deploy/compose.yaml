@@ -6,7 +6,8 @@
 #
 # To create an account and use it:
 #
-#   podman compose -f deploy/compose.yaml exec -T roost-1 /roost account add billing --device server --print > server.json
+#   podman compose -f deploy/compose.yaml exec -T roost-1 /roost account add billing \
+#     --device server --print > server.json
 #   install -m 600 -D server.json ~/.config/roost/billing/server.json
 #   roost listen --as billing --server 127.0.0.1:7401
 name: roost
@@ -31,8 +32,8 @@ x-node: &node
     ROOST_LISTEN__PEER: "[::]:7500"
     ROOST_LISTEN__HTTP: "[::]:7600"
     ROOST_CLUSTER__INITIAL_NODES: roost-1:7500,roost-2:7500,roost-3:7500
-    # This token is public, but only these containers can reach the peer port. Generate a secret
-    # token with `roost token`.
+    # This default token is not secret, but only these containers can reach the peer port. To
+    # generate a secret one, run `roost token`.
     ROOST_CLUSTER__TOKENS: ${ROOST_CLUSTER__TOKENS:-only-for-this-host-only-for-this-host-00000}
     # For `podman compose exec roost-1 /roost status`.
     ROOST_ADMIN_TOKEN_FILE: /var/lib/roost/admin.token

@@ -21,7 +21,7 @@ use roost_proto::v1::Code;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Maximum response size. Large enough for a status, which lists every shard and replica.
+/// Maximum response size. Large enough for a status response, which lists every shard and replica.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Timeout for the next chunk of a backup. The server makes several attempts to fetch it.
@@ -201,8 +201,8 @@ impl Admin {
         .map(drop)
     }
 
-    /// Grants or revokes a token of a service account, or sets its webhook, and returns the
-    /// resulting state. Without a change, it only reads the state.
+    /// Grants or revokes a service account's token, or sets its webhook, and returns the resulting
+    /// state. If `change` is `None`, only reads the state.
     ///
     /// # Errors
     /// [`AdminError::Rejected`] with `INVALID` if the name is not valid for a service account or
@@ -311,8 +311,8 @@ impl Admin {
     ///
     /// - `NOT_FOUND` if no node has this name or id.
     /// - `INVALID` if several nodes have this name, or `state` is unspecified.
-    /// - `FORBIDDEN` if the node's replicas have nowhere to move, or if the node is declared lost
-    ///   while it still responds or a shard needs its disk.
+    /// - `FORBIDDEN` if no other node can take over the node's replicas, or if the node is declared
+    ///   lost while it is still responding or while a shard still needs its disk.
     pub async fn set_node_state(&self, node: &str, state: NodeState) -> Result<String, AdminError> {
         let request = SetNodeStateRequest {
             node: node.to_owned(),
@@ -348,13 +348,13 @@ impl Admin {
     }
 
     /// Recovers a shard that has permanently lost its quorum, using the data of one node. The
-    /// cluster rejects the lost nodes from then on. Repeat the call while the response has
+    /// cluster rejects the lost nodes from then on. Repeat the call as long as the response has
     /// `in_progress` set.
     ///
     /// # Errors
-    /// [`AdminError::Rejected`] with `FORBIDDEN` if a lost node still responds or another replica
-    /// of the shard might return, `NOT_FOUND` if a node or the surviving replica is not found, or
-    /// `INVALID` if a node name is ambiguous.
+    /// [`AdminError::Rejected`] with `FORBIDDEN` if a node declared lost is still responding or
+    /// another replica of the shard might come back, `NOT_FOUND` if a node or the surviving replica
+    /// is not found, or `INVALID` if a node name is ambiguous.
     pub async fn recover_shard(
         &self,
         request: RecoverShardRequest,
@@ -365,7 +365,7 @@ impl Admin {
         .await
     }
 
-    /// Pauses or resumes the start of new replica moves.
+    /// Pauses or resumes the scheduling of new replica moves.
     ///
     /// # Errors
     /// Only the [common errors](Self#common-errors).

@@ -49,14 +49,14 @@ impl FlameGraph {
     ///
     /// # Errors
     /// Fails if perf is not installed or lacks permission.
-    pub(crate) fn record(&self, nodes: &[u32]) -> Result<Recording> {
+    pub(crate) fn record(&self, pids: &[u32]) -> Result<Recording> {
         let mut perf = Command::new("perf");
         perf.args(["record", "--quiet", "--call-graph", CALL_GRAPH]);
         match self.kind {
             ProfileKind::Cpu => perf.args(["--event", "cpu-clock", "--freq", SAMPLE_FREQUENCY]),
             ProfileKind::Allocations => {
-                probe_allocations(nodes)?;
-                // If samples included the period, the kernel would sample every allocation.
+                add_allocation_probe(pids)?;
+                // Without `--no-period`, the kernel would sample every allocation.
                 perf.args([
                     "--event",
                     ALLOCATION_PROBE,
@@ -66,17 +66,14 @@ impl FlameGraph {
                 ])
             }
         };
-        let nodes: Vec<String> = nodes.iter().map(u32::to_string).collect();
-        perf.arg("--pid").arg(nodes.join(","));
+        let pids: Vec<String> = pids.iter().map(u32::to_string).collect();
+        perf.arg("--pid").arg(pids.join(","));
         perf.arg("--output")
             .arg(self.perf_data_path())
             .stdout(Stdio::null());
         let perf = perf.spawn().context("failed to start perf")?;
-        let flame = self.clone();
-        Ok(Recording {
-            perf,
-            flame_graph: flame,
-        })
+        let flame_graph = self.clone();
+        Ok(Recording { perf, flame_graph })
     }
 
     /// Returns the path of perf's output file.
@@ -107,7 +104,7 @@ impl Recording {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
-        let samples = script.stdout.take().context("stdout is piped")?;
+        let samples = script.stdout.take().context("stdout is not piped")?;
         let stacks = fold_stacks(BufReader::new(samples))?;
         ensure!(
             script.wait()?.success(),
@@ -126,7 +123,7 @@ impl Recording {
             .stdout(File::create(&self.flame_graph.svg)?)
             .spawn()
             .with_context(|| format!("failed to start {FLAMEGRAPH_SCRIPT}"))?;
-        let mut stdin = renderer.stdin.take().context("stdin is piped")?;
+        let mut stdin = renderer.stdin.take().context("stdin is not piped")?;
         for (stack, count) in stacks {
             writeln!(stdin, "{stack} {count}")?;
         }
@@ -149,11 +146,11 @@ impl Drop for Recording {
 }
 
 /// Adds a kernel probe that fires on every allocation. All nodes run the same binary.
-fn probe_allocations(nodes: &[u32]) -> Result<()> {
+fn add_allocation_probe(pids: &[u32]) -> Result<()> {
     // A killed run may have left a probe behind.
     remove_probes();
-    let node = nodes.first().context("no node is running")?;
-    let binary = std::fs::read_link(format!("/proc/{node}/exe"))?;
+    let pid = pids.first().context("no node is running")?;
+    let binary = std::fs::read_link(format!("/proc/{pid}/exe"))?;
     let mut probe = Command::new("perf");
     probe.args(["probe", "--quiet", "--exec"]).arg(binary);
     probe.arg("--add").arg(format!("{ALLOCATION_PROBE}=malloc"));

@@ -35,7 +35,7 @@ impl Fleet {
     /// # Errors
     /// Fails if a generator fails or times out.
     pub(crate) async fn start(target: &Target, load: Load, processes: u32) -> Result<Self> {
-        let (sink, events) = mpsc::unbounded_channel();
+        let (event_tx, events) = mpsc::unbounded_channel();
         let mut generators = Vec::new();
         let job = Job {
             baseline_protocol: target.baseline_protocol,
@@ -43,8 +43,8 @@ impl Fleet {
             certificate: target.certificate.clone(),
             load,
         };
-        for (n, part) in job.split(processes).iter().enumerate() {
-            generators.push(Generator::start(n, part, sink.clone()).await?);
+        for (index, part) in job.split(processes).iter().enumerate() {
+            generators.push(Generator::start(index, part, event_tx.clone()).await?);
         }
         let mut fleet = Self {
             progress: vec![0; generators.len()],
@@ -135,7 +135,9 @@ impl Fleet {
         while remaining > 0 {
             tokio::select! {
                 _ = ticker.tick() => on_progress(start.elapsed(), self.progress.iter().sum()),
-                event = self.next_event() => remaining -= usize::from(matches!(event?, Event::Finished)),
+                event = self.next_event() => {
+                    remaining -= usize::from(matches!(event?, Event::Finished));
+                }
             }
             ensure!(
                 start.elapsed() < timeout,
@@ -163,7 +165,8 @@ impl Fleet {
         Ok(total)
     }
 
-    /// Waits until every generator has sent an event that `extract` accepts.
+    /// Waits until every generator has sent an event for which `extract` returns a value, and
+    /// returns those values.
     async fn collect_from_each<T>(
         &mut self,
         extract: impl Fn(Event) -> Option<T>,
@@ -176,13 +179,13 @@ impl Fleet {
     }
 
     async fn next_event(&mut self) -> Result<Event> {
-        let Some((n, event)) = self.events.recv().await else {
+        let Some((index, event)) = self.events.recv().await else {
             bail!("all generators have exited");
         };
-        let event = event.with_context(|| format!("generator {n}"))?;
+        let event = event.with_context(|| format!("generator {index}"))?;
         match event {
-            Event::Progress(done) => self.progress[n] = done,
-            Event::Failed(reason) => bail!("generator {n}: {reason}"),
+            Event::Progress(done) => self.progress[index] = done,
+            Event::Failed(reason) => bail!("generator {index} failed: {reason}"),
             _ => {}
         }
         Ok(event)
@@ -191,7 +194,7 @@ impl Fleet {
 
 impl Generator {
     async fn start(
-        n: usize,
+        index: usize,
         job: &Job,
         events: mpsc::UnboundedSender<(usize, Result<Event>)>,
     ) -> Result<Self> {
@@ -203,8 +206,8 @@ impl Generator {
             .kill_on_drop(true)
             .spawn()
             .context("failed to start a generator")?;
-        let mut stdin = child.stdin.take().context("stdin is piped")?;
-        let stdout = child.stdout.take().context("stdout is piped")?;
+        let mut stdin = child.stdin.take().context("stdin is not piped")?;
+        let stdout = child.stdout.take().context("stdout is not piped")?;
         stdin
             .write_all((serde_json::to_string(job)? + "\n").as_bytes())
             .await?;
@@ -213,11 +216,13 @@ impl Generator {
             loop {
                 let event = match lines.next_line().await {
                     Ok(Some(line)) => serde_json::from_str(&line).map_err(Into::into),
-                    Ok(None) => Err(anyhow::anyhow!("exited; see its standard error output")),
+                    Ok(None) => Err(anyhow::anyhow!(
+                        "the process exited; see its stderr for details"
+                    )),
                     Err(error) => Err(error.into()),
                 };
                 let is_closed = event.is_err();
-                if events.send((n, event)).is_err() || is_closed {
+                if events.send((index, event)).is_err() || is_closed {
                     return;
                 }
             }

@@ -21,7 +21,7 @@ type Counts = Vec<(u64, u64)>;
 impl Default for Latencies {
     fn default() -> Self {
         let histogram = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS);
-        Self(histogram.expect("the histogram range is valid"))
+        Self(histogram.expect("the histogram range should be valid"))
     }
 }
 

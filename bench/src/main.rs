@@ -1,15 +1,16 @@
 //! Black-box load generator and benchmark for Roost.
 //!
-//! `bench run` is the coordinator. For each scenario ([`scenarios`], configured by [`plan`]), it
-//! starts an empty cluster of real node processes ([`roost`]), applies load from generator
-//! processes ([`generator_fleet`], [`load`]), and reads the nodes' OS counters ([`measurement_window`], [`procfs`]).
-//! [`flame_graph`] attributes resource usage to functions. [`baselines`] runs other systems under
-//! the same loads, each over its own protocol ([`wire`]). Results ([`measurements`]) are medians,
-//! stored with the value of each run; [`report`] displays them, and [`tables`] writes them into the
-//! documentation.
+//! `bench run` is the coordinator. For each scenario ([`scenarios`], configured by
+//! [`scenario_options`]), it starts an empty cluster of real node processes ([`roost`]), applies
+//! load from generator processes ([`generator_fleet`], [`load`]), and reads the nodes' OS counters
+//! ([`measurement_window`], [`procfs`]). [`flame_graph`] attributes resource usage to functions.
+//! [`baselines`] runs other systems under the same loads, each over its own protocol ([`wire`]).
+//! Results ([`measurements`]) are medians, stored with the value of each run; [`report`] displays
+//! them, and [`tables`] writes them into the documentation.
 //!
-//! The benchmark never links the node, and runs nothing else on the machine while measuring. It
-//! reports its own CPU time too, because it shares the machine with the system under test.
+//! The benchmark does not link against the node's code, and runs nothing else on the machine while
+//! measuring. It also reports its own CPU time, because it shares the machine with the system under
+//! test.
 
 mod baselines;
 mod flame_graph;
@@ -18,11 +19,11 @@ mod latency;
 mod load;
 mod measurement_window;
 mod measurements;
-mod plan;
 mod procfs;
 mod progress;
 mod report;
 mod roost;
+mod scenario_options;
 mod scenarios;
 mod tables;
 mod target;
@@ -37,9 +38,9 @@ use anyhow::{Result, bail};
 use baselines::Baseline;
 use clap::{Parser, Subcommand};
 use measurements::{ROOST, ROOST_TLS, Run};
-use plan::{Plan, Scenario};
 use roost_client::wire::crypto_provider;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use scenario_options::{Scenario, ScenarioOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Parser)]
@@ -76,10 +77,15 @@ struct RunArgs {
     #[arg(long = "system", value_delimiter = ',', requires = "baselines")]
     systems: Vec<String>,
     /// Write the results in bench/measured.json into this document as tables, without measuring.
-    #[arg(long, value_name = "DOCUMENT", num_args = 0..=1, default_missing_value = "docs/PERFORMANCE.md")]
+    #[arg(
+        long,
+        value_name = "DOCUMENT",
+        num_args = 0..=1,
+        default_missing_value = "docs/PERFORMANCE.md"
+    )]
     table: Option<PathBuf>,
     #[command(flatten)]
-    plan: Plan,
+    plan: ScenarioOptions,
 }
 
 fn main() -> ExitCode {
@@ -88,7 +94,9 @@ fn main() -> ExitCode {
         Command::Run(args) => {
             coordinator_runtime().and_then(|runtime| runtime.block_on(run_until_signal(run(&args))))
         }
-        Command::Worker => generator_runtime().and_then(|runtime| runtime.block_on(load::worker())),
+        Command::Worker => {
+            generator_runtime().and_then(|runtime| runtime.block_on(load::run_worker()))
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -125,7 +133,8 @@ fn generator_runtime() -> Result<tokio::runtime::Runtime> {
         .build()?)
 }
 
-/// Returns early on a signal, so that child processes are stopped too.
+/// Runs the benchmark until it finishes or a signal arrives. Returning on a signal ensures that
+/// child processes are stopped too.
 async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {

@@ -8,16 +8,16 @@ use crate::generator_fleet::Fleet;
 use crate::latency::Latencies;
 use crate::load::{Load, Outcome, WorkerCommand};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::procfs::{self, Usage};
 use crate::progress;
+use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
 
-/// A warmed-up system under load.
-pub(crate) struct Window<'a> {
+/// A system under load that has warmed up and is ready to be measured.
+pub(crate) struct MeasurementWindow<'a> {
     scenario: &'a str,
     target: &'a Target,
-    plan: &'a Plan,
+    plan: &'a ScenarioOptions,
     fleet: Fleet,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct WindowResult {
     pub(crate) memory_bytes: u64,
 }
 
-impl<'a> Window<'a> {
+impl<'a> MeasurementWindow<'a> {
     /// Starts the load and waits for the warm-up to finish.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ impl<'a> Window<'a> {
         scenario: &'a str,
         target: &'a Target,
         load: Load,
-        plan: &'a Plan,
+        plan: &'a ScenarioOptions,
     ) -> Result<Self> {
         let mut fleet = Fleet::start(target, load, plan.processes).await?;
         fleet.broadcast(WorkerCommand::Go).await?;
@@ -60,8 +60,9 @@ impl<'a> Window<'a> {
     /// Fails if a generator or server fails, or no message completed.
     pub(crate) async fn measure(mut self) -> Result<WindowResult> {
         let pids = &self.target.pids;
-        let (before, own_before) = (procfs::usage(pids)?, own_cpu(&self.fleet)?);
-        let wire_before = procfs::loopback_bytes()?;
+        let (before, benchmark_cpu_before) =
+            (procfs::usage(pids)?, benchmark_cpu_time(&self.fleet)?);
+        let network_bytes_before = procfs::loopback_bytes()?;
         let start = Instant::now();
         self.fleet.broadcast(WorkerCommand::Measure).await?;
         let flame = self.plan.flame().map(|flame| flame.record(pids));
@@ -72,27 +73,34 @@ impl<'a> Window<'a> {
             .run_for(self.plan.measurement_duration(), on_progress)
             .await?;
         let after = procfs::usage(pids)?;
-        let wire = procfs::loopback_bytes()? - wire_before;
-        let own_cpu = own_cpu(&self.fleet)? - own_before;
+        let network_bytes = procfs::loopback_bytes()? - network_bytes_before;
+        let benchmark_cpu = benchmark_cpu_time(&self.fleet)? - benchmark_cpu_before;
         let elapsed = start.elapsed().as_secs_f64();
         let outcome = self.fleet.stop().await?;
         flame.map_or(Ok(()), |recording| recording.render(self.scenario))?;
-        ensure!(outcome.done > 0, "no message completed in {elapsed:.0} s");
+        ensure!(
+            outcome.completed > 0,
+            "no messages completed in {elapsed:.0} s"
+        );
 
-        let messages = outcome.done as f64;
+        let messages = outcome.completed as f64;
         let cpu = (after.cpu - before.cpu).as_secs_f64();
         let mut run = Run::default();
         run.add("rate", "msg/s", messages / elapsed);
         run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
         run.add("server CPU", "cores", cpu / elapsed);
-        run.add("generator CPU", "cores", own_cpu.as_secs_f64() / elapsed);
+        run.add(
+            "generator CPU",
+            "cores",
+            benchmark_cpu.as_secs_f64() / elapsed,
+        );
         add_latencies(&mut run, "accepted", &outcome.accepted);
         add_latencies(&mut run, "delivered", &outcome.delivered);
         add_latencies(&mut run, "receipt", &outcome.receipt);
         run.add(
             "network traffic, clients and nodes",
             "bytes per message",
-            wire as f64 / messages,
+            network_bytes as f64 / messages,
         );
         Ok(WindowResult {
             run,
@@ -115,7 +123,7 @@ fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration,
 }
 
 /// Returns the CPU time of the generators and this process.
-fn own_cpu(fleet: &Fleet) -> Result<Duration> {
+fn benchmark_cpu_time(fleet: &Fleet) -> Result<Duration> {
     let mut pids = fleet.pids();
     pids.push(std::process::id());
     Ok(procfs::usage(&pids)?.cpu)

@@ -26,7 +26,8 @@ pub(crate) struct Usage {
 /// Fails if one of the processes has exited.
 pub(crate) fn usage(pids: &[u32]) -> Result<Usage> {
     pids.iter().try_fold(Usage::default(), |sum, pid| {
-        let process = process_usage(*pid).with_context(|| format!("process {pid}"))?;
+        let process = process_usage(*pid)
+            .with_context(|| format!("failed to read the resource usage of process {pid}"))?;
         Ok(Usage {
             cpu: sum.cpu + process.cpu,
             memory_bytes: sum.memory_bytes + process.memory_bytes,
@@ -40,9 +41,12 @@ fn process_usage(pid: u32) -> Result<Usage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu: parse_cpu_time(&stat).context("no CPU times in stat")?,
-        memory_bytes: parse_field(&status, "VmRSS:").context("no VmRSS in status")? * 1024,
-        written_bytes: parse_written_bytes(&io).context("no write_bytes in io")?,
+        cpu: parse_cpu_time(&stat).context("failed to parse the CPU time in /proc/PID/stat")?,
+        memory_bytes: parse_field(&status, "VmRSS:")
+            .context("failed to parse VmRSS in /proc/PID/status")?
+            * 1024,
+        written_bytes: parse_written_bytes(&io)
+            .context("failed to parse write_bytes in /proc/PID/io")?,
     })
 }
 

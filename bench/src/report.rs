@@ -12,10 +12,11 @@ use crate::measurements::{Measurement, ROOST};
 const BAR_WIDTH: f64 = 420.0;
 const BAR_HEIGHT: u32 = 14;
 const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padding:2px \
-     10px;vertical-align:middle}td.n{text-align:right;white-space:nowrap}h2{margin-top:1.5em}caption{text-align:left}";
+     10px;vertical-align:middle}td.n{text-align:right;white-space:nowrap}h2{margin-top:1.5em}\
+     caption{text-align:left}";
 
 /// Prints one line per measurement.
-#[allow(clippy::print_stdout, reason = "this is the output")]
+#[allow(clippy::print_stdout, reason = "results go to standard output")]
 pub(crate) fn print(measurements: &[Measurement]) {
     for measurement in measurements {
         let runs: Vec<String> = measurement

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use roost_local::{Certificate, Cluster, Config, Node, free_base_port};
 
 use crate::measurements::ROOST;
-use crate::plan::Plan;
+use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
 use crate::users::{self, Users};
 
@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Initial number of nodes in a cluster.
 pub(crate) const NODES: u16 = 3;
 /// Settings that disable rate limits, for loads sent by only a few users.
-const UNLIMITED: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
+const NO_RATE_LIMITS: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
 /// Validity period of the certificate presented to clients.
 const CERTIFICATE_DAYS: u32 = 30;
 
@@ -41,15 +41,19 @@ impl Roost {
     ///
     /// # Errors
     /// Fails if no binary is specified or the cluster does not become ready.
-    pub(crate) async fn start(plan: &Plan, shards: u32) -> Result<Self> {
-        Self::start_with(plan, shards, UNLIMITED).await
+    pub(crate) async fn start(plan: &ScenarioOptions, shards: u32) -> Result<Self> {
+        Self::start_with(plan, shards, NO_RATE_LIMITS).await
     }
 
     /// Like [`Roost::start`], but with the given TOML settings.
     ///
     /// # Errors
     /// Same as [`Roost::start`].
-    pub(crate) async fn start_with(plan: &Plan, shards: u32, toml: &str) -> Result<Self> {
+    pub(crate) async fn start_with(
+        plan: &ScenarioOptions,
+        shards: u32,
+        toml: &str,
+    ) -> Result<Self> {
         Self::start_initial_nodes(plan, shards, toml, NODES).await
     }
 
@@ -59,14 +63,19 @@ impl Roost {
     /// # Errors
     /// Same as [`Roost::start`].
     pub(crate) async fn start_with_spare_nodes(
-        plan: &Plan,
+        plan: &ScenarioOptions,
         shards: u32,
         nodes: u16,
     ) -> Result<Self> {
-        Self::start_initial_nodes(plan, shards, UNLIMITED, nodes).await
+        Self::start_initial_nodes(plan, shards, NO_RATE_LIMITS, nodes).await
     }
 
-    async fn start_initial_nodes(plan: &Plan, shards: u32, toml: &str, nodes: u16) -> Result<Self> {
+    async fn start_initial_nodes(
+        plan: &ScenarioOptions,
+        shards: u32,
+        toml: &str,
+        nodes: u16,
+    ) -> Result<Self> {
         let directory = plan.cluster_dir();
         let binary = std::env::var_os(BINARY_ENV)
             .with_context(|| format!("{BINARY_ENV} must be set to the roost binary to measure"))?;
@@ -88,11 +97,11 @@ impl Roost {
             certificate = Some(generated.certificate);
         }
         let mut cluster = Cluster::prepare(config)?;
-        for k in 1..=NODES {
-            cluster.node_mut(k).start()?;
+        for node_number in 1..=NODES {
+            cluster.node_mut(node_number).start()?;
         }
-        for k in 1..=NODES {
-            cluster.node_mut(k).wait_ready().await?;
+        for node_number in 1..=NODES {
+            cluster.node_mut(node_number).wait_ready().await?;
         }
         Ok(Self {
             cluster,
@@ -150,7 +159,7 @@ impl Roost {
         let mut sum = 0.0;
         for node in self.running_nodes() {
             sum += parse_metric(&node.get("/metrics").await?.body, name)
-                .with_context(|| format!("{} has no metric {name}", node.name()))?;
+                .with_context(|| format!("{} does not export the metric {name}", node.name()))?;
         }
         Ok(sum)
     }

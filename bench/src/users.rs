@@ -12,8 +12,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::progress;
 
-/// Concurrent calls while adding accounts: enough to batch many accounts into each shard's
-/// proposals.
+/// Number of concurrent calls while adding accounts. It is high enough that each shard batches many
+/// accounts into one proposal.
 const ADD_CONCURRENCY: usize = 256;
 /// Accounts added between progress messages.
 const ACCOUNTS_PER_PROGRESS_LINE: u32 = 50_000;
@@ -22,7 +22,7 @@ pub(crate) const FIRST_SENDER: u32 = 50_000_000;
 /// Number assigned to an account's first device.
 pub(crate) const DEVICE: u32 = 1;
 /// Prefix that turns a user number into a phone number.
-const PREFIX: &str = "+1555";
+const PHONE_PREFIX: &str = "+1555";
 const KEY_BYTES: usize = 32;
 
 /// A range of users.
@@ -53,12 +53,12 @@ impl Users {
 
 /// Returns the user's phone number.
 pub(crate) fn name(user: u32) -> String {
-    format!("{PREFIX}{user:08}")
+    format!("{PHONE_PREFIX}{user:08}")
 }
 
 /// Returns the user with this phone number, or `None` if it is not a benchmark user.
 pub(crate) fn number(name: &str) -> Option<u32> {
-    name.strip_prefix(PREFIX)?.parse().ok()
+    name.strip_prefix(PHONE_PREFIX)?.parse().ok()
 }
 
 /// Returns the user's device key. Not a secret: the cluster lives for one run and listens only on
@@ -95,8 +95,9 @@ pub(crate) async fn add_with(
         .iter()
         .map(|server| Ok(Endpoint::from_shared(server.clone())?.connect_lazy()))
         .collect::<Result<_>>()?;
-    // A connection is limited to a few concurrent calls until its first call has presented the
-    // token. Adding a user is idempotent.
+    // The server allows only a few concurrent calls on a connection until its first call has
+    // presented the token, so make one call on each connection first. Adding the same user
+    // repeatedly is safe, because the call is idempotent.
     if let Some(first) = users.iter().next() {
         for channel in &channels {
             add_one(channel, token, account(first)).await?;
@@ -137,7 +138,7 @@ async fn add_one(channel: &Channel, token: &str, (user, key): (String, Bytes)) -
         .device;
     ensure!(
         device == DEVICE,
-        "unexpected first device {device} for a new account"
+        "the first device of a new account has unexpected ID {device}"
     );
     Ok(())
 }

@@ -1,12 +1,13 @@
-// Converse.js, a third-party XMPP client, over WebSocket. The page URL ends with #PHONE/PASSWORD.
+// Runs Converse.js, a third-party XMPP client, over WebSocket. The credentials come from the URL
+// fragment: #PHONE/PASSWORD.
 
 import './converse/converse.min.js';
 
 const [user, password] = decodeURIComponent(location.hash.slice(1)).split('/');
 
 // Opens the new chat dialog if there are no chats yet.
-const FIRST_CHAT = 'roost-first-chat';
-converse.plugins.add(FIRST_CHAT, {
+const FIRST_CHAT_PLUGIN = 'roost-first-chat';
+converse.plugins.add(FIRST_CHAT_PLUGIN, {
   initialize() {
     const { api } = this._converse;
     api.listen.on('chatBoxesFetched', async () => {
@@ -15,7 +16,7 @@ converse.plugins.add(FIRST_CHAT, {
         api.modal.show('converse-new-chat-modal', { model: new converse.env.Model() });
       }
     });
-    // An incoming first message opens its chat instead.
+    // If a message arrives first, close the dialog and show that chat instead.
     api.listen.on('chatBoxInitialized', (chat) => {
       const modal = api.modal.get('converse-new-chat-modal')?.modal;
       if (modal) {
@@ -50,6 +51,6 @@ converse.initialize({
   show_background: false,
   show_client_info: false,
   view_mode: 'fullscreen',
-  whitelisted_plugins: [FIRST_CHAT],
+  whitelisted_plugins: [FIRST_CHAT_PLUGIN],
   websocket_url: `ws://${location.host}/xmpp-websocket`,
 });

@@ -1,4 +1,4 @@
-//! Calls to the accounts service from a chosen source address.
+//! A client that calls the accounts service from a chosen source address.
 //!
 //! The client library hides retries, so tests that count responses use this module instead.
 
@@ -27,7 +27,8 @@ use crate::test_cluster::{Servers, poll_until};
 
 /// Timeout for a single call. A node spends up to 10 s trying to reach a shard's leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for any node to respond to a call, including recovery from a fault.
+/// Overall timeout for getting a response from any node, including the time to recover from a
+/// fault.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The final outcome of a call: its result or the rejection code.
@@ -81,8 +82,8 @@ impl Accounts {
         };
         let call = async |mut client: Stub| client.request_pin(request.clone()).await;
         let response = self.call_once(&call).await?;
-        Some(response.map(|sent| PinRequest {
-            user: sent.user,
+        Some(response.map(|pin_response| PinRequest {
+            user: pin_response.user,
             secret,
         }))
     }
@@ -134,7 +135,7 @@ impl Accounts {
         self.call_with_retry(call).await
     }
 
-    /// Creates a code for linking one device to the account of `credentials`.
+    /// Creates a code for linking one device to the account that `credentials` belongs to.
     ///
     /// # Errors
     /// Fails if no node responds in time.
@@ -147,7 +148,7 @@ impl Accounts {
         Ok(response.map(|link| link.code))
     }
 
-    /// Lists the devices in the account of `credentials`.
+    /// Lists the devices in the account that `credentials` belongs to.
     ///
     /// # Errors
     /// Fails if no node responds in time.
@@ -163,7 +164,7 @@ impl Accounts {
         Ok(response.map(|list| list.devices))
     }
 
-    /// Removes a device from the account of `credentials`.
+    /// Removes a device from the account that `credentials` belongs to.
     ///
     /// # Errors
     /// Fails if no node responds in time.

@@ -1,4 +1,4 @@
-//! Backs up and restores a test cluster through the command line.
+//! Backs up and restores a test cluster using the CLI.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::test_cluster::TestCluster;
 pub struct Backups {
     /// Command-line client for the test cluster.
     pub cli: Cli,
-    /// Location of the repository, initially a directory of the test cluster.
+    /// Location of the repository. Defaults to a subdirectory of the test cluster's directory.
     pub location: String,
     /// Path of the key file.
     pub key_file: PathBuf,

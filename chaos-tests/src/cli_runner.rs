@@ -56,8 +56,8 @@ pub struct Output {
 }
 
 impl Cli {
-    /// Targets any node of a cluster, with credentials in `directory` and the cluster's admin
-    /// token.
+    /// Creates a CLI that may connect to any node of `cluster`. It stores credentials in
+    /// `directory` and uses the cluster's admin token.
     ///
     /// # Errors
     /// Fails if the binary under test is missing.
@@ -71,8 +71,8 @@ impl Cli {
         )
     }
 
-    /// Targets the given client and admin servers, with credentials in `directory` and the given
-    /// admin token file.
+    /// Creates a CLI that connects to the given client and admin servers. It stores credentials in
+    /// `directory` and uses the given admin token file.
     ///
     /// # Errors
     /// Fails if the binary under test is missing.
@@ -154,7 +154,8 @@ impl Cli {
         let mut command = Command::new(&self.binary);
         command
             .args(args)
-            // Ignore the caller's own settings, and make sure that no default token is found.
+            // Ignore settings inherited from the environment, and make sure that the CLI cannot
+            // find a default token.
             .env_remove("ROOST_SERVER")
             .env_remove("ROOST_ADMIN_TOKEN_FILE")
             .env_remove("ROOST_CA")
@@ -210,13 +211,13 @@ impl Cli {
         output
     }
 
-    /// Starts an interactive command. It exits some time after its stdin is dropped.
+    /// Starts an interactive command. Dropping the returned stdin eventually makes it exit.
     ///
     /// # Errors
     /// Fails if the command cannot be started.
-    pub fn start_with_input(&self, args: &[&str]) -> Result<(ChildStdin, Running)> {
+    pub fn start_with_input(&self, args: &[&str]) -> Result<(ChildStdin, RunningCommand)> {
         let mut command = self.command(args);
-        let mut running = Running::start(command.stdin(Stdio::piped()), args)?;
+        let mut running = RunningCommand::start(command.stdin(Stdio::piped()), args)?;
         let stdin = running.child.stdin.take();
         Ok((stdin.context("stdin is not piped")?, running))
     }
@@ -225,8 +226,8 @@ impl Cli {
     ///
     /// # Errors
     /// Fails if the command cannot be started.
-    pub fn start(&self, args: &[&str]) -> Result<Running> {
-        Running::start(&mut self.command(args), args)
+    pub fn start(&self, args: &[&str]) -> Result<RunningCommand> {
+        RunningCommand::start(&mut self.command(args), args)
     }
 }
 
@@ -265,7 +266,7 @@ pub fn interrupt(child: &Child) -> Result<()> {
 }
 
 async fn collect_output(mut child: Child, args: String, timeout: Duration) -> Result<Output> {
-    let description = format!("roost {args}");
+    let description = format!("`roost {args}` to finish");
     let mut stdout = child.stdout.take().context("stdout is not piped")?;
     let mut stderr = child.stderr.take().context("stderr is not piped")?;
     let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -312,13 +313,13 @@ impl Output {
 
 /// A running command.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningCommand {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     args: String,
 }
 
-impl Running {
+impl RunningCommand {
     fn start(command: &mut Command, args: &[&str]) -> Result<Self> {
         let mut child = command.spawn().context("failed to start roost")?;
         let stdout = child.stdout.take().context("stdout is not piped")?;
@@ -334,9 +335,9 @@ impl Running {
     /// # Errors
     /// Fails on timeout, or if the command fails.
     pub async fn finish(mut self, timeout: Duration) -> Result<()> {
-        // The output must still be read, or the command would fail.
+        // Keep draining stdout; otherwise the command would fail.
         self.child.stdout = Some(self.lines.into_inner().into_inner());
-        let description = format!("the end of roost {}", self.args);
+        let description = format!("`roost {}` to exit", self.args);
         let output = with_timeout(timeout, &description, self.child.wait_with_output()).await??;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "roost {}: {stderr}", self.args);
@@ -348,18 +349,20 @@ impl Running {
     /// # Errors
     /// Fails on timeout, if the line is not valid JSON, or if the command has exited.
     pub async fn json(&mut self, timeout: Duration) -> Result<Value> {
-        let description = format!("a line from roost {}", self.args);
+        let description = format!("a line of output from `roost {}`", self.args);
         let line = with_timeout(timeout, &description, self.lines.next_line()).await??;
-        let line = line.with_context(|| format!("{description}: the command has exited"))?;
+        let line = line.with_context(|| {
+            format!("the command exited while the test was waiting for {description}")
+        })?;
         serde_json::from_str(&line).with_context(|| format!("invalid JSON: {line}"))
     }
 
     /// Reads stdout until the expected line appears.
     ///
     /// # Errors
-    /// Fails if the line does not appear. The error includes the lines that did.
+    /// Fails if the line does not appear. The error includes the output so far.
     pub async fn wait_for_line(&mut self, expected: &str, timeout: Duration) -> Result<()> {
-        let description = format!("{expected:?} from roost {}", self.args);
+        let description = format!("`roost {}` to print {expected:?}", self.args);
         let mut other_lines = Vec::new();
         let read = async {
             while let Some(line) = self.lines.next_line().await? {
@@ -368,7 +371,7 @@ impl Running {
                 }
                 other_lines.push(line);
             }
-            bail!("{description}: the command has exited")
+            bail!("the command exited while the test was waiting for {description}")
         };
         let result = with_timeout(timeout, &description, read).await.flatten();
         result.with_context(|| format!("output so far: {other_lines:?}"))

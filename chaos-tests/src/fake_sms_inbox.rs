@@ -1,4 +1,5 @@
-//! Simulated phones for sign-up: receives a cluster's SMS messages and stores them by number.
+//! A fake SMS inbox for sign-up tests. Receives the SMS messages that a cluster sends and stores
+//! them by phone number.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,10 +12,10 @@ use tokio::sync::{Mutex, watch};
 
 use crate::test_cluster::with_timeout;
 
-/// Timeout for an SMS, including recovery from a fault.
+/// Timeout for an SMS to arrive, including the time to recover from a fault.
 const SMS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The inboxes of all phones. They receive messages while [`SmsInbox::receive`] runs.
+/// The inboxes of all phones. Messages arrive only while [`SmsInbox::receive`] is running.
 #[derive(Debug)]
 pub struct SmsInbox {
     sink: Mutex<SmsSink>,
@@ -67,7 +68,7 @@ impl SmsInbox {
         }
     }
 
-    /// Waits for this phone's SMS with the zero-based `index`, and returns its PIN.
+    /// Waits for the SMS at `index` (zero-based) in the inbox of `phone`, and returns its PIN.
     ///
     /// # Errors
     /// Fails on timeout.

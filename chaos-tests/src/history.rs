@@ -51,7 +51,7 @@ impl Digest {
     }
 }
 
-/// Delivery status of a message. Variants are declared in the order in which receipts may arrive.
+/// Delivery status of a message. Variants are declared in the order that receipts may arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliveryStatus {
@@ -150,7 +150,7 @@ pub enum Event {
         /// Last sequence number of the range, inclusive.
         last: u64,
     },
-    /// The client requests an ack of everything up to a cursor.
+    /// The client sends an ack for everything up to a cursor.
     AckCalled {
         /// The requesting client.
         client: ClientId,
@@ -193,8 +193,8 @@ pub enum Event {
         /// The reported status.
         status: DeliveryStatus,
     },
-    /// The device has received every message that it will ever receive, which must include all
-    /// previously accepted messages.
+    /// The device has received everything that it will ever receive. This must include all messages
+    /// accepted before this event.
     Drained {
         /// The device.
         device: Device,
@@ -209,14 +209,14 @@ pub enum Event {
         /// Description of the change.
         description: String,
     },
-    /// From here on, node clocks may be skewed by this much and still count as correct. A message
-    /// with a TTL may expire that much earlier.
+    /// From this point on, node clocks may be skewed by up to this amount without being considered
+    /// faulty. A message with a TTL may expire early by the same amount.
     ClockSkew {
         /// The maximum skew in milliseconds.
-        up_to_ms: u64,
+        max_skew_ms: u64,
     },
-    /// Declares the queue limit. A device may then miss entries that another device of the user has
-    /// acked, provided that it is notified.
+    /// Declares the maximum queue length. A device may then miss entries that another of the user's
+    /// devices has acked, provided that it is notified.
     QueueLimit {
         /// Maximum number of entries.
         entries: u64,
@@ -226,19 +226,19 @@ pub enum Event {
         /// The name of the fault.
         fault: String,
         /// Whether a majority of every shard's replicas stays up and connected.
-        majority: bool,
+        keeps_majority: bool,
         /// Whether the cluster repairs the fault automatically once it detects it.
         is_self_healing: bool,
     },
-    /// The leader of some shards is about to be killed.
+    /// A node that leads some shards is about to be killed.
     LeaderKilled {
-        /// The shards that it led.
+        /// The shards that the node leads.
         shards: Vec<u32>,
     },
     /// The fault's effect has been verified.
     FaultVerified {
-        /// The evidence.
-        proof: String,
+        /// The evidence that the fault took effect.
+        evidence: String,
     },
     /// The fault is about to be healed.
     FaultEnded,
@@ -300,7 +300,7 @@ impl History {
     /// Appends an event.
     ///
     /// # Panics
-    /// Panics if the write fails, because an incomplete history proves nothing.
+    /// Panics if the write fails, because an incomplete history cannot be checked.
     pub fn record(&self, event: Event) {
         let mut file = self
             .inner

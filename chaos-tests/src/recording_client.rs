@@ -16,8 +16,8 @@ use tokio::sync::Mutex;
 use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 use crate::test_cluster::{device, with_timeout};
 
-/// Number of entries after which [`RecordingClient::receive`] acks. Smaller than the client's
-/// window.
+/// Number of entries after which [`RecordingClient::receive`] sends an ack. Must be smaller than
+/// the client's receive window.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 
 /// A client that records its operations in a history, under a single client id.
@@ -31,10 +31,10 @@ pub struct RecordingClient {
     send_lock: Mutex<()>,
 }
 
-/// A message that was submitted to the client and has no response yet.
+/// A message that was submitted to the client and is still awaiting a response.
 #[derive(Debug)]
 pub struct PendingSend {
-    /// Resolves to the response. [`RecordingClient::wait_response`] awaits and records it.
+    /// Resolves to the response. [`RecordingClient::wait_for_response`] awaits and records it.
     pub(crate) handle: SendHandle,
 }
 
@@ -49,7 +49,7 @@ impl RecordingClient {
             .attach
             .and_then(|attach| attach.cursor)
             .map(to_message_ref);
-        // Record the start before the client can do anything.
+        // Record the start before the client has a chance to do anything.
         let client_id = history.start_client(&device, cursor);
         Ok(Self {
             client: Client::connect(options)?,
@@ -124,7 +124,7 @@ impl RecordingClient {
     ///
     /// # Errors
     /// Fails on timeout, or if the client has stopped.
-    pub async fn wait_response(
+    pub async fn wait_for_response(
         &self,
         pending: PendingSend,
         timeout: Duration,
@@ -136,8 +136,8 @@ impl RecordingClient {
         Ok(response)
     }
 
-    /// Sends all bodies pipelined, with the ids `prefix-1`, `prefix-2`, ..., and waits until all
-    /// are accepted.
+    /// Sends all `bodies` in a pipeline, with the ids `prefix-1`, `prefix-2`, ..., and waits until
+    /// all of them are accepted.
     ///
     /// # Errors
     /// Fails on timeout, if a message is rejected, or if the client has stopped.
@@ -155,7 +155,7 @@ impl RecordingClient {
         }
         let responses = pending
             .into_iter()
-            .map(|pending| self.wait_response(pending, timeout));
+            .map(|pending| self.wait_for_response(pending, timeout));
         let responses = try_join_all(responses).await?;
         match responses.iter().find(|response| !response.is_accepted()) {
             Some(rejection) => bail!("{} was rejected: {:?}", rejection.id, rejection.error),
@@ -208,13 +208,13 @@ impl RecordingClient {
     ///
     /// # Errors
     /// Fails on timeout, or if the client has stopped.
-    pub async fn wait_status(
+    pub async fn wait_for_status(
         &self,
         response: &SendResult,
         status: Status,
         timeout: Duration,
     ) -> Result<SendResult> {
-        let description = format!("{status:?} of {}", response.id);
+        let description = format!("the {status:?} receipt for {}", response.id);
         let response = with_timeout(
             timeout,
             &description,
@@ -248,8 +248,8 @@ impl RecordingClient {
                 id: delivery.envelope.id.clone(),
                 body: Digest::of(&delivery.envelope.body),
             }),
-            // The checker treats these entries as skipped, because they contain no message for this
-            // user.
+            // The checker treats these entries as skipped, because they are not messages addressed
+            // to this user.
             Incoming::Copy(entry) | Incoming::Notice(entry) => {
                 self.history.record(Event::Skipped {
                     client,
@@ -270,8 +270,8 @@ impl RecordingClient {
                 },
                 last: *last,
             }),
-            // Not recorded. No other client of this device sends acks, so the checker reports the
-            // missing entries as a gap.
+            // Deliberately not recorded. This client is the only one that acks for its device, so
+            // the checker reports the missing entries as a gap.
             Incoming::Missing { .. } => {}
         }
         Some(incoming)
@@ -303,8 +303,8 @@ impl RecordingClient {
             }
             Ok(())
         };
-        let result = with_timeout(timeout, &format!("{count} entries"), receive).await;
-        result.with_context(|| format!("{} arrived", deliveries.len()))??;
+        let result = with_timeout(timeout, &format!("{count} entries to arrive"), receive).await;
+        result.with_context(|| format!("only {} entries arrived", deliveries.len()))??;
         Ok(deliveries)
     }
 
@@ -314,7 +314,12 @@ impl RecordingClient {
     /// Fails if the ack is rejected or not committed in time.
     pub async fn ack(&self, cursor: Cursor, timeout: Duration) -> Result<()> {
         self.ack_no_wait(cursor);
-        with_timeout(timeout, "the commit of an ack", self.client.acked(cursor)).await??;
+        with_timeout(
+            timeout,
+            "the ack to be committed",
+            self.client.acked(cursor),
+        )
+        .await??;
         self.history.record(Event::AckCommitted {
             client: self.client_id,
             cursor: to_message_ref(cursor),
@@ -343,7 +348,7 @@ impl RecordingClient {
             cursor: message_ref,
         });
         let commit = self.client.mark_read(from, cursor);
-        with_timeout(timeout, "the commit of a read mark", commit).await??;
+        with_timeout(timeout, "a read mark to be committed", commit).await??;
         self.history.record(Event::ReadCommitted {
             client: self.client_id,
             from: from.to_owned(),

@@ -20,8 +20,8 @@ use tokio_rustls::TlsConnector;
 use crate::test_cluster::with_timeout;
 
 /// The stream header.
-pub const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
-     xmlns:stream='http://etherx.jabber.org/streams'>";
+pub const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' \
+     xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams'>";
 
 /// Timeout for each read from the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Adds a password device to the account of `phone`.
+    /// Adds a device with password login to the account that `phone` belongs to.
     ///
     /// # Errors
     /// Fails if the cluster is unreachable or rejects the request.
@@ -70,7 +70,8 @@ impl XmppClient {
         Self::authenticate(Box::new(TcpStream::connect(node).await?), account).await
     }
 
-    /// Logs in on a direct TLS port. `certificate` is the node's own, issued for `localhost`.
+    /// Logs in on a direct TLS port. `certificate` is the node's certificate, issued for
+    /// `localhost`.
     ///
     /// # Errors
     /// Same as [`XmppClient::log_in`].
@@ -140,7 +141,7 @@ impl XmppClient {
     pub async fn read_until(&mut self, text: &str) -> Result<String> {
         self.read_frame(|buffer| buffer.find(text).map(|offset| offset + text.len()))
             .await
-            .with_context(|| format!("waiting for {text}"))
+            .with_context(|| format!("while waiting for {text}"))
     }
 
     /// Reads the next element of the stream. Cancel-safe.
@@ -148,7 +149,7 @@ impl XmppClient {
     /// # Errors
     /// Same as [`XmppClient::read_until`].
     pub async fn read_element(&mut self) -> Result<String> {
-        let element = self.read_frame(end_of_element).await?;
+        let element = self.read_frame(find_element_end).await?;
         // Skip whitespace keepalives.
         Ok(element.trim_start().to_owned())
     }
@@ -165,15 +166,14 @@ impl XmppClient {
             if count == 0 {
                 bail!("the node closed the connection: {}", self.buffer);
             }
-            // The tests send only ASCII, so no character is split across reads.
+            // The tests send only ASCII, so characters are never split across reads.
             self.buffer.push_str(std::str::from_utf8(&bytes[..count])?);
         }
     }
 }
 
-/// Returns the offset at which the first element ends. The node escapes every `>` that is not
-/// markup.
-fn end_of_element(text: &str) -> Option<usize> {
+/// Returns the offset where the first element ends. The node escapes every `>` that is not markup.
+fn find_element_end(text: &str) -> Option<usize> {
     let (mut depth, mut offset) = (0, 0);
     loop {
         let start = offset + text[offset..].find('<')?;
@@ -206,11 +206,11 @@ mod tests {
     #[test]
     fn splits_stream_into_elements() {
         let text = "<message id='7' to='a'><body>x &lt; y</body><a/></message><r xmlns='s'/><iq";
-        let end = end_of_element(text).expect("an element");
+        let end = find_element_end(text).expect("the text should contain a complete element");
         assert_eq!(attribute(&text[..end], "id"), Some("7"));
         assert_eq!(attribute(&text[..end], "none"), None);
         let rest = &text[end..];
-        assert_eq!(end_of_element(rest), Some("<r xmlns='s'/>".len()));
-        assert_eq!(end_of_element("<iq"), None);
+        assert_eq!(find_element_end(rest), Some("<r xmlns='s'/>".len()));
+        assert_eq!(find_element_end("<iq"), None);
     }
 }

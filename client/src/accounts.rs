@@ -64,7 +64,7 @@ pub struct Accounts {
 pub struct SentPin {
     /// The phone number, normalized to a user id.
     pub user: String,
-    /// Validity period of the PIN, measured from the request.
+    /// Validity period of the PIN, counted from the time of the request.
     pub valid_for: Duration,
     secret: Bytes,
 }
@@ -108,10 +108,10 @@ impl Accounts {
             country: String::new(),
         };
         let call = async |mut client: Stub, request| client.request_pin(request).await;
-        let sent = self.rpc.call(Stub::new, request, call).await?;
+        let response = self.rpc.call(Stub::new, request, call).await?;
         Ok(SentPin {
-            user: sent.user,
-            valid_for: Duration::from_millis(sent.valid_ms),
+            user: response.user,
+            valid_for: Duration::from_millis(response.valid_ms),
             secret,
         })
     }
@@ -124,14 +124,14 @@ impl Accounts {
     /// if a new PIN is needed, or `LOCKED` if the lock code is missing or wrong.
     pub async fn verify_pin(
         &self,
-        sent: &SentPin,
+        sent_pin: &SentPin,
         pin: &str,
         lock: &str,
         device: &NewDevice,
     ) -> Result<Registration, Error> {
         let request = VerifyPinRequest {
-            user: sent.user.clone(),
-            secret: sent.secret.clone(),
+            user: sent_pin.user.clone(),
+            secret: sent_pin.secret.clone(),
             pin: pin.to_owned(),
             device_name: device.device_name().to_owned(),
             key: device.key(),
@@ -345,8 +345,8 @@ impl AccountClient {
         Ok(list.contacts)
     }
 
-    /// Returns those of the given phone numbers that have an account. Accepts at most 1,000 numbers
-    /// per call.
+    /// Returns the subset of the given phone numbers that have an account. Accepts at most 1,000
+    /// numbers per call.
     ///
     /// # Errors
     /// [`Error::Rejected`] with `INVALID` if `phones` has too many entries, or `TOO_MANY_REQUESTS`
@@ -409,8 +409,8 @@ impl AccountClient {
         Ok(())
     }
 
-    /// Creates a group containing `members` and this user. Messages to its address are delivered to
-    /// all of them.
+    /// Creates a group containing `members` and this user. Messages to the group's address are
+    /// delivered to all members.
     ///
     /// # Errors
     /// [`Error::Rejected`] with `INVALID` if the name is empty or too long, a user id is malformed,
@@ -526,8 +526,9 @@ impl AccountClient {
     /// [`Error::Rejected`] with `LOCKED` if the code is missing or wrong, or `FORBIDDEN` if the
     /// caller is a password-authenticated device.
     pub async fn delete(self, lock: &str) -> Result<(), Error> {
-        // If the response to the deletion is lost, the retry fails to authenticate, which counts as
-        // success below. Verify the credentials first, so that invalid ones are still reported.
+        // If the response to the deletion is lost, the retry fails to authenticate, which is
+        // treated as success below. Verify the credentials first, so that invalid credentials are
+        // still reported as an error.
         self.list_devices().await?;
         let request = DeleteAccountRequest {
             user: self.user,
@@ -563,10 +564,13 @@ mod tests {
         let pair = STANDARD.decode(
             header
                 .strip_prefix("Basic ")
-                .expect("the header uses the Basic scheme"),
+                .expect("the header should use the Basic scheme"),
         );
         let key = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=";
         let expected = format!("+4915112345678/3:{key}");
-        assert_eq!(pair.expect("base64"), expected.as_bytes());
+        assert_eq!(
+            pair.expect("the credentials should be valid Base64"),
+            expected.as_bytes()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Cumulative acknowledgments. Only one is in flight at a time. After each response, the latest
-//! requested cursor is sent, until that cursor is committed.
+//! Cumulative acknowledgments. Only one is in flight at a time. After each response, the client
+//! sends the latest requested cursor, and repeats this until that cursor is committed.
 
 use roost_api::v1;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -10,11 +10,11 @@ use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
 use crate::message::Cursor;
 
-/// The positions that the caller has requested to acknowledge.
+/// The queue cursor and receipt revision that the caller wants acknowledged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AckTarget {
     pub(crate) cursor: Option<Cursor>,
-    pub(crate) receipts: Option<u64>,
+    pub(crate) receipt_revision: Option<u64>,
     /// The most recent rewind. The caller may still acknowledge entries that predate it.
     pub(crate) rewind: Rewind,
 }
@@ -25,17 +25,17 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 pub(crate) struct Acks {
     requested: watch::Receiver<AckTarget>,
     committed: Option<Cursor>,
-    /// Highest cursor delivered in this session. The server rejects acknowledgements beyond it.
+    /// Highest cursor delivered in this session. The server rejects acknowledgments beyond it.
     delivered: Option<Cursor>,
     /// Highest cursor delivered in any session.
     received: Option<Cursor>,
     /// Highest cursor acknowledged in this session. The server frees window capacity only for this
-    /// session's acknowledgements, so cursors committed through another session are sent again.
+    /// session's acknowledgments, so cursors committed through another session are sent again.
     acked: Option<Cursor>,
     in_flight: Option<Cursor>,
     /// The permanently rejected cursor, which is never resent.
     rejected: Option<(Cursor, ServerError)>,
-    receipts_sent: Option<u64>,
+    sent_receipt_revision: Option<u64>,
     not_before: Option<Instant>,
     backoff: Backoff,
     /// Callers waiting for a cursor to be committed. Each holds a permit, which bounds their
@@ -53,7 +53,7 @@ impl Acks {
             acked: None,
             in_flight: None,
             rejected: None,
-            receipts_sent: None,
+            sent_receipt_revision: None,
             not_before: None,
             backoff,
             waiters: Vec::new(),
@@ -89,7 +89,7 @@ impl Acks {
         self.delivered = None;
         self.acked = None;
         self.in_flight = None;
-        self.receipts_sent = None;
+        self.sent_receipt_revision = None;
         self.not_before = None;
     }
 
@@ -102,7 +102,7 @@ impl Acks {
         self.committed
     }
 
-    /// Whether every requested acknowledgement is committed or rejected.
+    /// Whether every requested acknowledgment is committed or rejected.
     pub(crate) fn is_settled(&self) -> bool {
         self.outstanding().is_none()
     }
@@ -139,16 +139,16 @@ impl Acks {
         self.not_before.filter(|_| self.next_cursor().is_some())
     }
 
-    pub(crate) fn has_receipts(&self) -> bool {
-        self.requested.borrow().receipts > self.receipts_sent
+    pub(crate) fn has_receipt_ack(&self) -> bool {
+        self.requested.borrow().receipt_revision > self.sent_receipt_revision
     }
 
-    pub(crate) fn next_receipts(&mut self) -> Option<v1::ReceiptAck> {
-        let revision = self.requested.borrow().receipts;
-        if revision <= self.receipts_sent {
+    pub(crate) fn next_receipt_ack(&mut self) -> Option<v1::ReceiptAck> {
+        let revision = self.requested.borrow().receipt_revision;
+        if revision <= self.sent_receipt_revision {
             return None;
         }
-        self.receipts_sent = revision;
+        self.sent_receipt_revision = revision;
         revision.map(|revision| v1::ReceiptAck { revision })
     }
 
@@ -158,19 +158,19 @@ impl Acks {
         response: v1::AckResponse,
         now: Instant,
     ) -> Option<ServerError> {
-        let sent = self.in_flight.take();
+        let sent_cursor = self.in_flight.take();
         let previous_committed = self.committed;
         let Some(rejection) = response.error.map(ServerError::from) else {
             if let Some(committed) = response.cursor {
                 self.commit(committed.into());
             }
-            if self.committed >= sent {
-                self.acked = self.acked.max(sent);
+            if self.committed >= sent_cursor {
+                self.acked = self.acked.max(sent_cursor);
             }
             if self.committed > previous_committed {
                 self.backoff.reset();
                 self.not_before = None;
-            } else if self.committed < sent {
+            } else if self.committed < sent_cursor {
                 self.not_before = Some(now + self.backoff.next_delay());
             }
             return None;
@@ -181,8 +181,8 @@ impl Acks {
             return None;
         }
         // A later cursor would be rejected for the same reason, so treat it as rejected too.
-        let sent = sent.max(self.requested())?;
-        self.rejected = Some((sent, rejection.clone()));
+        let sent_cursor = sent_cursor.max(self.requested())?;
+        self.rejected = Some((sent_cursor, rejection.clone()));
         self.notify_waiters();
         Some(rejection)
     }
@@ -195,11 +195,11 @@ impl Acks {
 
     /// Returns the requested cursor, unless it is committed or rejected.
     fn outstanding(&self) -> Option<Cursor> {
-        self.unrejected_cursor()
+        self.requested_unless_rejected()
             .filter(|requested| Some(*requested) > self.committed)
     }
 
-    fn unrejected_cursor(&self) -> Option<Cursor> {
+    fn requested_unless_rejected(&self) -> Option<Cursor> {
         let rejected = self.rejected.as_ref().map(|(cursor, _)| *cursor);
         self.requested()
             .filter(|requested| Some(*requested) > rejected)
@@ -208,9 +208,9 @@ impl Acks {
     /// Returns the cursor to send in this session. Entries delivered only by an earlier session
     /// must be redelivered first.
     fn next_cursor(&self) -> Option<Cursor> {
-        let requested = self.unrejected_cursor()?;
-        // If no session has delivered up to this cursor, send it anyway so that the server rejects
-        // it.
+        let requested = self.requested_unless_rejected()?;
+        // If no session has delivered entries up to this cursor, send it anyway so that the server
+        // rejects it.
         let cursor = if Some(requested) <= self.received {
             self.delivered
                 .map_or(requested, |delivered| requested.min(delivered))

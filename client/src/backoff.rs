@@ -30,8 +30,8 @@ impl Backoff {
         self.failures == 1
     }
 
-    /// Records a failure and returns the delay, between 50% and 100% of the current exponential
-    /// step.
+    /// Records a failure and returns the delay: a random value between 50% and 100% of the current
+    /// backoff ceiling.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let ceiling = self
             .min

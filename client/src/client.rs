@@ -25,12 +25,12 @@ use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
 
 /// Maximum number of commands queued for the background task.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of entries queued for the caller. Further entries wait in the inbox, which the
-/// window bounds.
+/// Maximum number of entries queued for the caller. Further entries wait in the inbox, whose size
+/// is limited by the delivery window.
 const ENTRIES_MAX: usize = 64;
 /// Maximum number of ephemeral events queued for the caller. Further events are dropped.
 const EPHEMERAL_EVENTS_MAX: usize = 1024;
-/// Number of items that a slow stream may fall behind before it reports lag.
+/// Number of items by which a slow consumer may fall behind before its stream reports lag.
 struct LagLimits {
     receipts_max: usize,
     events_max: usize,
@@ -47,11 +47,11 @@ const EMBEDDED_LAG_LIMITS: LagLimits = LagLimits {
     events_max: 4,
 };
 /// Maximum number of pending read marks. At the limit, [`Client::mark_read`] waits.
-const READS_MAX: usize = 1024;
+const READ_MARKS_MAX: usize = 1024;
 /// Maximum number of pending read marks per conversation.
-const CONVERSATION_READS_MAX: usize = 256;
-/// Maximum number of callers waiting for an acknowledgement. At the limit, [`Client::acked`] first
-/// waits for a free slot.
+const CONVERSATION_READ_MARKS_MAX: usize = 256;
+/// Maximum number of callers waiting for an acknowledgment. At the limit, [`Client::acked`] waits
+/// until another caller finishes.
 const ACK_WAITERS_MAX: usize = 1024;
 
 /// A device's session with the cluster. Dropping it closes the session immediately;
@@ -120,12 +120,12 @@ impl Client {
         options.validate()?;
         let servers = ServerList::new(&options.servers)?;
         let verifier = servers.load_verifier(&options.trust)?;
-        let transport = ConnectMode::Network(servers, verifier);
-        Ok(Self::start(options, transport, &NETWORK_LAG_LIMITS))
+        let mode = ConnectMode::Network(servers, verifier);
+        Ok(Self::start(options, mode, &NETWORK_LAG_LIMITS))
     }
 
-    /// Starts a client embedded in a server that speaks another protocol to its own clients. The
-    /// client runs a single session over the given streams and terminates with it.
+    /// Starts a client for use inside a server that speaks another protocol to its own clients. The
+    /// client runs a single session over the given streams and terminates when that session ends.
     /// `options.servers` is ignored.
     ///
     /// # Errors
@@ -137,11 +137,11 @@ impl Client {
     ) -> Result<Self, Error> {
         options.validate()?;
         let inbound = inbound.map(Ok).boxed();
-        let transport = ConnectMode::SingleSession(Connection { outbound, inbound });
-        Ok(Self::start(options, transport, &EMBEDDED_LAG_LIMITS))
+        let mode = ConnectMode::SingleSession(Connection { outbound, inbound });
+        Ok(Self::start(options, mode, &EMBEDDED_LAG_LIMITS))
     }
 
-    fn start(options: Options, transport: ConnectMode, lag_limits: &LagLimits) -> Self {
+    fn start(options: Options, mode: ConnectMode, lag_limits: &LagLimits) -> Self {
         let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
         let (ack_target, ack_target_receiver) = watch::channel(AckTarget::default());
         let (entry_sender, entries) = mpsc::channel(ENTRIES_MAX);
@@ -150,7 +150,7 @@ impl Client {
         let (events, _) = broadcast::channel(lag_limits.events_max);
         let (session_state_sender, session_state) = watch::channel(SessionState::default());
         let (connection_state_sender, connection_state) = watch::channel(None);
-        let dropped = CancellationToken::new();
+        let drop_token = CancellationToken::new();
         let client = Self {
             commands,
             ack_target: ack_target.clone(),
@@ -170,10 +170,10 @@ impl Client {
                 options.conversation_status_waits_max,
                 0,
             ),
-            read_mark_limit: PendingLimiter::new(READS_MAX, CONVERSATION_READS_MAX, 0),
+            read_mark_limit: PendingLimiter::new(READ_MARKS_MAX, CONVERSATION_READ_MARKS_MAX, 0),
             acked: Arc::new(Semaphore::new(ACK_WAITERS_MAX)),
             watches_receipts: options.watch,
-            _task: dropped.clone().drop_guard(),
+            _task: drop_token.clone().drop_guard(),
         };
         let caller = CallerChannels {
             commands: command_receiver,
@@ -185,9 +185,9 @@ impl Client {
             events,
             session_state: session_state_sender,
             connection_state: connection_state_sender,
-            dropped,
+            drop_token,
         };
-        tokio::spawn(Box::new(Driver::new(options, caller)).run(transport));
+        tokio::spawn(Box::new(Driver::new(options, caller)).run(mode));
         client
     }
 
@@ -237,8 +237,8 @@ impl Client {
 
     /// Queues a message. Waits while `pending_max` messages are pending in total, or
     /// `conversation_pending_max` for this recipient. Messages to the same recipient are sent in
-    /// the order in which these calls return. The returned handle resolves to the response; the
-    /// message is sent even if the handle is dropped.
+    /// the order that these calls return. The returned handle resolves to the response; the message
+    /// is sent even if the handle is dropped.
     ///
     /// # Errors
     /// The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
@@ -251,7 +251,9 @@ impl Client {
         options: SendOptions,
     ) -> Result<SendHandle, Error> {
         let to = to.into();
-        let permit = self.unless_ended(self.pending_limit.acquire(&to)).await?;
+        let permit = self
+            .acquire_unless_terminated(self.pending_limit.acquire(&to))
+            .await?;
         let id = options.id.unwrap_or_else(|| Uuid::new_v4().to_string());
         let message = Outgoing {
             id: id.clone(),
@@ -298,12 +300,12 @@ impl Client {
             ));
         }
         let permit = self
-            .unless_ended(self.status_wait_limit.acquire(&response.to))
+            .acquire_unless_terminated(self.status_wait_limit.acquire(&response.to))
             .await?;
-        let (reply, settled) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.send_command(Command::WaitStatus(response.clone(), status, reply, permit))
             .await?;
-        self.await_reply(settled).await
+        self.await_reply(receiver).await
     }
 
     /// Returns the stream of entries in the user's queue. Requires `Options::attach`.
@@ -383,8 +385,8 @@ impl Client {
     /// Acknowledges everything up to `cursor`: the caller has stored it, and the server may delete
     /// it. Cumulative; returns immediately.
     ///
-    /// Pass cursors in the order in which they arrived. If the server is restored twice, later
-    /// cursors can be lower than earlier ones.
+    /// Pass cursors in the order they arrived. If the server is restored twice, later cursors can
+    /// be lower than earlier ones.
     pub fn ack(&self, cursor: Cursor) {
         self.ack_target.send_if_modified(|ack_target| {
             let cursor = ack_target.rewind.map(cursor);
@@ -399,15 +401,15 @@ impl Client {
     /// Acknowledges receipts up to `revision` for this device. Cumulative; returns immediately.
     pub fn ack_receipts(&self, revision: u64) {
         self.ack_target.send_if_modified(|ack_target| {
-            let is_newer = Some(revision) > ack_target.receipts;
+            let is_newer = Some(revision) > ack_target.receipt_revision;
             if is_newer {
-                ack_target.receipts = Some(revision);
+                ack_target.receipt_revision = Some(revision);
             }
             is_newer
         });
     }
 
-    /// Waits until an acknowledgement up to `cursor` is committed.
+    /// Waits until an acknowledgment up to `cursor` is committed.
     ///
     /// # Errors
     /// - [`Error::Rejected`] if the acknowledgment is permanently rejected, for example with
@@ -416,16 +418,18 @@ impl Client {
     ///   [`Error::Displaced`], if the client has terminated.
     pub async fn acked(&self, cursor: Cursor) -> Result<Cursor, Error> {
         let acked = Arc::clone(&self.acked);
-        let permit = self.unless_ended(acked.acquire_owned()).await?;
-        let (reply, committed) = oneshot::channel();
+        let permit = self
+            .acquire_unless_terminated(acked.acquire_owned())
+            .await?;
+        let (reply, receiver) = oneshot::channel();
         self.send_command(Command::WaitAcked(cursor, reply, permit))
             .await?;
-        self.await_reply(committed).await
+        self.await_reply(receiver).await
     }
 
-    /// Marks all messages from the user or group `from` as read, up to `up_to`. The mark is sent
-    /// once the acknowledgement up to `up_to` is committed, and this call returns once the mark is
-    /// committed.
+    /// Marks all messages from the user or group `from` as read, up to `up_to`. The read mark is
+    /// sent once those entries have been acknowledged and the acknowledgment is committed. This
+    /// call returns once the read mark is committed.
     ///
     /// # Errors
     /// - [`Error::Rejected`] if the mark is permanently rejected, for example with `NOT_DELIVERED`
@@ -440,25 +444,25 @@ impl Client {
     ) -> Result<Cursor, Error> {
         let from = from.into();
         let permit = self
-            .unless_ended(self.read_mark_limit.acquire(&from.from))
+            .acquire_unless_terminated(self.read_mark_limit.acquire(&from.from))
             .await?;
-        let (reply, marked) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.send_command(Command::MarkRead(from, up_to, reply, permit))
             .await?;
-        self.await_reply(marked).await
+        self.await_reply(receiver).await
     }
 
-    /// Waits up to `close_timeout` for acknowledgements to commit, then closes the session. Pending
+    /// Waits up to `close_timeout` for acknowledgments to commit, then closes the session. Pending
     /// messages fail with [`Error::Closed`].
     pub async fn close(self) {
-        let (reply, closed) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         if self.send_command(Command::Close(reply)).await.is_ok() {
             // A dropped channel also means that the client has terminated.
-            let _ = closed.await;
+            let _ = receiver.await;
         }
     }
 
-    async fn unless_ended<T>(
+    async fn acquire_unless_terminated<T>(
         &self,
         acquire: impl Future<Output = Result<T, AcquireError>>,
     ) -> Result<T, Error> {

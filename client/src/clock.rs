@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Boottime;
-/// On Apple platforms this clock includes suspend time. Elsewhere, a message sent after a suspend
-/// may get a timestamp that is too early.
+/// On Apple platforms, this clock includes time spent suspended. On other platforms, a message sent
+/// after a suspend may get a timestamp that is too early.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Monotonic;
 
@@ -33,21 +33,21 @@ impl Moment {
 /// Measures how long the machine has been suspended since this value was created.
 #[derive(Debug)]
 pub(crate) struct SuspendTimer {
-    started: Instant,
+    started_at: Instant,
     started_moment: Moment,
 }
 
 impl SuspendTimer {
     pub(crate) fn start() -> Self {
         Self {
-            started: Instant::now(),
+            started_at: Instant::now(),
             started_moment: Moment::now(),
         }
     }
 
     pub(crate) fn suspended_for(&self) -> Duration {
         let total = Moment::now().0.saturating_sub(self.started_moment.0);
-        total.saturating_sub(self.started.elapsed())
+        total.saturating_sub(self.started_at.elapsed())
     }
 }
 

@@ -1,4 +1,5 @@
-//! A single session on the wire: connection, handshake, then a stream of frames in each direction.
+//! A single session on the wire: connecting, the handshake, and then a stream of frames in each
+//! direction.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::error::{Error, ServerError, describe_grpc_status};
 use crate::tls::{TlsVerifier, endpoint, is_plaintext_server};
 
 /// Number of frames buffered between the client's task and the transport.
-const OUTBOUND_FRAMES: usize = 64;
+const OUTBOUND_CHANNEL_CAPACITY: usize = 64;
 /// Maximum accepted frame size. A server sends at most one window of message bodies at a time.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Time to wait for a server's welcome before also trying a second server.
@@ -51,16 +52,22 @@ impl Connection {
     /// Connects to whichever of two servers responds first, and returns that server's address with
     /// the result. The second server is tried only if the first is slow: a frozen or partitioned
     /// host does not refuse connections, so waiting for it would use up the entire timeout. The
-    /// losing session sends nothing after its hello, so its server never attaches it.
+    /// slower connection is dropped after sending only its hello, so its server never attaches the
+    /// session.
     pub(crate) async fn open_hedged(
         server: String,
         fallback_server: String,
         verifier: Option<TlsVerifier>,
         hello: v1::Hello,
-        time_limit: Duration,
+        connect_timeout: Duration,
     ) -> (String, Result<(Self, v1::Welcome), Failure>) {
         let open = |server: &String| {
-            Self::open(server.clone(), verifier.clone(), hello.clone(), time_limit)
+            Self::open(
+                server.clone(),
+                verifier.clone(),
+                hello.clone(),
+                connect_timeout,
+            )
         };
         let mut first = pin!(open(&server));
         if server == fallback_server {
@@ -83,17 +90,17 @@ impl Connection {
         server: String,
         verifier: Option<TlsVerifier>,
         hello: v1::Hello,
-        time_limit: Duration,
+        connect_timeout: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
         match timeout(
-            time_limit,
+            connect_timeout,
             Self::handshake(&server, verifier.as_ref(), hello),
         )
         .await
         {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
-                "{server} did not respond within {time_limit:?}"
+                "{server} did not respond within {connect_timeout:?}"
             ))),
         }
     }
@@ -109,14 +116,14 @@ impl Connection {
         let channel = endpoint(server, verifier)
             .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a valid URL"))))?
             .tcp_nodelay(true)
-            // A session is a single call, so the server need not keep a header table for later
-            // calls.
+            // A session is a single gRPC call, so the server does not need to keep an HPACK header
+            // table for later calls.
             .http2_header_table_size(0)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .connect()
             .await
             .map_err(|error| lost(&error))?;
-        let (outbound, frames) = mpsc::channel(OUTBOUND_FRAMES);
+        let (outbound, frames) = mpsc::channel(OUTBOUND_CHANNEL_CAPACITY);
         // The server responds only after receiving the hello.
         send_hello(&outbound, hello).await?;
         let inbound = MessagingClient::new(channel)
@@ -134,13 +141,13 @@ impl Connection {
         self,
         server: &str,
         hello: v1::Hello,
-        time_limit: Duration,
+        connect_timeout: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
         send_hello(&self.outbound, hello).await?;
-        match timeout(time_limit, self.await_welcome(server)).await {
+        match timeout(connect_timeout, self.await_welcome(server)).await {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
-                "{server} did not respond within {time_limit:?}"
+                "{server} did not respond within {connect_timeout:?}"
             ))),
         }
     }
@@ -176,10 +183,7 @@ pub(crate) fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
         after: Duration::from_millis(goodbye.after_ms).max(retry_after.unwrap_or_default()),
     };
     match rejection {
-        None => redirect(
-            "the server closed the session with a goodbye".to_owned(),
-            None,
-        ),
+        None => redirect("the server closed the session gracefully".to_owned(), None),
         Some(rejection) => match rejection.code {
             Code::Unauthenticated => Failure::Fatal(Error::Unauthenticated(rejection)),
             Code::Displaced => Failure::Fatal(Error::Displaced),

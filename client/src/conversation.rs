@@ -3,9 +3,9 @@
 //!
 //! Messages are never reordered. After a retryable rejection, the conversation stalls until all
 //! in-flight messages have a response, backs off, and then resumes from its first pending message
-//! with the same ids. It switches to a new producer id if the server no longer knows the current
-//! one, or expects a position before the first pending message. A new producer id is always safe,
-//! because the server deduplicates by message id.
+//! with the same ids. It switches to a new producer id if the server has no record of the current
+//! one, or if the server expects a position before the first pending message. A new producer id is
+//! always safe, because the server deduplicates by message id.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -27,7 +27,7 @@ pub(crate) enum ResponseOutcome {
     /// The message is not in flight: an earlier response already completed it.
     Stale,
     /// The response is final and has been passed to the caller.
-    Settled,
+    Completed,
     /// The message must be resent after a backoff because of this error.
     Retry(ServerError),
     /// The server's clock or the client's estimate of it is wrong: connect to another server, then
@@ -40,8 +40,8 @@ pub(crate) struct Conversation {
     producer_id: u64,
     next_position: u64,
     pending: VecDeque<PendingMessage>,
-    /// The ids of the messages in `pending`. Most ids are new, and scanning `pending` for each one
-    /// would take quadratic time.
+    /// The ids of the messages in `pending`. Without this set, checking each new id for duplicates
+    /// would scan `pending`, which takes quadratic time overall.
     ids: HashSet<String>,
     /// Messages before this index have been sent on the current connection.
     next_index: usize,
@@ -64,10 +64,11 @@ pub(crate) struct PendingMessage {
     position: u64,
     in_flight: bool,
     watch: u64,
-    /// Creation time of the message, by the server's clock as estimated at the first send.
+    /// Creation time of the message on the server's clock, as estimated when the message was first
+    /// sent.
     sent_at_ms: Option<u64>,
     /// Upper limit for `sent_at_ms`: the value that the server rejected as ahead of its clock.
-    sent_at_max: Option<u64>,
+    sent_at_ms_max: Option<u64>,
     replies: Vec<Reply>,
     permits: Vec<Permit>,
 }
@@ -107,7 +108,7 @@ impl Conversation {
             in_flight: false,
             watch: 0,
             sent_at_ms: None,
-            sent_at_max: None,
+            sent_at_ms_max: None,
             replies: vec![reply],
             permits: vec![permit],
         });
@@ -158,7 +159,7 @@ impl Conversation {
             .sent_at_ms
             .or(message.sent_at_ms)
             .unwrap_or_else(|| clock.at(message.created_at));
-        let sent_at_ms = sent_at_ms.min(pending.sent_at_max.unwrap_or(u64::MAX));
+        let sent_at_ms = sent_at_ms.min(pending.sent_at_ms_max.unwrap_or(u64::MAX));
         pending.sent_at_ms = Some(sent_at_ms);
         Some(v1::Send {
             id: message.id.clone(),
@@ -198,12 +199,12 @@ impl Conversation {
                 )
             }),
             (Status::Unspecified, _) => {
-                ServerError::new(Code::Internal, "the server's response has no status")
+                ServerError::new(Code::Internal, "missing status in the server's response")
             }
             (status, _) => {
                 self.backoff.reset();
                 self.complete(index, status, response.message_ref, None);
-                return ResponseOutcome::Settled;
+                return ResponseOutcome::Completed;
             }
         };
         if rejection.retryable {
@@ -216,7 +217,7 @@ impl Conversation {
         }
         self.backoff.reset();
         self.complete(index, Status::Rejected, None, Some(rejection));
-        ResponseOutcome::Settled
+        ResponseOutcome::Completed
     }
 
     fn complete(
@@ -250,8 +251,8 @@ impl Conversation {
         expected_position: Option<u64>,
         now: Instant,
     ) -> ResponseOutcome {
-        // Back off once per burst of rejections: later messages get POSITION_GAP only because the
-        // first was rejected.
+        // Back off only once per burst of rejections: later messages get POSITION_GAP only because
+        // the first message was rejected.
         let is_new_stall = self.stall.is_none();
         if is_new_stall {
             let pending = self.pending.iter_mut();
@@ -276,7 +277,7 @@ impl Conversation {
             for pending in &mut self.pending {
                 // The timestamp may only decrease: if it increased, the message could still be
                 // resent after the server's dedup entry for it has expired.
-                pending.sent_at_max = pending.sent_at_ms.take().or(pending.sent_at_max);
+                pending.sent_at_ms_max = pending.sent_at_ms.take().or(pending.sent_at_ms_max);
             }
             ResponseOutcome::ResyncClock(rejection)
         } else {
@@ -284,7 +285,8 @@ impl Conversation {
         }
     }
 
-    /// Restarts from the first pending message. Nothing may be in flight.
+    /// Restarts from the first pending message. Must not be called while responses can still arrive
+    /// for in-flight messages.
     pub(crate) fn rewind(&mut self) {
         (self.next_index, self.in_flight) = (0, 0);
         for pending in &mut self.pending {
@@ -293,19 +295,22 @@ impl Conversation {
         let Some(stall) = self.stall.take() else {
             return;
         };
-        let first = self.pending.front().map(|pending| pending.position);
-        let expects_earlier_position = matches!((first, stall.expected_position), (Some(first), Some(expected_position)) if expected_position < first);
+        let first_position = self.pending.front().map(|pending| pending.position);
+        let expects_earlier_position = matches!(
+            (first_position, stall.expected_position),
+            (Some(first_position), Some(expected_position)) if expected_position < first_position
+        );
         if stall.needs_new_producer || expects_earlier_position {
             self.renumber();
         }
     }
 
-    /// Rejects oversized messages that were never sent, and returns how many. Nothing may be in
-    /// flight.
-    pub(crate) fn reject_unsent_above(&mut self, bytes_max: usize) -> usize {
+    /// Rejects oversized messages that were never sent, and returns their count. Must not be called
+    /// while messages are in flight.
+    pub(crate) fn reject_oversized_unsent(&mut self, bytes_max: usize) -> usize {
         let initial_count = self.pending.len();
         for pending in std::mem::take(&mut self.pending) {
-            let is_unsent = pending.sent_at_ms.is_none() && pending.sent_at_max.is_none();
+            let is_unsent = pending.sent_at_ms.is_none() && pending.sent_at_ms_max.is_none();
             if !is_unsent || pending.message.body.len() <= bytes_max {
                 self.pending.push_back(pending);
                 continue;
@@ -318,7 +323,7 @@ impl Conversation {
         }
         let rejected_count = initial_count - self.pending.len();
         if rejected_count > 0 {
-            // The rejected messages would leave gaps in the positions.
+            // Renumber, because the rejected messages would leave gaps in the positions.
             self.renumber();
         }
         rejected_count

@@ -1,4 +1,4 @@
-//! Sanitization of user-supplied names of users, groups and files.
+//! Sanitizes untrusted display names for users, groups and files.
 
 /// Removes invisible characters from a name: control characters, line separators, byte order marks
 /// and bidirectional controls. They can break the line or reverse the text that follows, so that an
@@ -13,7 +13,12 @@ pub fn sanitize_display_name(name: &str) -> String {
 fn is_hidden(character: char) -> bool {
     let is_format_char = matches!(
         character,
-        '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}'
+        '\u{61c}'
+            | '\u{200e}'
+            | '\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}'
+            | '\u{feff}'
     );
     is_format_char || character.is_control()
 }

@@ -63,10 +63,10 @@ pub(crate) struct CallerChannels {
     pub(crate) events: broadcast::Sender<Event>,
     pub(crate) session_state: watch::Sender<SessionState>,
     pub(crate) connection_state: watch::Sender<Option<ConnectionState>>,
-    pub(crate) dropped: CancellationToken,
+    pub(crate) drop_token: CancellationToken,
 }
 
-/// The way in which the client establishes sessions.
+/// Strategy for establishing sessions.
 pub(crate) enum ConnectMode {
     /// Connects to any of these servers, and reconnects as needed. The verifier is `None` without
     /// TLS.
@@ -109,8 +109,8 @@ impl Driver {
     }
 
     pub(crate) async fn run(mut self: Box<Self>, mode: ConnectMode) {
-        let dropped = self.caller.dropped.clone();
-        let connected = async {
+        let drop_token = self.caller.drop_token.clone();
+        let session_loop = async {
             match mode {
                 ConnectMode::Network(servers, verifier) => {
                     self.keep_connected(servers, verifier).await
@@ -119,8 +119,8 @@ impl Driver {
             }
         };
         let error = tokio::select! {
-            () = dropped.cancelled() => Error::Closed,
-            error = connected => error,
+            () = drop_token.cancelled() => Error::Closed,
+            error = session_loop => error,
         };
         self.caller
             .session_state
@@ -130,7 +130,8 @@ impl Driver {
         for reply in self.closing.into_iter().flat_map(|closing| closing.replies) {
             let _ = reply.send(());
         }
-        // Late commands are dropped with the channel; their callers then read `session_state`.
+        // Commands that arrive from now on are dropped with the channel; their callers then read
+        // the error from `session_state`.
     }
 
     /// Runs a single session, and returns the reason why it ended.
@@ -138,7 +139,7 @@ impl Driver {
         const SERVER: &str = "this node";
         let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
         let handshake = Box::pin(connection.handshake_existing(SERVER, hello, connect_timeout));
-        let end = match self.run_until(handshake).await {
+        let session_end = match self.run_until(handshake).await {
             None => SessionEnd::Closed,
             Some(Err(failure)) => SessionEnd::Failed(failure),
             Some(Ok((connection, welcome))) => {
@@ -146,7 +147,7 @@ impl Driver {
                 self.serve(SERVER, connection).await
             }
         };
-        match end {
+        match session_end {
             SessionEnd::Closed => Error::Closed,
             SessionEnd::Failed(Failure::Fatal(error)) => error,
             SessionEnd::Failed(Failure::BadCursor(rejection)) => {
@@ -166,38 +167,38 @@ impl Driver {
     ) -> Error {
         let mut failures = 0;
         loop {
-            let (first, second) = (servers.next(), servers.peek());
+            let (primary, fallback) = (servers.next(), servers.peek());
             let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
             let verifier = verifier.clone();
             // Boxed, because this future is far larger than the state of a connected client.
             let connect = Box::pin(Connection::open_hedged(
-                first,
-                second.clone(),
+                primary,
+                fallback.clone(),
                 verifier,
                 hello,
                 connect_timeout,
             ));
-            let Some((server, opened)) = self.run_until(connect).await else {
+            let Some((server, connect_result)) = self.run_until(connect).await else {
                 return Error::Closed;
             };
-            if server == second {
-                // The second server has been tried, so skip it.
+            if server == fallback {
+                // The fallback server has just been tried, so skip it in the rotation.
                 servers.next();
             }
-            let end = match opened {
+            let session_end = match connect_result {
                 Ok((connection, welcome)) => {
                     failures = 0;
                     self.on_connected(welcome);
-                    let end = self.serve(&server, connection).await;
+                    let session_end = self.serve(&server, connection).await;
                     self.state.on_disconnected();
-                    end
+                    session_end
                 }
                 Err(failure) => {
                     failures += 1;
                     SessionEnd::Failed(failure)
                 }
             };
-            let delay = match end {
+            let delay = match session_end {
                 SessionEnd::Closed => return Error::Closed,
                 SessionEnd::Failed(Failure::Fatal(error)) => return error,
                 SessionEnd::Failed(Failure::BadCursor(rejection)) if self.cursor_rejected => {
@@ -219,7 +220,8 @@ impl Driver {
         servers: &mut ServerList,
     ) -> Duration {
         let (reason, delay) = match failure {
-            // After a failed session or attempt, each other server is tried once without backoff.
+            // After a lost session or a failed attempt, try each of the other servers once before
+            // backing off.
             Failure::Lost(reason) if failures < servers.len() => {
                 (reason, self.options.backoff_min.mul_f64(rand::random()))
             }
@@ -280,14 +282,14 @@ impl Driver {
             self.caller.requested_acks_sender.send_modify(|requested| {
                 *requested = AckTarget {
                     cursor: requested.cursor.map(|cursor| rewind.map(cursor)),
-                    receipts: None,
+                    receipt_revision: None,
                     rewind,
                 };
             });
         }
         self.state.on_connected(&welcome, Instant::now());
         self.cursor_rejected = false;
-        tracing::debug!(node = welcome.node, "session");
+        tracing::debug!(node = welcome.node, "session established");
         self.caller.connection_state.send_replace(None);
         self.caller
             .session_state
@@ -324,9 +326,12 @@ impl Driver {
                             return SessionEnd::Failed(failure);
                         }
                     }
-                    // A frame from a newer protocol version.
+                    // Ignore frames from a newer protocol version.
                     Ok(Some(v1::ServerFrame { frame: None })) => {}
-                    Ok(None) => return SessionEnd::Failed(Failure::Lost(format!("{server} closed the session"))),
+                    Ok(None) => {
+                        let failure = Failure::Lost(format!("{server} closed the session"));
+                        return SessionEnd::Failed(failure);
+                    }
                     Err(status) => return SessionEnd::Failed(failure_from_status(server, &status)),
                 },
                 permit = connection.outbound.reserve(), if can_send => match permit {
@@ -335,9 +340,12 @@ impl Driver {
                             permit.send(Box::new(ClientFrame { frame: Some(frame) }));
                         }
                     }
-                    Err(_) => return SessionEnd::Failed(Failure::Lost(format!("{server} closed the stream"))),
+                    Err(_) => {
+                        let failure = Failure::Lost(format!("{server} closed the stream"));
+                        return SessionEnd::Failed(failure);
+                    }
                 },
-                closed = self.process_caller_event() => if closed {
+                is_closed = self.process_caller_event() => if is_closed {
                     return SessionEnd::Closed;
                 },
                 () = sleep_until(deadline) => {
@@ -375,10 +383,10 @@ impl Driver {
                 receipts,
             } => {
                 if missed_up_to > 0 {
-                    let missed = Event::ReceiptsMissed {
+                    let missed_event = Event::ReceiptsMissed {
                         up_to: missed_up_to,
                     };
-                    let _ = self.caller.events.send(missed);
+                    let _ = self.caller.events.send(missed_event);
                 }
                 for receipt in receipts {
                     let _ = self.caller.receipts.send(receipt);
@@ -411,7 +419,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 output = &mut future => return Some(output),
-                closed = self.process_caller_event() => if closed {
+                is_closed = self.process_caller_event() => if is_closed {
                     return None;
                 },
             }
@@ -429,13 +437,15 @@ impl Driver {
             Some(command) = caller.commands.recv() => self.handle_command(*command),
             Ok(()) = caller.requested_acks.changed() => {}
             Ok(()) = async { caller.entries.reserve().await.map(drop) }, if has_entries => {
-                // The channel has capacity, and this task is its only sender.
+                // Sending cannot fail: the channel has capacity, and this task is its only sender.
                 if let Some(incoming) = self.state.inbox.pop() {
-                    let sent = self.caller.entries.try_send(Box::new(incoming));
-                    debug_assert!(sent.is_ok());
+                    let send_result = self.caller.entries.try_send(Box::new(incoming));
+                    debug_assert!(send_result.is_ok());
                 }
             }
-            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => return true,
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                return true;
+            }
             else => std::future::pending().await,
         }
         false

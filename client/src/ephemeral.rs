@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use roost_api::v1::{EphemeralEvent, Presence, ephemeral_event};
 
 /// Maximum number of ephemeral events queued for sending. At the limit, the oldest is dropped.
-const QUEUED_MAX: usize = 16;
+const QUEUED_EVENTS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralQueue {
@@ -22,7 +22,7 @@ impl EphemeralQueue {
                 self.presence = presence;
             }
             _ => {
-                if self.queued.len() == QUEUED_MAX {
+                if self.queued.len() == QUEUED_EVENTS_MAX {
                     self.queued.pop_front();
                 }
                 self.queued.push_back(event);

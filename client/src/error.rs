@@ -74,8 +74,8 @@ pub enum Error {
     Unauthenticated(ServerError),
     /// A newer session of the same device has taken over the queue (`DISPLACED`).
     #[error(
-        "another session of this device has taken over the queue: close one of them, or give \
-         each its own device"
+        "another session of this device has taken over the queue: close one of the sessions, or \
+         use a separate device for each"
     )]
     Displaced,
     /// The server closed the session with a non-retryable error, such as `REGISTERED_ELSEWHERE` or

@@ -31,13 +31,13 @@ use crate::thumbnail;
 const CHUNK_BYTES: usize = 512 << 10;
 /// Timeout for a request, including the upload of its chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time without data after which a download resumes on another server.
+/// Read timeout. If no data arrives for this long, the download resumes on another server.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of consecutive retries without progress.
 const FAILURES_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(700);
 /// Number of hexadecimal digits in a file id.
-const ID_DIGITS: usize = 32;
+const FILE_ID_HEX_DIGITS: usize = 32;
 /// Maximum length of a file name, in characters.
 const NAME_CHARS_MAX: usize = 60;
 
@@ -52,8 +52,8 @@ impl AccountClient {
     /// Uploads a file that the user or group `to` may read, and returns its descriptor. Send the
     /// encoded descriptor as the body of a [`Kind::File`](crate::Kind::File) message.
     ///
-    /// On success, the file is fsynced on a majority of its nodes. `progress` is called with the
-    /// number of bytes stored and the total size in bytes.
+    /// On success, the file is fsynced on a majority of the nodes that store it. `progress` is
+    /// called with the number of bytes stored and the total size in bytes.
     ///
     /// # Errors
     /// - [`Error::Rejected`] with `TOO_LARGE` if the file exceeds the server's size limit,
@@ -70,9 +70,9 @@ impl AccountClient {
         to: &str,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<File, Error> {
-        let read_failed =
-            |error| Error::Invalid(format!("cannot read {}: {error}", path.display()));
-        let (size, digest) = hash_file(path).await.map_err(read_failed)?;
+        let to_read_error =
+            |error| Error::Invalid(format!("failed to read {}: {error}", path.display()));
+        let (size, digest) = hash_file(path).await.map_err(to_read_error)?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = truncate_name(&sanitize_display_name(&name));
         let mime_type = thumbnail::media_type(path);
@@ -104,31 +104,31 @@ impl AccountClient {
             let request = request.header("upload-length", size);
             request.header("upload-metadata", metadata.join(","))
         };
-        let mut source = tokio::fs::File::open(path).await.map_err(read_failed)?;
+        let mut source = tokio::fs::File::open(path).await.map_err(to_read_error)?;
         let (mut url_path, mut offset) = (String::new(), 0);
         let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         while url_path.is_empty() || offset < size {
             let attempt = async {
                 let mut channel = self.open_channel(&mut servers).await?;
                 if url_path.is_empty() {
-                    let created = self
+                    let create_response = self
                         .send_request(&mut channel, create, Bytes::new())
                         .await?;
-                    let location = created.headers().get(header::LOCATION);
+                    let location = create_response.headers().get(header::LOCATION);
                     let location = location.and_then(|url_path| url_path.to_str().ok());
                     url_path = location
-                        .ok_or_else(|| retryable("the response has no Location header"))?
+                        .ok_or_else(|| retryable("missing Location header in the response"))?
                         .to_owned();
                 }
                 let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
                 let response = self.send_request(&mut channel, head, Bytes::new()).await?;
-                let previous = std::mem::replace(&mut offset, parse_offset(&response)?);
-                if offset > previous {
+                let previous_offset = std::mem::replace(&mut offset, parse_offset(&response)?);
+                if offset > previous_offset {
                     retries.reset();
                 }
                 while offset < size {
                     let chunk = read_chunk(&mut source, offset, size).await;
-                    let chunk = chunk.map_err(|error| AttemptError::Fatal(read_failed(error)))?;
+                    let chunk = chunk.map_err(|error| AttemptError::Fatal(to_read_error(error)))?;
                     let patch = |request: Builder| {
                         let request = request.method(Method::PATCH).uri(&url_path);
                         let request = request.header("upload-offset", offset);
@@ -148,9 +148,9 @@ impl AccountClient {
         Ok(file)
     }
 
-    /// Downloads the file of a message sent by `from` into `directory`, which must exist, and then
-    /// [releases](Self::release) it. Returns the path of the new file, which has a sanitized form
-    /// of the name in the message.
+    /// Downloads the file attached to a message from `from` into `directory`, which must exist, and
+    /// then [releases](Self::release) it. Returns the path of the new file, whose name is a
+    /// sanitized form of the name in the message.
     ///
     /// `progress` is called with the number of bytes received and the total size in bytes.
     ///
@@ -172,19 +172,21 @@ impl AccountClient {
         validate_id(file)?;
         let partial_path = directory.join(format!(".{}.part", safe_file_name(&file.id)));
         if let Err(error) = self.download_to(&partial_path, from, file, progress).await {
-            // If there is no partial file, the directory is not writable, which `error` already
-            // reports.
+            // Ignore the result: if the partial file does not exist, the directory is not writable,
+            // which `error` already reports.
             let _ = tokio::fs::remove_file(&partial_path).await;
             return Err(error);
         }
         let path = unique_path(directory, &safe_file_name(&file.name)).await;
-        let renamed = tokio::fs::rename(&partial_path, &path).await;
-        renamed.map_err(|error| write_error(&path, &error))?;
+        let rename_result = tokio::fs::rename(&partial_path, &path).await;
+        rename_result.map_err(|error| write_error(&path, &error))?;
         if cfg!(unix) {
-            // The servers may delete their copies after the release. Directories can be synced only
-            // on Unix.
-            let synced = async { tokio::fs::File::open(directory).await?.sync_all().await };
-            synced.await.map_err(|error| write_error(&path, &error))?;
+            // Make the rename durable first, because the servers may delete their copies after the
+            // release. Directories can be synced only on Unix.
+            let sync_directory = async { tokio::fs::File::open(directory).await?.sync_all().await };
+            sync_directory
+                .await
+                .map_err(|error| write_error(&path, &error))?;
         }
         if let Err(error) = self.release(from, file).await {
             // Not fatal: the file expires eventually anyway.
@@ -193,8 +195,8 @@ impl AccountClient {
         Ok(path)
     }
 
-    /// Notifies the servers that this device no longer needs, or does not want, the file of a
-    /// message sent by `from`. The file is deleted once no device needs it. Succeeds if it is
+    /// Notifies the servers that this device no longer needs, or does not want, the file attached
+    /// to a message from `from`. The file is deleted once no device needs it. Succeeds if it is
     /// already deleted.
     ///
     /// # Errors
@@ -222,7 +224,7 @@ impl AccountClient {
                     code: Code::NotFound,
                     ..
                 }))) => return Ok(()),
-                failed => retries.handle_result(failed).await?,
+                result => retries.handle_result(result).await?,
             }
         }
     }
@@ -234,14 +236,14 @@ impl AccountClient {
         file: &File,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), Error> {
-        let write_failed = |error| write_error(partial_path, &error);
+        let to_write_error = |error| write_error(partial_path, &error);
         let mut target = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .open(partial_path)
             .await
-            .map_err(write_failed)?;
+            .map_err(to_write_error)?;
         let url_path = format!("/media/{from}/{}", file.id);
         let (mut received, mut digest) = (0, Context::new(&SHA256));
         let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
@@ -268,7 +270,7 @@ impl AccountClient {
                     target
                         .write_all(&bytes)
                         .await
-                        .map_err(|error| AttemptError::Fatal(write_failed(error)))?;
+                        .map_err(|error| AttemptError::Fatal(to_write_error(error)))?;
                     digest.update(&bytes);
                     received += bytes.len() as u64;
                     retries.reset();
@@ -280,8 +282,8 @@ impl AccountClient {
             retries.handle_result(result).await?;
         }
         // Errors from the last write surface only on flush.
-        target.flush().await.map_err(write_failed)?;
-        target.sync_all().await.map_err(write_failed)?;
+        target.flush().await.map_err(to_write_error)?;
+        target.sync_all().await.map_err(to_write_error)?;
         if digest.finish().as_ref() != file.digest {
             let reason = "the downloaded file does not match the digest in the message";
             return Err(ServerError::new(Code::Invalid, reason).into());
@@ -312,15 +314,15 @@ impl AccountClient {
         let request = request.body(Body::new(Full::new(body)));
         let request =
             request.map_err(|error| AttemptError::Fatal(Error::Invalid(error.to_string())))?;
-        let unreachable =
+        let to_retryable =
             |error: &dyn std::error::Error| AttemptError::Retryable(error.to_string());
         let exchange = async {
             let ready = std::future::poll_fn(|context| channel.poll_ready(context));
-            ready.await.map_err(|error| unreachable(&error))?;
+            ready.await.map_err(|error| to_retryable(&error))?;
             channel
                 .call(request)
                 .await
-                .map_err(|error| unreachable(&error))
+                .map_err(|error| to_retryable(&error))
         };
         let response = timeout(RESPONSE_TIMEOUT, exchange).await;
         let response = response.map_err(|_| retryable("the request timed out"))??;
@@ -384,16 +386,18 @@ impl RetryState {
     }
 }
 
-/// Validates the file id, which the sender of the message controls and which becomes part of URLs.
+/// Validates the file id, because it is controlled by the message's sender and becomes part of
+/// URLs.
 fn validate_id(file: &File) -> Result<(), Error> {
     let is_valid =
-        file.id.len() == ID_DIGITS && file.id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let invalid_id = || ServerError::new(Code::Invalid, "the message has no valid file id").into();
+        file.id.len() == FILE_ID_HEX_DIGITS && file.id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let invalid_id =
+        || ServerError::new(Code::Invalid, "missing or invalid file id in the message").into();
     is_valid.then_some(()).ok_or_else(invalid_id)
 }
 
 fn write_error(path: &Path, error: &std::io::Error) -> Error {
-    Error::Invalid(format!("cannot write {}: {error}", path.display()))
+    Error::Invalid(format!("failed to write {}: {error}", path.display()))
 }
 
 fn retryable(reason: &str) -> AttemptError {
@@ -403,14 +407,18 @@ fn retryable(reason: &str) -> AttemptError {
 fn parse_offset(response: &Response<Body>) -> Result<u64, AttemptError> {
     let offset = response.headers().get("upload-offset");
     let offset = offset.and_then(|offset| offset.to_str().ok()?.parse().ok());
-    offset.ok_or_else(|| retryable("the response has no valid Upload-Offset header"))
+    offset.ok_or_else(|| retryable("missing or invalid Upload-Offset header in the response"))
 }
 
 /// Reads the next chunk of an upload.
-async fn read_chunk(source: &mut tokio::fs::File, from: u64, size: u64) -> std::io::Result<Bytes> {
-    let remaining = usize::try_from(size - from).unwrap_or(CHUNK_BYTES);
+async fn read_chunk(
+    source: &mut tokio::fs::File,
+    offset: u64,
+    size: u64,
+) -> std::io::Result<Bytes> {
+    let remaining = usize::try_from(size - offset).unwrap_or(CHUNK_BYTES);
     let mut chunk = vec![0; remaining.min(CHUNK_BYTES)];
-    source.seek(SeekFrom::Start(from)).await?;
+    source.seek(SeekFrom::Start(offset)).await?;
     source.read_exact(&mut chunk).await?;
     Ok(chunk.into())
 }
@@ -439,10 +447,10 @@ fn truncate_name(name: &str) -> String {
 /// Returns a file name that cannot escape its directory or disguise its type.
 fn safe_file_name(name: &str) -> String {
     let base_name = name.rsplit(['/', '\\']).next().unwrap_or_default();
-    let cleaned = truncate_name(&sanitize_display_name(base_name));
-    match cleaned.trim_matches(['.', ' ']) {
+    let safe_name = truncate_name(&sanitize_display_name(base_name));
+    match safe_name.trim_matches(['.', ' ']) {
         "" => "file".to_owned(),
-        cleaned => cleaned.to_owned(),
+        safe_name => safe_name.to_owned(),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::message::{Cursor, Delivery, Incoming, LOST_RANGE_MIN};
 /// faulty.
 const SLACK_ENTRIES: usize = 64;
 
-/// Maximum number of seq jumps, caused by recoveries and restores, that a client tracks.
+/// Maximum number of seq jumps that a client tracks. Recoveries and restores make seqs jump.
 const JUMPS_MAX: usize = 16;
 
 /// A rollback to an earlier cursor, because a restore discarded the entries after it.
@@ -19,12 +19,12 @@ const JUMPS_MAX: usize = 16;
 pub(crate) struct Rewind {
     pub(crate) to: Cursor,
     /// The last seq of each discarded run of entries.
-    discarded: Vec<u64>,
+    discarded_run_ends: Vec<u64>,
 }
 
 impl Rewind {
     pub(crate) fn is_empty(&self) -> bool {
-        self.discarded.is_empty()
+        self.discarded_run_ends.is_empty()
     }
 
     pub(crate) fn has_discarded(&self, cursor: Cursor) -> bool {
@@ -32,7 +32,7 @@ impl Rewind {
             last.checked_sub(cursor.seq)
                 .is_some_and(|distance| distance < LOST_RANGE_MIN)
         };
-        cursor > self.to && self.discarded.iter().any(is_in_run)
+        cursor > self.to && self.discarded_run_ends.iter().any(is_in_run)
     }
 
     /// Maps a cursor in a discarded run to the rewind target. Other cursors are unchanged.
@@ -57,11 +57,16 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// `from` is the caller's stored cursor. `window`, in entries, determines the buffer limit.
-    pub(crate) fn new(from: Option<Cursor>, before_jumps: &[u64], window: usize) -> Self {
+    /// Creates an inbox that starts after `stored_cursor`, the last cursor that the caller has
+    /// stored. `window`, in entries, determines the buffer limit.
+    pub(crate) fn new(
+        stored_cursor: Option<Cursor>,
+        seqs_before_jumps: &[u64],
+        window: usize,
+    ) -> Self {
         Self {
-            received: from,
-            seqs_before_jumps: before_jumps.iter().copied().take(JUMPS_MAX).collect(),
+            received: stored_cursor,
+            seqs_before_jumps: seqs_before_jumps.iter().copied().take(JUMPS_MAX).collect(),
             buffered: VecDeque::new(),
             buffered_max: window.saturating_add(SLACK_ENTRIES).saturating_mul(2),
         }
@@ -72,7 +77,8 @@ impl Inbox {
         self.received = self.received.or(cursor);
     }
 
-    /// Clears the cursor after the server rejected it, so that the server's cursor applies.
+    /// Clears the cursor after the server has rejected it, so that the server's cursor is used
+    /// instead.
     pub(crate) fn reset(&mut self) {
         self.received = None;
     }
@@ -87,11 +93,14 @@ impl Inbox {
 
     /// Resumes from `to`. `stored` is the last cursor that the caller acknowledged.
     pub(crate) fn rewind(&mut self, to: Cursor, stored: Option<Cursor>) -> Rewind {
-        let discarded = self.received_seqs();
-        // A later restore may bring the discarded entries back.
+        let discarded_run_ends = self.received_seqs();
+        // Record the jump, because a later restore may bring the discarded entries back.
         self.record_jump(stored);
         self.received = Some(to);
-        Rewind { to, discarded }
+        Rewind {
+            to,
+            discarded_run_ends,
+        }
     }
 
     /// Buffers the entries of a frame.
@@ -101,16 +110,16 @@ impl Inbox {
     /// window allows.
     pub(crate) fn handle_entries(&mut self, frame: v1::Entries) -> Result<(), &'static str> {
         let incarnation = frame.incarnation;
-        let own = frame.own;
+        let own_ranges = frame.own;
         let mut skipped = frame.skipped.into_iter().peekable();
         for entry in frame.entries {
             while let Some(range) = skipped.next_if(|range| range.first < entry.seq) {
-                self.push_skipped(incarnation, range, own.contains(&range));
+                self.push_skipped(incarnation, range, own_ranges.contains(&range));
             }
             self.push_entry(incarnation, entry);
         }
         for range in skipped {
-            self.push_skipped(incarnation, range, own.contains(&range));
+            self.push_skipped(incarnation, range, own_ranges.contains(&range));
         }
         if self.buffered.len() > self.buffered_max {
             return Err("the server sent more entries than the window allows");
@@ -192,9 +201,9 @@ impl Inbox {
         self.buffered.push_back(incoming);
     }
 
-    fn record_jump(&mut self, from: Option<Cursor>) {
-        if let Some(from) = from {
-            self.seqs_before_jumps.push_front(from.seq);
+    fn record_jump(&mut self, cursor_before_jump: Option<Cursor>) {
+        if let Some(cursor_before_jump) = cursor_before_jump {
+            self.seqs_before_jumps.push_front(cursor_before_jump.seq);
             self.seqs_before_jumps.truncate(JUMPS_MAX);
         }
     }
@@ -225,8 +234,8 @@ mod tests {
         }
     }
 
-    /// Drains the inbox into a string such as `"3 c4 s5-6 o7-7 m8-8"`: entry 3, copy 4, 5 to 6
-    /// skipped, 7 sent by this device, 8 missing.
+    /// Drains the inbox into a string such as `"3 c4 s5-6 o7-7 m8-8"`, which means: entry 3 was
+    /// delivered, 4 is a copy, 5 to 6 were skipped, 7 was sent by this device, and 8 is missing.
     fn drain(inbox: &mut Inbox) -> String {
         let mut labels = Vec::new();
         while let Some(incoming) = inbox.pop() {
@@ -261,7 +270,7 @@ mod tests {
         for seqs in [&[1, 2, 3][..], &[2, 3, 4], &[3, 4]] {
             inbox
                 .handle_entries(frame(1, seqs, &[]))
-                .expect("within the window");
+                .expect("the entries should fit in the window");
         }
         assert_eq!(drain(&mut inbox), "3 4");
     }
@@ -271,12 +280,12 @@ mod tests {
         let mut inbox = inbox(cursor_at(1, 2));
         inbox
             .handle_entries(frame(1, &[5, 8], &[(1, 4), (6, 7), (9, 9)]))
-            .expect("within the window");
+            .expect("the entries should fit in the window");
         assert_eq!(drain(&mut inbox), "s3-4 5 s6-7 8 s9-9");
     }
 
-    /// Copies and notices must not be mistaken for incoming messages, nor the device's own messages
-    /// for lost ones.
+    /// Copies and notices must not be mistaken for incoming messages, and the device's own messages
+    /// must not be mistaken for lost ones.
     #[test]
     fn distinguishes_copies_notices_and_own_messages() {
         let mut inbox = inbox(cursor_at(1, 2));
@@ -296,7 +305,9 @@ mod tests {
         for (entry, envelope) in frame.entries.iter_mut().zip(envelopes) {
             entry.envelope = Some(envelope);
         }
-        inbox.handle_entries(frame).expect("within the window");
+        inbox
+            .handle_entries(frame)
+            .expect("the entries should fit in the window");
         assert_eq!(drain(&mut inbox), "o3-3 4 c5 n6 s7-7");
     }
 
@@ -305,7 +316,7 @@ mod tests {
         let mut inbox = inbox(cursor_at(1, 2));
         inbox
             .handle_entries(frame(1, &[5], &[]))
-            .expect("within the window");
+            .expect("the entries should fit in the window");
         assert_eq!(drain(&mut inbox), "m3-4 5");
     }
 
@@ -314,13 +325,13 @@ mod tests {
         let mut inbox = inbox(cursor_at(1, 200));
         inbox
             .handle_entries(frame(2, &[7], &[]))
-            .expect("within the window");
+            .expect("the entries should fit in the window");
         inbox
             .handle_entries(frame(1, &[201], &[]))
-            .expect("dropped");
+            .expect("entries from an old incarnation should be dropped without an error");
         inbox
             .handle_entries(frame(2, &[8], &[]))
-            .expect("within the window");
+            .expect("the entries should fit in the window");
         assert_eq!(drain(&mut inbox), "7 8");
     }
 
@@ -331,7 +342,7 @@ mod tests {
         let receive = |inbox: &mut Inbox, seqs: &[u64], jump| {
             inbox
                 .handle_entries(frame(1, seqs, &[(4, jump)]))
-                .expect("within the window");
+                .expect("the entries should fit in the window");
         };
         receive(&mut inbox, &[3, first + 1], first);
         assert_eq!(inbox.received_seqs(), [first + 1, 3]);
@@ -340,8 +351,9 @@ mod tests {
         let rewind = inbox.rewind(cursor_at(1, 3), Some(cursor_at(1, 2)));
         receive(&mut inbox, &[3, second + 1], second);
         assert_eq!(drain(&mut inbox), format!("s4-{second} {}", second + 1));
-        let mapped = [2, first, first + 1, second + 1].map(|seq| rewind.map(cursor_at(1, seq)).seq);
-        assert_eq!(mapped, [2, 3, 3, second + 1]);
+        let mapped_seqs =
+            [2, first, first + 1, second + 1].map(|seq| rewind.map(cursor_at(1, seq)).seq);
+        assert_eq!(mapped_seqs, [2, 3, 3, second + 1]);
     }
 
     #[test]

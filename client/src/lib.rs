@@ -1,24 +1,27 @@
 //! The Rust client library for Roost.
 //!
 //! [`Client::connect`] spawns one background task, which maintains a session with the cluster for
-//! the lifetime of the client. It reconnects to any server in the list and resends all pending
-//! messages in order, with the same ids. The handle returned by [`Client::send`] resolves when the
-//! message is accepted (fsynced on a majority of the recipient's shard) or permanently rejected;
-//! retryable rejections are retried automatically. [`Client::entries`] yields each queue entry
-//! once. [`Client::ack`] reports to the server which entries the caller has stored. [`Accounts`]
-//! registers users and devices, and [`AccountClient`] manages a device's account.
+//! the lifetime of the client. If the connection is lost, the task reconnects to any server in the
+//! list and resends all pending messages in order, with the same ids. The handle returned by
+//! [`Client::send`] resolves when the message is accepted (fsynced on a majority of the replicas of
+//! the recipient's shard) or permanently rejected; retryable rejections are retried automatically.
+//! [`Client::entries`] yields each queue entry once. [`Client::ack`] reports to the server which
+//! entries the caller has stored. [`Accounts`] registers users and devices, and [`AccountClient`]
+//! manages a device's account.
 //!
-//! For the lifetime of the process, the client guarantees per-conversation ordering, one response
-//! per message, and that each entry is yielded once. It never drops anything silently, never
-//! retries with a different id, and stores nothing on disk except [`Credentials`].
+//! For the lifetime of the process, the client guarantees that messages stay in order within a
+//! conversation, that each message gets one response, and that each entry is yielded once. It never
+//! drops anything silently, never retries with a different id, and stores nothing on disk except
+//! [`Credentials`].
 //!
-//! Memory is bounded. [`Options`] limits the number of pending messages, in total and per
-//! conversation; the server's welcome limits the number in flight. A stalled conversation uses only
-//! its own share, and stalled conversations have a separate combined limit.
+//! Memory use is bounded. [`Options`] limits the number of pending messages, in total and per
+//! conversation; the server's welcome limits the number of messages in flight. A stalled
+//! conversation cannot exceed its own share of the limit, and all stalled conversations together
+//! have a separate limit.
 //!
-//! Internally, the session state is sans-I/O and driven only by frames and time (`state`, composed
-//! of `pipeline`, `inbox`, `acks`, `read_marks`, `receipts` and `ephemeral`). `driver` owns the
-//! task, the connection and the clock.
+//! Internally, the session state machine is sans-I/O and driven only by frames and time
+//! (`state_machine`, composed of `pipeline`, `inbox`, `acks`, `read_marks`, `receipts` and
+//! `ephemeral`). `driver` owns the task, the connection and the clock.
 
 mod accounts;
 mod acks;

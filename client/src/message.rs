@@ -75,7 +75,8 @@ pub struct SendResult {
     /// - `POSITION_TAKEN`: the server processed the message, but no longer has the result.
     /// - `INTERNAL`: the server failed. The message may have been accepted.
     pub error: Option<ServerError>,
-    /// Number of the watch during which the message was last sent, or 0 if no watch was active.
+    /// Number of the watch (the period in which the server pushes receipts) during which the
+    /// message was last sent, or 0 if no watch was active.
     pub(crate) watch: u64,
 }
 
@@ -323,16 +324,16 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
                 format_device(&device)
             )
         }
-        Ok(Some(NoticeKind::ContactChanged(changed))) => format_contact_notice(&changed),
-        Ok(Some(NoticeKind::BlockChanged(changed))) => {
-            if changed.blocked {
-                format!("{} is blocked", changed.user)
+        Ok(Some(NoticeKind::ContactChanged(change))) => format_contact_notice(&change),
+        Ok(Some(NoticeKind::BlockChanged(change))) => {
+            if change.blocked {
+                format!("{} is blocked", change.user)
             } else {
-                format!("{} is no longer blocked", changed.user)
+                format!("{} is no longer blocked", change.user)
             }
         }
-        Ok(Some(NoticeKind::GroupChanged(changed))) => format_group_notice(&changed),
-        Ok(Some(NoticeKind::LockChanged(changed))) => format_lock_notice(&changed),
+        Ok(Some(NoticeKind::GroupChanged(change))) => format_group_notice(&change),
+        Ok(Some(NoticeKind::LockChanged(change))) => format_lock_notice(&change),
         Ok(Some(NoticeKind::Read(read))) => {
             let device = envelope.device;
             format!("your device {device} read the messages from {}", read.from)
@@ -344,18 +345,20 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
                 undelivered.id
             )
         }
-        Ok(None) | Err(_) => "an account notice that this version does not support".to_owned(),
+        Ok(None) | Err(_) => {
+            "unsupported account notice (not recognized by this version)".to_owned()
+        }
     }
 }
 
-fn format_lock_notice(changed: &v1::LockNotice) -> String {
-    let actor = match changed.device {
+fn format_lock_notice(notice: &v1::LockNotice) -> String {
+    let actor = match notice.device {
         0 => "an administrator".to_owned(),
-        device => format!("device {device} ({})", changed.name),
+        device => format!("device {device} ({})", notice.name),
     };
-    if changed.is_set {
+    if notice.is_set {
         format!(
-            "{actor} set a registration lock: soon its code will be required to register your \
+            "{actor} set a registration lock: its code will soon be required to register your \
              number. If this was not you, remove the device and the lock now, or register your \
              number again"
         )
@@ -364,20 +367,20 @@ fn format_lock_notice(changed: &v1::LockNotice) -> String {
     }
 }
 
-fn format_group_notice(changed: &v1::GroupNotice) -> String {
+fn format_group_notice(notice: &v1::GroupNotice) -> String {
     let v1::GroupNotice {
         group,
         name,
         by: actor,
         ..
-    } = changed;
+    } = notice;
     let mut text = format!("{actor} updated the group {name} ({group})");
-    for (label, users) in [("added", &changed.added), ("removed", &changed.removed)] {
+    for (label, users) in [("added", &notice.added), ("removed", &notice.removed)] {
         if !users.is_empty() {
             text += &format!(", {label}: {}", users.join(", "));
         }
     }
-    let roles = changed.roles.iter();
+    let roles = notice.roles.iter();
     let roles =
         roles.map(|member| format!(", {} is now {}", member.user, role_name(member.role())));
     text + &roles.collect::<String>()
@@ -393,9 +396,9 @@ pub fn role_name(role: v1::GroupRole) -> &'static str {
     }
 }
 
-fn format_contact_notice(changed: &v1::ContactNotice) -> String {
-    let user = changed.contact.as_ref().map_or("", |contact| &contact.user);
-    match changed.action() {
+fn format_contact_notice(notice: &v1::ContactNotice) -> String {
+    let user = notice.contact.as_ref().map_or("", |contact| &contact.user);
+    match notice.action() {
         v1::Subscription::Subscribe => format!("{user} wants to see when you are online"),
         v1::Subscription::Subscribed => format!("{user} is sharing their presence with you"),
         v1::Subscription::Unsubscribe => {
@@ -423,8 +426,8 @@ pub struct Receipt {
     pub up_to_seq: u64,
     /// Inclusive seq ranges that the receipt covers, as an alternative to `up_to_seq`.
     pub ranges: Vec<(u64, u64)>,
-    /// Inclusive seq ranges that the server lost; accompanies `up_to_seq`. Their messages count as
-    /// expired unless they were already delivered.
+    /// Inclusive seq ranges that the server lost. Sent together with `up_to_seq`. Messages in these
+    /// ranges count as expired unless they were already delivered.
     pub lost: Vec<(u64, u64)>,
 }
 

@@ -20,16 +20,16 @@ pub struct Options {
     pub trust: Trust,
     /// Credentials of the connecting device.
     pub credentials: Credentials,
-    /// If set, the client receives the device's queue. A newer attachment of the same device
-    /// displaces an older one.
+    /// If set, the client receives the entries in the device's queue. A newer attachment of the
+    /// same device displaces an older one.
     pub attach: Option<AttachOptions>,
-    /// For applications that persist their cursor: the seq stored before each
+    /// For applications that persist their cursor: the last seq stored before each
     /// [`Incoming::Skipped`](crate::Incoming::Skipped) range of at least
     /// [`LOST_RANGE_MIN`](crate::LOST_RANGE_MIN) seqs, newest first. If the server is restored
-    /// twice, these prevent redelivery of entries from before the first restore. May be empty.
+    /// twice, these seqs prevent redelivery of entries from before the first restore. May be empty.
     pub seqs_before_jumps: Vec<u64>,
-    /// Whether to receive receipts as they arrive. Watching neither displaces another session nor
-    /// moves a cursor.
+    /// Whether to receive receipts as they arrive. Watching does not displace another session or
+    /// advance a cursor.
     pub watch: bool,
     /// Name and version of the client software, reported to the operator.
     pub user_agent: String,
@@ -44,19 +44,19 @@ pub struct Options {
     /// 4,096.
     pub stalled_max: usize,
     /// Maximum number of concurrent [`wait_status`](crate::Client::wait_status) calls. Further
-    /// calls first wait for capacity. Default: 16,384.
+    /// calls wait until capacity is available. Default: 16,384.
     pub status_waits_max: usize,
     /// Maximum number of concurrent `wait_status` calls for messages to one recipient. Default:
     /// 4,096.
     pub conversation_status_waits_max: usize,
     /// Timeout for a connection attempt, including the session handshake. Default: 3 s.
     pub connect_timeout: Duration,
-    /// Time without a frame from the server after which the client sends a ping. Default: 2 s.
+    /// The client sends a ping if it receives nothing from the server for this long. Default: 2 s.
     pub ping_interval: Duration,
-    /// Time without a frame from the server, or spent in system sleep, after which the client drops
-    /// the connection. Must be longer than `ping_interval`. Default: 5 s.
+    /// The client drops the connection if it receives nothing from the server for this long, or if
+    /// the system sleeps for this long. Must be longer than `ping_interval`. Default: 5 s.
     pub idle_timeout: Duration,
-    /// Time without a response, while messages are in flight, after which the client reconnects.
+    /// The client reconnects if messages are in flight and no response arrives for this long.
     /// Default: 30 s.
     pub response_timeout: Duration,
     /// Delay after the first failure. It doubles with each further failure, with jitter, up to
@@ -104,7 +104,7 @@ impl Options {
         }
     }
 
-    /// Enables receiving the device's queue.
+    /// Enables receiving entries from the device's queue.
     #[must_use]
     pub fn attach(self, attach: AttachOptions) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl Options {
     }
 }
 
-/// Options for receiving the device's queue.
+/// Options for receiving entries from the device's queue.
 #[derive(Clone, Copy, Debug)]
 pub struct AttachOptions {
     /// Cursor up to which the caller has stored all entries. `None` starts at the server's cursor
@@ -178,8 +178,8 @@ pub struct SendOptions {
     pub id: Option<String>,
     /// Type of the body. Default: [`Kind::Text`].
     pub kind: Kind,
-    /// Time to live of the undelivered message, with millisecond precision. `None` uses the
-    /// server's default.
+    /// Time after which the message expires if it is still undelivered, with millisecond precision.
+    /// `None` uses the server's default.
     pub ttl: Option<Duration>,
     /// Whether to send push notifications to the recipient's devices immediately, even if they were
     /// already notified. Intended for calls; combine it with a short `ttl`.
@@ -222,7 +222,8 @@ impl SendOptions {
         Self { kind, ..self }
     }
 
-    /// Sets the time to live of the undelivered message, with millisecond precision.
+    /// Sets the time after which the message expires if it is still undelivered, with millisecond
+    /// precision.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Minimum number of tracked conversations before idle ones are swept.
-const SWEEP_MIN: usize = 64;
+const SWEEP_THRESHOLD_MIN: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct PendingLimiter {
@@ -21,30 +21,31 @@ pub(crate) struct PendingLimiter {
 struct Conversations {
     /// Per-conversation semaphores. Each lives as long as its conversation holds or waits for a
     /// permit.
-    shares: HashMap<Box<str>, Weak<Semaphore>>,
-    sweep_at: usize,
+    semaphores: HashMap<Box<str>, Weak<Semaphore>>,
+    sweep_threshold: usize,
 }
 
 /// Capacity for one request, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    slot: OwnedSemaphorePermit,
+    global_permit: OwnedSemaphorePermit,
     stalled: Arc<Semaphore>,
-    _share: OwnedSemaphorePermit,
+    _conversation_permit: OwnedSemaphorePermit,
 }
 
 impl Permit {
-    /// Counts the permit against the limit for stalled conversations instead of the total limit, if
-    /// the former has capacity. Called when the conversation stalls.
+    /// Moves the permit from the total limit to the limit for stalled conversations, if that limit
+    /// has capacity. Called when the conversation stalls.
     pub(crate) fn mark_stalled(&mut self) {
-        if let Ok(slot) = Arc::clone(&self.stalled).try_acquire_owned() {
-            self.slot = slot;
+        if let Ok(global_permit) = Arc::clone(&self.stalled).try_acquire_owned() {
+            self.global_permit = global_permit;
         }
     }
 }
 
 impl PendingLimiter {
-    /// `stalled_max` is the limit for stalled conversations, in addition to `max`.
+    /// Creates a limiter. `stalled_max` is the limit for stalled conversations, in addition to
+    /// `max`.
     pub(crate) fn new(max: usize, conversation_max: usize, stalled_max: usize) -> Self {
         let max = max.min(Semaphore::MAX_PERMITS);
         let stalled_max = stalled_max.min(Semaphore::MAX_PERMITS);
@@ -53,24 +54,24 @@ impl PendingLimiter {
             stalled: Arc::new(Semaphore::new(stalled_max)),
             conversation_max: conversation_max.min(max),
             conversations: Mutex::new(Conversations {
-                shares: HashMap::new(),
-                sweep_at: SWEEP_MIN,
+                semaphores: HashMap::new(),
+                sweep_threshold: SWEEP_THRESHOLD_MIN,
             }),
         }
     }
 
     /// Waits for a permit. The per-conversation permit is acquired first, so that a caller waiting
-    /// for it takes no capacity from other conversations.
+    /// for it does not take capacity from other conversations.
     pub(crate) async fn acquire(&self, conversation: &str) -> Result<Permit, AcquireError> {
-        let share = self
+        let conversation_permit = self
             .conversation_semaphore(conversation)
             .acquire_owned()
             .await?;
-        let slot = Arc::clone(&self.total).acquire_owned().await?;
+        let global_permit = Arc::clone(&self.total).acquire_owned().await?;
         Ok(Permit {
-            slot,
+            global_permit,
             stalled: Arc::clone(&self.stalled),
-            _share: share,
+            _conversation_permit: conversation_permit,
         })
     }
 
@@ -79,24 +80,25 @@ impl PendingLimiter {
             .conversations
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let existing = conversations.shares.get(conversation);
-        if let Some(share) = existing.and_then(Weak::upgrade) {
-            return share;
+        let existing = conversations.semaphores.get(conversation);
+        if let Some(semaphore) = existing.and_then(Weak::upgrade) {
+            return semaphore;
         }
         conversations.sweep();
-        let share = Arc::new(Semaphore::new(self.conversation_max));
-        let weak = Arc::downgrade(&share);
-        conversations.shares.insert(conversation.into(), weak);
-        share
+        let semaphore = Arc::new(Semaphore::new(self.conversation_max));
+        let weak = Arc::downgrade(&semaphore);
+        conversations.semaphores.insert(conversation.into(), weak);
+        semaphore
     }
 }
 
 impl Conversations {
     /// Removes idle conversations whenever the map has doubled in size since the last sweep.
     fn sweep(&mut self) {
-        if self.shares.len() >= self.sweep_at {
-            self.shares.retain(|_, share| share.strong_count() > 0);
-            self.sweep_at = SWEEP_MIN.max(2 * self.shares.len());
+        if self.semaphores.len() >= self.sweep_threshold {
+            self.semaphores
+                .retain(|_, semaphore| semaphore.strong_count() > 0);
+            self.sweep_threshold = SWEEP_THRESHOLD_MIN.max(2 * self.semaphores.len());
         }
     }
 }
@@ -111,7 +113,7 @@ mod tests {
         limiter
             .acquire(conversation)
             .now_or_never()
-            .map(|permit| permit.expect("never closed"))
+            .map(|permit| permit.expect("the semaphore is never closed"))
     }
 
     /// A conversation that has exhausted its share waits, while others proceed. Released capacity
@@ -124,7 +126,7 @@ mod tests {
         assert!(first.is_some() && second.is_some());
         assert!(
             try_acquire(&limiter, "bob").is_none(),
-            "the conversation's share is exhausted"
+            "the conversation's share should be exhausted"
         );
         let others: Vec<_> = ["carol", "dave", "erin"]
             .map(|to| try_acquire(&limiter, to))
@@ -132,7 +134,7 @@ mod tests {
         assert!(others.iter().all(Option::is_some));
         assert!(
             try_acquire(&limiter, "frank").is_none(),
-            "the total limit is five"
+            "the total limit should be exhausted"
         );
         drop(first);
         assert!(try_acquire(&limiter, "bob").is_some());
@@ -145,18 +147,18 @@ mod tests {
         let limiter = PendingLimiter::new(2, 2, 3);
         let mut stalled = Vec::new();
         for to in ["bob", "carol", "dave"] {
-            let mut permit = try_acquire(&limiter, to).expect("room");
+            let mut permit = try_acquire(&limiter, to).expect("capacity should be available");
             permit.mark_stalled();
             permit.mark_stalled();
             stalled.push(permit);
         }
-        let mut erin = try_acquire(&limiter, "erin").expect("room");
+        let mut erin = try_acquire(&limiter, "erin").expect("capacity should be available");
         erin.mark_stalled();
         let frank = try_acquire(&limiter, "frank");
         assert!(frank.is_some());
         assert!(
             try_acquire(&limiter, "grace").is_none(),
-            "the stalled limit is full, so Erin keeps a regular permit"
+            "Erin should keep a regular permit while the stalled limit is exhausted"
         );
         stalled.pop();
         erin.mark_stalled();
@@ -167,12 +169,15 @@ mod tests {
     fn sweeps_idle_conversations() {
         let limiter = PendingLimiter::new(10, 2, 0);
         let held_permit = try_acquire(&limiter, "kept");
-        for number in 0..10 * SWEEP_MIN {
+        for number in 0..10 * SWEEP_THRESHOLD_MIN {
             assert!(try_acquire(&limiter, &number.to_string()).is_some());
         }
-        let conversations = limiter.conversations.lock().expect("not poisoned");
-        assert!(conversations.shares.len() <= SWEEP_MIN);
-        assert!(conversations.shares.contains_key("kept"));
+        let conversations = limiter
+            .conversations
+            .lock()
+            .expect("the lock should not be poisoned");
+        assert!(conversations.semaphores.len() <= SWEEP_THRESHOLD_MIN);
+        assert!(conversations.semaphores.contains_key("kept"));
         drop((conversations, held_permit));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Pipeline {
     /// Producer id for new conversations.
     producer_id: u64,
     backoff: Backoff,
-    pending: usize,
+    pending_count: usize,
     /// The server's body size limit. Known after the first handshake.
     body_bytes_max: Option<usize>,
 }
@@ -42,7 +42,7 @@ impl Pipeline {
             scheduler: RoundRobin::default(),
             producer_id: generate_producer_id(),
             backoff,
-            pending: 0,
+            pending_count: 0,
             body_bytes_max: None,
         }
     }
@@ -53,7 +53,7 @@ impl Pipeline {
     pub(crate) fn set_body_limit(&mut self, bytes_max: usize) {
         self.body_bytes_max = Some(bytes_max);
         for conversation in self.conversations.values_mut() {
-            self.pending -= conversation.reject_unsent_above(bytes_max);
+            self.pending_count -= conversation.reject_oversized_unsent(bytes_max);
         }
     }
 
@@ -75,16 +75,16 @@ impl Pipeline {
             .body_bytes_max
             .is_some_and(|max| message.body.len() > max)
         {
-            // The message takes no position, so it does not block later ones.
+            // The message is not assigned a position, so it does not block later messages.
             let _ = reply.send(Ok(too_large_response(message)));
             return;
         }
         conversation.push(message, reply, permit);
-        self.pending += 1;
+        self.pending_count += 1;
         self.enqueue(&to);
     }
 
-    /// Returns the next message to send, if any, and counts it in `window`.
+    /// Returns the next message to send, if any, and counts it against `window`.
     pub(crate) fn next(
         &mut self,
         now: Instant,
@@ -134,8 +134,8 @@ impl Pipeline {
             return ResponseOutcome::Stale;
         };
         let outcome = conversation.handle_response(response, now);
-        if outcome == ResponseOutcome::Settled {
-            self.pending -= 1;
+        if outcome == ResponseOutcome::Completed {
+            self.pending_count -= 1;
         }
         if let Some(until) = conversation.resume_at() {
             self.scheduler.pause(&to, until.unwrap_or(now));
@@ -167,7 +167,7 @@ impl Pipeline {
             conversation.fail(error);
         }
         self.scheduler.clear();
-        self.pending = 0;
+        self.pending_count = 0;
     }
 
     fn shared_key(&self, to: &str) -> Option<Arc<str>> {
@@ -195,7 +195,7 @@ impl Pipeline {
     /// Evicts idle conversations. An evicted conversation restarts with a new producer id, because
     /// its positions are lost.
     fn evict_idle(&mut self) {
-        if self.conversations.len() < IDLE_CONVERSATIONS_MAX.max(2 * self.pending) {
+        if self.conversations.len() < IDLE_CONVERSATIONS_MAX.max(2 * self.pending_count) {
             return;
         }
         self.conversations

@@ -1,4 +1,4 @@
-//! Read marks. Each conversation has at most one in flight, and a mark is sent only after the
+//! Read marks. Each conversation has at most one mark in flight, and a mark is sent only after the
 //! acknowledgment up to its cursor is committed.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 
 #[derive(Debug)]
 pub(crate) struct ReadMarks {
-    /// Conversations with pending marks. Each mark holds a permit, which bounds their number.
+    /// Conversations with pending marks. Each mark holds a permit, which limits the number of
+    /// marks.
     conversations: BTreeMap<String, Conversation>,
     backoff: Backoff,
 }
@@ -43,8 +44,8 @@ impl Conversation {
     /// Returns the highest pending mark that can be sent.
     fn highest_sendable(&self, committed: Option<Cursor>) -> Option<&PendingMark> {
         let pending = self.pending.iter();
-        let sendable = pending.filter(|mark| Some(mark.up_to) <= committed);
-        sendable.max_by_key(|mark| mark.up_to)
+        let sendable_marks = pending.filter(|mark| Some(mark.up_to) <= committed);
+        sendable_marks.max_by_key(|mark| mark.up_to)
     }
 
     fn has_next(&self, committed: Option<Cursor>, now: Instant) -> bool {
@@ -129,29 +130,32 @@ impl ReadMarks {
         let Some(conversation) = self.conversations.get_mut(&response.from) else {
             return;
         };
-        let Some(requested) = conversation.in_flight.take() else {
+        let Some(requested_cursor) = conversation.in_flight.take() else {
             return;
         };
         match response.error.map(ServerError::from) {
             None => {
                 conversation.not_before = None;
                 conversation.backoff.reset();
-                let up_to = response.up_to.map_or(requested, Cursor::from);
-                conversation.complete(requested, &Ok(up_to));
+                let up_to = response.up_to.map_or(requested_cursor, Cursor::from);
+                conversation.complete(requested_cursor, &Ok(up_to));
             }
             Some(rejection) if rejection.retryable => {
                 let delay = conversation.backoff.next_delay();
                 let delay = delay.max(rejection.retry_after.unwrap_or_default());
                 conversation.not_before = Some(now + delay);
             }
-            Some(rejection) => conversation.complete(requested, &Err(Error::Rejected(rejection))),
+            Some(rejection) => {
+                conversation.complete(requested_cursor, &Err(Error::Rejected(rejection)))
+            }
         }
         if conversation.pending.is_empty() {
             self.conversations.remove(&response.from);
         }
     }
 
-    /// Moves marks that point to discarded entries back to the last remaining entry.
+    /// Moves marks that point to discarded entries back to the last entry that survived the
+    /// restore.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         if rewind.is_empty() {
             return;

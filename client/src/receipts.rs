@@ -1,12 +1,13 @@
-//! Tracks messages whose delivery status a caller is waiting for. Receipts resolve the waits. If
-//! receipts may have been missed, the client queries the status by message id and message ref
-//! (`Send.status_of`).
+//! Tracks messages whose delivery status a caller is waiting for. Incoming receipts complete these
+//! waits. If receipts may have been missed, the client queries the status by message id and message
+//! ref (`Send.status_of`).
 //!
-//! The server pushes receipts from each `Watching` frame until the connection ends. This period is
-//! a *watch*. A receipt can arrive before the response to its message, so the receipts of the
-//! current watch are retained, up to a limit, and a message sent during this watch needs no query.
-//! All other messages are queried, and receipts are ignored for them until the response arrives,
-//! because a receipt does not cover messages that were already reported as expired.
+//! The server pushes receipts from the time it sends a `Watching` frame until the connection ends.
+//! This period is called a *watch*. A receipt can arrive before the response to its message, so the
+//! client retains the receipts of the current watch, up to a limit. A message sent during the
+//! current watch therefore does not need a query. The status of every other message is queried.
+//! Until the response to that query arrives, receipts are not applied to the message, because a
+//! receipt does not cover messages that were already reported as expired.
 
 use std::collections::HashMap;
 
@@ -33,7 +34,7 @@ pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 #[derive(Debug)]
 pub(crate) struct ReceiptTracker {
     /// Tracked messages, by (recipient, id).
-    tracked: HashMap<(String, String), TrackedMessage>,
+    tracked_messages: HashMap<(String, String), TrackedMessage>,
     queries: StatusQueries,
     /// Receipts of the current watch, by (peer, incarnation).
     watermarks: HashMap<(String, u64), Watermarks>,
@@ -76,7 +77,7 @@ impl Watermarks {
 impl ReceiptTracker {
     pub(crate) fn new(backoff: Backoff) -> Self {
         Self {
-            tracked: HashMap::new(),
+            tracked_messages: HashMap::new(),
             queries: StatusQueries::new(backoff),
             watermarks: HashMap::new(),
             watch: 0,
@@ -89,7 +90,8 @@ impl ReceiptTracker {
         if self.watching { self.watch } else { 0 }
     }
 
-    /// Registers a waiter that resolves once the message has reached `status` or never will.
+    /// Registers a waiter that resolves once the message has reached `status` or can no longer
+    /// reach it.
     pub(crate) fn wait(
         &mut self,
         result: SendResult,
@@ -98,17 +100,17 @@ impl ReceiptTracker {
         permit: Permit,
     ) {
         let key = (result.to.clone(), result.id.clone());
-        let covered = self.watching && result.watch == self.watch;
+        let is_covered = self.watching && result.watch == self.watch;
         let tracked = self
-            .tracked
+            .tracked_messages
             .entry(key.clone())
             .or_insert_with(|| TrackedMessage {
                 result: result.clone(),
                 waiters: Vec::new(),
                 is_covered: false,
             });
-        tracked.is_covered |= covered;
-        let covered = tracked.is_covered;
+        tracked.is_covered |= is_covered;
+        let is_covered = tracked.is_covered;
         if result.status as i32 > tracked.result.status as i32 {
             tracked.result = result;
         }
@@ -117,19 +119,19 @@ impl ReceiptTracker {
         advance_status(tracked, status);
         if tracked.waiters.is_empty() {
             self.remove(&key);
-        } else if !covered {
+        } else if !is_covered {
             self.queries.push(&key.0, &key.1);
         }
     }
 
-    /// Starts a new watch, and queries every tracked message.
-    pub(crate) fn watching(&mut self) {
+    /// Starts a new watch, and queries the status of every tracked message.
+    pub(crate) fn on_watching(&mut self) {
         self.watch += 1;
         self.watching = true;
         self.reset_watermarks();
     }
 
-    /// Handles missed or discarded receipts like the start of a new watch.
+    /// Handles missed or discarded receipts in the same way as the start of a new watch.
     pub(crate) fn on_receipts_missed(&mut self) {
         self.watch += 1;
         self.reset_watermarks();
@@ -156,16 +158,16 @@ impl ReceiptTracker {
         watermarks
             .ranges
             .extend(ranges.map(|range| (*range, receipt.status)));
-        let overflow = watermarks.ranges.len() > RANGES_MAX;
+        let is_over_limit = watermarks.ranges.len() > RANGES_MAX;
         self.resolve_waiters(receipt);
-        if overflow {
+        if is_over_limit {
             self.on_receipts_missed();
         }
     }
 
     fn resolve_waiters(&mut self, receipt: &Receipt) {
         let mut resolved_keys = Vec::new();
-        for (key, tracked) in &mut self.tracked {
+        for (key, tracked) in &mut self.tracked_messages {
             if key.0 != receipt.peer {
                 continue;
             }
@@ -187,7 +189,7 @@ impl ReceiptTracker {
         self.queries.next_deadline()
     }
 
-    /// Returns the next status query, if any, and counts it in `window`.
+    /// Returns the next status query, if any, and counts it against `window`.
     pub(crate) fn next(
         &mut self,
         now: Instant,
@@ -200,7 +202,7 @@ impl ReceiptTracker {
         let (to, id) = self.queries.next(now, self.watch, window, is_being_sent)?;
         let key = (to.to_string(), id);
         let message_ref = self
-            .tracked
+            .tracked_messages
             .get(&key)?
             .result
             .message_ref
@@ -227,7 +229,7 @@ impl ReceiptTracker {
     ) -> Option<ServerError> {
         let key = (response.to.clone(), response.id.clone());
         let watch = self.queries.take_in_flight(&key.0, &key.1)?;
-        let Some(tracked) = self.tracked.get_mut(&key) else {
+        let Some(tracked) = self.tracked_messages.get_mut(&key) else {
             // A receipt has already resolved the message.
             self.queries.reset_backoff(&key.0);
             return None;
@@ -273,13 +275,13 @@ impl ReceiptTracker {
         self.watching = false;
         self.queries.clear();
         self.watermarks.clear();
-        for tracked in self.tracked.values_mut() {
+        for tracked in self.tracked_messages.values_mut() {
             tracked.is_covered = false;
         }
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
-        for (_, tracked) in self.tracked.drain() {
+        for (_, tracked) in self.tracked_messages.drain() {
             for (_, reply, _) in tracked.waiters {
                 let _ = reply.send(Err(error.clone()));
             }
@@ -289,14 +291,14 @@ impl ReceiptTracker {
 
     fn reset_watermarks(&mut self) {
         self.watermarks.clear();
-        for ((to, id), tracked) in &mut self.tracked {
+        for ((to, id), tracked) in &mut self.tracked_messages {
             tracked.is_covered = false;
             self.queries.push(to, id);
         }
     }
 
     fn remove(&mut self, key: &(String, String)) {
-        self.tracked.remove(key);
+        self.tracked_messages.remove(key);
         self.queries.cancel(&key.0, &key.1);
     }
 }
@@ -318,8 +320,8 @@ fn status_from_receipts(
         .unwrap_or(Status::Accepted)
 }
 
-/// Advances the status and resolves waiters. A status never regresses: accepted, delivered, read.
-/// Expired is final.
+/// Advances the status and resolves waiters. The status only moves forward, from accepted to
+/// delivered to read. Expired is final.
 fn advance_status(tracked: &mut TrackedMessage, status: Status) {
     // A message that was delivered before the server lost it stays delivered.
     let is_delivered = matches!(tracked.result.status, Status::Delivered | Status::Read);

@@ -26,8 +26,9 @@ impl RoundRobin {
     }
 
     /// Returns whether any queued conversation has something to send and capacity in the window.
-    /// Dequeues conversations at the front that cannot send. The caller must enqueue them again
-    /// once they can: after a response, after their backoff, or on the next connection.
+    /// Conversations at the front of the queue that cannot send are dequeued. The caller must
+    /// enqueue them again once they can send: after a response, after their backoff, or on the next
+    /// connection.
     pub(crate) fn has_next(&mut self, window: &Window, can_send: impl Fn(&str) -> bool) -> bool {
         while window.has_capacity()
             && let Some(first) = self.ready.front()

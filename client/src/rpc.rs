@@ -18,16 +18,17 @@ use crate::tls::{Trust, endpoint};
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of passes over all servers before the call fails, unless `TOTAL_TIMEOUT` elapses first.
 const ROUNDS: usize = 3;
-/// Time after which no new attempt starts. An attempt in progress keeps its own timeout.
+/// Overall deadline for starting new attempts. An attempt that is already in progress keeps its own
+/// timeout.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between rounds, which gives a shard time to elect a leader.
 const ROUND_DELAY: Duration = Duration::from_millis(700);
 
-/// Maximum retry-after delay for which a call waits and retries automatically. With a longer delay,
-/// the rejection is returned to the caller.
-const DELAY_MAX: Duration = Duration::from_secs(15);
+/// Maximum retry-after delay that a call waits out before retrying automatically. With a longer
+/// delay, the rejection is returned to the caller.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(15);
 /// Maximum sum of the retry-after delays of one call.
-const TOTAL_DELAY_MAX: Duration = Duration::from_secs(60);
+const TOTAL_RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Error from an RPC.
 #[derive(Debug, thiserror::Error)]
@@ -130,8 +131,8 @@ impl RpcClient {
         let server = servers.next();
         let endpoint = endpoint(&server, verifier.as_ref())
             .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
-        let connected = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
-        connected.map_err(|error| {
+        let connect_result = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
+        connect_result.map_err(|error| {
             RpcError::unavailable(format!(
                 "failed to connect to {server}: {}",
                 root_cause(&error)
@@ -139,23 +140,24 @@ impl RpcClient {
         })
     }
 
-    /// Makes a call, retrying after short rate limit delays. `client` constructs the service's gRPC
-    /// client.
+    /// Makes a call, and retries if it is rate limited with a short retry-after delay. `new_client`
+    /// constructs the service's gRPC client.
     pub async fn call<C, Q: Clone, A>(
         &self,
-        client: impl Fn(Channel) -> C,
+        new_client: impl Fn(Channel) -> C,
         message: Q,
         call: impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RpcError> {
         let mut total_delay = Duration::ZERO;
         loop {
-            let error = match self.try_servers(&client, message.clone(), &call).await {
+            let error = match self.try_servers(&new_client, message.clone(), &call).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             let delay = error.rate_limit_delay().map(|delay| delay.max(ROUND_DELAY));
-            let is_short =
-                |delay: &Duration| *delay <= DELAY_MAX && total_delay + *delay <= TOTAL_DELAY_MAX;
+            let is_short = |delay: &Duration| {
+                *delay <= RETRY_AFTER_MAX && total_delay + *delay <= TOTAL_RETRY_AFTER_MAX
+            };
             let delay = delay.filter(is_short).ok_or(error)?;
             total_delay += delay;
             // Jitter prevents a thundering herd.
@@ -166,7 +168,7 @@ impl RpcClient {
     /// Tries the servers in turn until one returns success or a final rejection.
     async fn try_servers<C, Q: Clone, A>(
         &self,
-        client: &impl Fn(Channel) -> C,
+        new_client: &impl Fn(Channel) -> C,
         message: Q,
         call: &impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RpcError> {
@@ -195,7 +197,7 @@ impl RpcClient {
                     continue;
                 }
             };
-            match call(client(channel), self.request(message.clone())).await {
+            match call(new_client(channel), self.request(message.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => match RpcError::Rejected(status_to_error(&server, &status)) {
                     error if error.should_fail_over() => last_error = error,
@@ -248,7 +250,7 @@ mod tests {
         }
     }
 
-    /// Another server would only count the request against the rate limit again.
+    /// Failing over would not help: the request would only count against the rate limit again.
     #[test]
     fn too_many_requests_does_not_trigger_failover() {
         for (code, should_fail_over) in [(Code::Overloaded, true), (Code::TooManyRequests, false)] {

@@ -1,8 +1,8 @@
 //! Flow control for messages in flight, with the total and per-recipient limits from the server's
 //! `Welcome`.
 //!
-//! The per-recipient limit keeps a conversation that gets no responses (because its shard has no
-//! quorum) from exhausting the window.
+//! The per-recipient limit keeps a conversation that is not getting responses (because its shard
+//! has lost quorum) from exhausting the window.
 
 use std::collections::HashMap;
 

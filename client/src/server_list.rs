@@ -13,19 +13,22 @@ const HINTS_MAX: usize = 16;
 /// Error for an invalid list of servers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServerListError {
-    #[error("specify at least one server")]
+    #[error("at least one server is required")]
     Empty,
-    #[error("only some servers use TLS: prefix all or none of them with https://")]
+    #[error(
+        "cannot mix TLS and plaintext servers: prefix either all or none of the addresses with \
+         https://"
+    )]
     MixedSchemes,
     #[error("{0:?} is not a valid server address: use host:port, or https://host:port for TLS")]
     InvalidAddress(String),
 }
 
-/// Round-robin over the configured servers, from a random start to spread the load. Hints from a
-/// `Goodbye` come first.
+/// Round-robin over the configured servers, starting at a random server to spread the load. Hints
+/// from a `Goodbye` are tried first.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerList {
-    list: Vec<String>,
+    urls: Vec<String>,
     next: usize,
     hints: VecDeque<String>,
     use_tls: bool,
@@ -46,7 +49,7 @@ impl ServerList {
         }
         Ok(Self {
             next: rand::rng().random_range(0..list.len()),
-            list,
+            urls: list,
             hints: VecDeque::new(),
             use_tls,
         })
@@ -55,31 +58,31 @@ impl ServerList {
     /// Sets the hints from a `Goodbye`, skipping invalid addresses. Hints cannot downgrade from
     /// TLS.
     pub(crate) fn set_hints(&mut self, servers: &[String]) {
-        let valid = servers.iter().filter_map(|server| {
+        let valid_hints = servers.iter().filter_map(|server| {
             self.parse_hint(server)
                 .inspect_err(|error| tracing::warn!(%error, "ignoring invalid server hint"))
                 .ok()
         });
-        self.hints = valid.take(HINTS_MAX).collect();
+        self.hints = valid_hints.take(HINTS_MAX).collect();
     }
 
     pub(crate) fn next(&mut self) -> String {
         if let Some(hint) = self.hints.pop_front() {
             return hint;
         }
-        let server = self.list[self.next].clone();
-        self.next = (self.next + 1) % self.list.len();
+        let server = self.urls[self.next].clone();
+        self.next = (self.next + 1) % self.urls.len();
         server
     }
 
     /// Returns the server that [`next`](Self::next) will return.
     pub(crate) fn peek(&self) -> String {
         let hint = self.hints.front();
-        hint.unwrap_or(&self.list[self.next]).clone()
+        hint.unwrap_or(&self.urls[self.next]).clone()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.list.len()
+        self.urls.len()
     }
 
     /// Loads the verifier for the servers' certificates. Returns `None` without TLS.
@@ -129,7 +132,7 @@ mod tests {
     #[test]
     fn tries_hints_first_then_round_robin() {
         let list = ["a:1".to_owned(), "http://b:2".to_owned()];
-        let mut servers = ServerList::new(&list).expect("servers");
+        let mut servers = ServerList::new(&list).expect("the server list should be valid");
         servers.set_hints(&["https://d:4".to_owned(), "c:3".to_owned()]);
         assert_eq!(servers.peek(), "http://c:3");
         assert_eq!(servers.next(), "http://c:3");
@@ -142,7 +145,8 @@ mod tests {
 
     #[test]
     fn hints_cannot_downgrade_tls() {
-        let mut servers = ServerList::new(&["https://a:1".to_owned()]).expect("servers");
+        let mut servers =
+            ServerList::new(&["https://a:1".to_owned()]).expect("the server list should be valid");
         servers.set_hints(&["http://b:2".to_owned(), "c:3".to_owned()]);
         assert_eq!(servers.next(), "https://c:3");
         assert_eq!(servers.next(), "https://a:1");
@@ -176,8 +180,8 @@ mod tests {
             "http://user:secret@a:1",
             "a:1 b:2",
         ] {
-            let rejected = Err(ServerListError::InvalidAddress(server.to_owned()));
-            assert_eq!(parse_url(server, "http"), rejected, "{server:?}");
+            let expected_error = Err(ServerListError::InvalidAddress(server.to_owned()));
+            assert_eq!(parse_url(server, "http"), expected_error, "{server:?}");
         }
     }
 }

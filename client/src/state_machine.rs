@@ -51,19 +51,19 @@ pub(crate) struct State {
     pub(crate) read_marks: ReadMarks,
     pub(crate) receipts: ReceiptTracker,
     pub(crate) ephemeral: EphemeralQueue,
-    attached: bool,
+    is_attached: bool,
     /// Epoch of this client's first session. The server uses it to keep the device's most recently
     /// started client attached, regardless of the order in which clients reconnect.
     client_epoch: Option<v1::Epoch>,
-    /// Whether this session has yet to send a frame. The server attaches the session when the first
-    /// frame arrives, because that proves that the client received the `Welcome`.
+    /// Whether this session has yet to send its first frame. The server attaches the session only
+    /// when that frame arrives, because it proves that the client received the `Welcome`.
     needs_first_frame: bool,
     clock: Option<ServerClock>,
     /// Messages and status queries in flight.
     window: Window,
     /// Time of the last response, or of the first send after nothing was in flight.
     last_response_at: Instant,
-    nonce: u64,
+    ping_nonce: u64,
     last_received_at: Instant,
     last_ping_at: Instant,
     options: Options,
@@ -98,23 +98,24 @@ impl State {
             read_marks: ReadMarks::new(backoff),
             receipts: ReceiptTracker::new(backoff),
             ephemeral: EphemeralQueue::default(),
-            attached: options.attach.is_some(),
+            is_attached: options.attach.is_some(),
             client_epoch: None,
             needs_first_frame: false,
             clock: None,
             window: Window::new(),
             last_response_at: now,
-            nonce: 0,
+            ping_nonce: 0,
             last_received_at: now,
             last_ping_at: now,
             options,
         }
     }
 
-    /// Returns the cursor to attach with, up to which the caller has stored all entries.
+    /// Returns the cursor to attach with: the position up to which the caller has stored all
+    /// entries.
     pub(crate) fn attach_cursor(&self) -> Option<Cursor> {
-        let initial = self.options.attach.and_then(|attach| attach.cursor);
-        self.acks.requested().max(initial)
+        let initial_cursor = self.options.attach.and_then(|attach| attach.cursor);
+        self.acks.requested().max(initial_cursor)
     }
 
     pub(crate) fn client_epoch(&self) -> Option<v1::Epoch> {
@@ -139,8 +140,8 @@ impl State {
             self.last_response_at,
         ) = (now, now, now);
         self.client_epoch = self.client_epoch.or(welcome.epoch);
-        self.needs_first_frame = self.attached;
-        if self.attached {
+        self.needs_first_frame = self.is_attached;
+        if self.is_attached {
             self.inbox.init_cursor(cursor);
         }
         self.acks.on_connected(cursor);
@@ -212,7 +213,7 @@ impl State {
                 Effect::None
             }
             server_frame::Frame::Watching(v1::Watching {}) => {
-                self.receipts.watching();
+                self.receipts.on_watching();
                 Effect::Notify(Event::Watching)
             }
             server_frame::Frame::Goodbye(goodbye) => Effect::Goodbye(goodbye),
@@ -235,7 +236,7 @@ impl State {
         } else {
             match self.pipeline.handle_response(response, now) {
                 ResponseOutcome::Stale => return Effect::None,
-                ResponseOutcome::Settled => Effect::Progress,
+                ResponseOutcome::Completed => Effect::Progress,
                 ResponseOutcome::Retry(rejection) => Effect::Rejected(rejection),
                 ResponseOutcome::ResyncClock(rejection) => Effect::Reconnect(rejection.to_string()),
             }
@@ -267,11 +268,11 @@ impl State {
     }
 
     fn next_frame(&mut self, now: Instant, clock: ServerClock) -> Option<client_frame::Frame> {
-        if self.attached {
+        if self.is_attached {
             if let Some(ack) = self.acks.next(now) {
                 return Some(client_frame::Frame::Ack(ack));
             }
-            if let Some(ack) = self.acks.next_receipts() {
+            if let Some(ack) = self.acks.next_receipt_ack() {
                 return Some(client_frame::Frame::ReceiptAck(ack));
             }
         }
@@ -286,8 +287,10 @@ impl State {
         }
         if self.is_ping_due(now) {
             self.last_ping_at = now;
-            self.nonce += 1;
-            return Some(client_frame::Frame::Ping(v1::Ping { nonce: self.nonce }));
+            self.ping_nonce += 1;
+            return Some(client_frame::Frame::Ping(v1::Ping {
+                nonce: self.ping_nonce,
+            }));
         }
         None
     }
@@ -306,10 +309,10 @@ impl State {
         send
     }
 
-    /// Returns the time at which to check again for frames to send or timeouts, unless a frame
-    /// arrives first.
+    /// Returns when to check again for frames to send or timeouts, unless a frame arrives first.
     pub(crate) fn next_deadline(&self, now: Instant) -> Instant {
-        // Anything overdue and still unsent is waiting for a response, not for a timer.
+        // Ignore deadlines in the past: anything that is overdue and still unsent is waiting for a
+        // response, not for a timer.
         let due = [
             self.pipeline.next_deadline(),
             self.acks.next_deadline(),
@@ -335,13 +338,14 @@ impl State {
             .then_some("timed out waiting for a response to a message")
     }
 
-    /// Returns whether closing now would lose nothing but pending messages.
+    /// Returns whether all acknowledgments have been flushed, so that closing now would lose only
+    /// pending messages.
     pub(crate) fn is_flushed(&self) -> bool {
-        !self.attached || (self.acks.is_settled() && !self.acks.has_receipts())
+        !self.is_attached || (self.acks.is_settled() && !self.acks.has_receipt_ack())
     }
 
     fn has_acks_due(&self, now: Instant) -> bool {
-        self.attached && (self.acks.has_next(now) || self.acks.has_receipts())
+        self.is_attached && (self.acks.has_next(now) || self.acks.has_receipt_ack())
     }
 
     fn is_ping_due(&self, now: Instant) -> bool {

@@ -23,15 +23,15 @@ pub(crate) struct StatusQueries {
 struct Conversation {
     /// Ids of the messages to query. The order is irrelevant.
     queued: BTreeSet<String>,
-    /// Message ids, each with the watch during which its query was sent.
+    /// In-flight queries: maps each message id to the watch during which its query was sent.
     in_flight: HashMap<String, u64>,
-    paused: bool,
+    is_paused: bool,
     backoff: Backoff,
 }
 
 impl Conversation {
     fn has_next(&self) -> bool {
-        !self.paused && !self.queued.is_empty()
+        !self.is_paused && !self.queued.is_empty()
     }
 }
 
@@ -54,7 +54,7 @@ impl StatusQueries {
             .or_insert_with(|| Conversation {
                 queued: BTreeSet::new(),
                 in_flight: HashMap::new(),
-                paused: false,
+                is_paused: false,
                 backoff,
             });
         if !conversation.in_flight.contains_key(id) {
@@ -118,7 +118,7 @@ impl StatusQueries {
             .is_some_and(|conversation| conversation.in_flight.contains_key(id))
     }
 
-    /// Removes a completed query from those in flight, and returns the watch during which it was
+    /// Removes a completed query from the in-flight set, and returns the watch during which it was
     /// sent. The caller must then call [`retry`](Self::retry) or
     /// [`reset_backoff`](Self::reset_backoff).
     pub(crate) fn take_in_flight(&mut self, to: &str, id: &str) -> Option<u64> {
@@ -170,15 +170,15 @@ impl StatusQueries {
             return;
         };
         // Back off only once for a burst of rejections.
-        if conversation.paused {
+        if conversation.is_paused {
             return;
         }
-        conversation.paused = true;
-        let hint = rejection.and_then(|rejection| rejection.retry_after);
+        conversation.is_paused = true;
+        let retry_after = rejection.and_then(|rejection| rejection.retry_after);
         let delay = conversation
             .backoff
             .next_delay()
-            .max(hint.unwrap_or_default());
+            .max(retry_after.unwrap_or_default());
         self.scheduler.pause(to, now + delay);
     }
 
@@ -186,7 +186,7 @@ impl StatusQueries {
     fn resume_due(&mut self, now: Instant) {
         while let Some(to) = self.scheduler.pop_due(now) {
             if let Some(conversation) = self.conversations.get_mut(&to) {
-                conversation.paused = false;
+                conversation.is_paused = false;
             }
             self.enqueue(&to);
             self.remove_if_idle(&to);
@@ -197,7 +197,7 @@ impl StatusQueries {
         let is_idle = |conversation: &Conversation| {
             conversation.queued.is_empty()
                 && conversation.in_flight.is_empty()
-                && !conversation.paused
+                && !conversation.is_paused
         };
         if self.conversations.get(to).is_some_and(is_idle) {
             self.conversations.remove(to);

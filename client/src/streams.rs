@@ -12,8 +12,9 @@ use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 
 use crate::message::{Event, Incoming, Receipt};
 
-/// Stream of the user's queue, which yields every entry once and in order. It ends when the client
-/// terminates. If a client has several of these streams, each entry goes to only one of them.
+/// Stream of the entries in the user's queue. It yields every entry once and in order, and ends
+/// when the client terminates. If a client has several of these streams, each entry goes to only
+/// one of them.
 #[derive(Clone, Debug)]
 pub struct Entries(pub(crate) Arc<Mutex<mpsc::Receiver<Box<Incoming>>>>);
 

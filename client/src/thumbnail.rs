@@ -8,14 +8,14 @@ use image::imageops::{self, FilterType};
 use image::{DynamicImage, ImageDecoder as _, ImageError, ImageReader, Limits, Rgb, RgbImage};
 
 /// Maximum length of a thumbnail's longer side, in pixels.
-const PIXELS_MAX: u32 = 256;
-const QUALITY: u8 = 60;
+const THUMBNAIL_SIDE_PIXELS_MAX: u32 = 256;
+const JPEG_QUALITY: u8 = 60;
 /// Width and height of a placeholder, in pixels.
 const PLACEHOLDER_PIXELS: u32 = 32;
-/// Limits on the source image: pixels per side, and bytes of decoder memory. Larger images get no
-/// thumbnail.
-const SIDE_MAX: u32 = 30_000;
-const MEMORY_MAX: u64 = 512 << 20;
+/// Limits on the source image: pixels per side, and bytes of decoder memory. No thumbnail is
+/// generated for larger images.
+const SOURCE_SIDE_PIXELS_MAX: u32 = 30_000;
+const DECODER_BYTES_MAX: u64 = 512 << 20;
 
 /// Guesses the media type from the file extension.
 pub(crate) fn media_type(path: &Path) -> &'static str {
@@ -51,9 +51,9 @@ pub(crate) async fn generate(path: &Path) -> Thumbnail {
 fn generate_blocking(path: &Path) -> Result<Thumbnail, ImageError> {
     let mut reader = ImageReader::open(path)?.with_guessed_format()?;
     let mut limits = Limits::default();
-    limits.max_image_width = Some(SIDE_MAX);
-    limits.max_image_height = Some(SIDE_MAX);
-    limits.max_alloc = Some(MEMORY_MAX);
+    limits.max_image_width = Some(SOURCE_SIDE_PIXELS_MAX);
+    limits.max_image_height = Some(SOURCE_SIDE_PIXELS_MAX);
+    limits.max_alloc = Some(DECODER_BYTES_MAX);
     reader.limits(limits.clone());
     let mut decoder = reader.into_decoder()?;
     // Decoders do not count the output buffer toward the limit.
@@ -62,7 +62,11 @@ fn generate_blocking(path: &Path) -> Result<Thumbnail, ImageError> {
     let mut source = DynamicImage::from_decoder(decoder)?;
     source.apply_orientation(orientation);
     Ok(Thumbnail {
-        jpeg: encode(&source.thumbnail(PIXELS_MAX, PIXELS_MAX).into_rgb8())?,
+        jpeg: encode(
+            &source
+                .thumbnail(THUMBNAIL_SIDE_PIXELS_MAX, THUMBNAIL_SIDE_PIXELS_MAX)
+                .into_rgb8(),
+        )?,
         width: source.width(),
         height: source.height(),
     })
@@ -70,7 +74,7 @@ fn generate_blocking(path: &Path) -> Result<Thumbnail, ImageError> {
 
 fn encode(pixels: &RgbImage) -> Result<Vec<u8>, ImageError> {
     let mut buffer = Cursor::new(Vec::new());
-    pixels.write_with_encoder(JpegEncoder::new_with_quality(&mut buffer, QUALITY))?;
+    pixels.write_with_encoder(JpegEncoder::new_with_quality(&mut buffer, JPEG_QUALITY))?;
     Ok(buffer.into_inner())
 }
 

@@ -19,9 +19,9 @@ use tonic::transport::{ClientTlsConfig, Endpoint};
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of servers for which [`TlsVerifier`] caches TLS sessions. At the limit, the cache
+/// Maximum number of servers in the TLS session cache of a [`TlsVerifier`]. At the limit, the cache
 /// is cleared.
-const SERVERS_MAX: usize = 64;
+const CACHED_ENDPOINTS_MAX: usize = 64;
 
 /// Error from loading the trusted certificate authorities.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,8 +58,8 @@ pub enum Trust {
     #[default]
     System,
     /// Trusts certificates issued by a CA in this PEM file. Also trusts any certificate that is
-    /// itself in the file, regardless of its names and validity period, so that a command on a
-    /// node's host can use the node's own certificate file.
+    /// itself in the file, regardless of its subject names and validity period, so that a command
+    /// run on a node's host can use the node's own certificate file.
     File(PathBuf),
     /// Delegates to a custom certificate verifier.
     Verifier(Arc<dyn ServerCertVerifier>),
@@ -107,15 +107,16 @@ impl TlsVerifier {
             CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
         let certificates = certificates.map_err(|error| file_error(error.to_string()))?;
         let ca_verifier = Self::new(certificates.clone())
-            .ok_or_else(|| file_error("the file contains no valid certificate".to_owned()))?;
-        let pinned: Arc<dyn ServerCertVerifier> = Arc::new(PinnedVerifier {
+            .ok_or_else(|| file_error("no valid certificates found in the file".to_owned()))?;
+        let pinned_verifier: Arc<dyn ServerCertVerifier> = Arc::new(PinnedVerifier {
             certificates,
             fallback: ca_verifier.verifier,
         });
-        Ok(pinned.into())
+        Ok(pinned_verifier.into())
     }
 
-    /// Returns `None` if no certificate is valid.
+    /// Creates a verifier that trusts these CA certificates. Returns `None` if none of them is
+    /// valid.
     fn new(certificates: Vec<CertificateDer<'static>>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
@@ -191,7 +192,7 @@ pub(crate) fn endpoint(
     let config = ClientTlsConfig::new().timeout(HANDSHAKE_TIMEOUT);
     let verifier = Arc::clone(&tls.verifier);
     let endpoint = endpoint()?.tls_config_with_verifier(config, verifier)?;
-    if cached.len() == SERVERS_MAX {
+    if cached.len() == CACHED_ENDPOINTS_MAX {
         cached.clear();
     }
     cached.insert(server.to_owned(), endpoint.clone());

@@ -1,5 +1,6 @@
-# Checks that each alert fires on time, not earlier, and then resolves. Run with: promtool test
-# rules roost.test.yaml
+# Checks that each alert fires on time, not earlier, and then resolves. To run:
+#
+#   promtool test rules roost.test.yaml
 rule_files: [roost.yaml]
 evaluation_interval: 15s
 tests:
@@ -67,7 +68,7 @@ tests:
         runbook: "docs/RUNBOOK.md#roostmessageslate"
   - eval_time: 5m
     alertname: RoostMessagesLate
-# The leader of shard 3 is node 0 until 1 min, and node 1 from 4 min on.
+# Node 0 leads shard 3 until 1 min, and node 1 takes over at 4 min.
 - interval: 15s
   input_series:
   - series: 'roost_raft_role{job="roost",instance="roost-0:7600",shard="3"}'
@@ -127,7 +128,7 @@ tests:
     - exp_labels: {job: roost, severity: critical}
       exp_annotations:
         summary: "Prometheus has no targets for job roost."
-        description: "The job had targets within the last day. Without any, no other alert can fire."
+        description: "The job had targets within the last day. No other alert can fire until they return."
         runbook: "docs/RUNBOOK.md#roostnodesgone"
   - eval_time: 35m
     alertname: RoostNodesGone
@@ -338,7 +339,7 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
         summary: "Node roost-0:7600 has 1 corrupt or lost replicas."
-        description: "The replicas are being rebuilt from the other nodes, which continue to serve. Do not stop another node."
+        description: "The replicas are being rebuilt from the other nodes, which continue to serve clients. Do not stop any other node."
         runbook: "docs/RUNBOOK.md#roostdamagefound"
   - eval_time: 15m
     alertname: RoostDamageFound
@@ -503,7 +504,8 @@ tests:
         runbook: "docs/RUNBOOK.md#roostsmsfail"
   - eval_time: 80m
     alertname: RoostSmsFail
-# Users uninstall apps all the time. A push service is down from 30 min to 60 min.
+# App uninstalls cause a steady rate of invalid tokens, which must not trigger the alert.
+# A push service is down from 30 min to 60 min.
 - interval: 1m
   input_series:
   - series: 'roost_push_notifications_total{job="roost",instance="roost-0:7600",result="sent"}'
@@ -521,7 +523,7 @@ tests:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "Push notifications are failing."
-        description: "Most attempts are failing, so sleeping phones receive messages late. Check the log for the push services' responses."
+        description: "Most attempts are failing, so messages to idle phones are delayed. Check the log for the push services' responses."
         runbook: "docs/RUNBOOK.md#roostpushfail"
   - eval_time: 80m
     alertname: RoostPushFail

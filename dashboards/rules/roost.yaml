@@ -23,7 +23,8 @@ groups:
     annotations:
       summary: An accepted message was lost.
       description: >-
-        {{ $value | humanize }} accepted canary messages were skipped in the last hour. User messages may also have been lost.
+        {{ $value | humanize }} accepted canary messages were skipped in the last hour. User
+        messages may also have been lost.
       runbook: docs/RUNBOOK.md#roostmessagelost
   - alert: RoostCanaryOff
     expr: >-
@@ -34,7 +35,8 @@ groups:
     annotations:
       summary: No canary messages are being delivered.
       description: >-
-        Without the canary, message loss goes undetected: RoostMessageLost and RoostMessagesLate cannot fire.
+        Without the canary, message loss goes undetected: RoostMessageLost and RoostMessagesLate
+        cannot fire.
       runbook: docs/RUNBOOK.md#roostcanaryoff
   - alert: RoostMessagesLate
     expr: max by (job, shard) (roost_canary_oldest_wait_seconds) > 30
@@ -58,7 +60,9 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Messages in shard {{ $labels.shard }} are about to expire.
-      description: The oldest message has been queued for {{ $value | humanizeDuration }}. By default, messages expire after 30 days.
+      description: >-
+        The oldest message has been queued for {{ $value | humanizeDuration }}. By default, messages
+        expire after 30 days.
       runbook: docs/RUNBOOK.md#roostmessagesexpiresoon
 
 - name: roost-nodes
@@ -71,7 +75,8 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Prometheus has no targets for job {{ $labels.job }}.
-      description: The job had targets within the last day. Without any, no other alert can fire.
+      description: >-
+        The job had targets within the last day. No other alert can fire until they return.
       runbook: docs/RUNBOOK.md#roostnodesgone
   - alert: RoostNodeDown
     expr: up{job=~".*roost.*"} == 0
@@ -79,7 +84,8 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Node {{ $labels.instance }} is down.
-      description: Its shards are under-replicated. Another failure may make some of them unavailable.
+      description: >-
+        Its shards are under-replicated. Another failure may make some of them unavailable.
       runbook: docs/RUNBOOK.md#roostnodedown
   - alert: RoostNodeNotReady
     expr: roost_node_ready == 0
@@ -109,8 +115,11 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: The certificate on node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-      description: After that, clients cannot connect. Certificates are usually renewed 30 days before they expire.
+      summary: >-
+        The certificate on node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+      description: >-
+        After that, clients cannot connect. Certificates are usually renewed 30 days before they
+        expire.
       runbook: docs/RUNBOOK.md#roostcertificateexpires
   - alert: RoostCertificateExpires
     expr: roost_node_certificate_expiry_timestamp_seconds - time() <= 0
@@ -137,7 +146,8 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Shard {{ $labels.shard }} on node {{ $labels.instance }} is {{ $value }} entries behind.
+      summary: >-
+        Shard {{ $labels.shard }} on node {{ $labels.instance }} is {{ $value }} entries behind.
       description: The node's disk or network is too slow, or it is catching up after an outage.
       runbook: docs/RUNBOOK.md#roostreplicabehind
   - alert: RoostMovesStuck
@@ -156,14 +166,19 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Node {{ $labels.instance }} has {{ $value }} corrupt or lost replicas.
-      description: The replicas are being rebuilt from the other nodes, which continue to serve. Do not stop another node.
+      description: >-
+        The replicas are being rebuilt from the other nodes, which continue to serve clients. Do not
+        stop any other node.
       runbook: docs/RUNBOOK.md#roostdamagefound
   - alert: RoostReplicasDiffer
-    # Longer than raft.consistency_check_interval_ms, so a persistent mismatch keeps firing.
+    # The window exceeds raft.consistency_check_interval_ms, so a persistent mismatch keeps the
+    # alert firing.
     expr: increase(roost_replica_consistency_checks_total{result="mismatch"}[2h]) > 0
     labels: {severity: critical}
     annotations:
-      summary: A replica on node {{ $labels.instance }} has diverged from another replica of the same shard.
+      summary: >-
+        A replica on node {{ $labels.instance }} has diverged from another replica of the same
+        shard.
       description: The cause is a bug or silent corruption. The node's log identifies the shard.
       runbook: docs/RUNBOOK.md#roostreplicasdiffer
   - alert: RoostBackupOld
@@ -183,14 +198,18 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Disk syncs on node {{ $labels.instance }} are slow.
-      description: The p99 sync latency is {{ $value | humanizeDuration }}. Messages are accepted only after they are synced.
+      description: >-
+        The p99 sync latency is {{ $value | humanizeDuration }}. Messages are accepted only after
+        they are synced.
       runbook: docs/RUNBOOK.md#roostsyncsslow
   - alert: RoostDiskHangs
     expr: increase(roost_storage_sync_stalls_total[10m]) > 0
     labels: {severity: warning}
     annotations:
       summary: The disk on node {{ $labels.instance }} has stalled.
-      description: A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over leadership.
+      description: >-
+        A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over
+        leadership.
       runbook: docs/RUNBOOK.md#roostdiskhangs
   - alert: RoostDiskFull
     expr: >-
@@ -200,10 +219,12 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Free disk space on node {{ $labels.instance }} is below the reserve.
-      description: Only {{ $value | humanize }}% is free. The node is rejecting new messages with DISK_LOW.
+      description: >-
+        Only {{ $value | humanize }}% is free. The node is rejecting new messages with DISK_LOW.
       runbook: docs/RUNBOOK.md#roostdiskfull
   - alert: RoostDiskFilling
-    # Requires 6 hours of history, or installing software on a new host would look like a trend.
+    # Requires 6 hours of history; otherwise, installing software on a new host would look like a
+    # trend.
     expr: >-
       roost_storage_disk_free_ratio < 0.5 and roost_storage_disk_free_bytes offset 6h
       and predict_linear(roost_storage_disk_free_bytes[6h], 86400) < 0
@@ -223,7 +244,9 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Node {{ $labels.instance }} cannot move user files to the S3 bucket.
-      description: Files remain on the nodes' disks, and some downloads may fail. Check the log for the bucket's responses.
+      description: >-
+        Files remain on the nodes' disks, and some downloads may fail. Check the log for the
+        bucket's responses.
       runbook: docs/RUNBOOK.md#roostbucketfails
   - alert: RoostSmsFail
     expr: >-
@@ -234,7 +257,9 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: PINs cannot be sent by SMS.
-      description: Most attempts are failing, so users cannot sign up. Check the log for the provider's responses.
+      description: >-
+        Most attempts are failing, so users cannot sign up. Check the log for the provider's
+        responses.
       runbook: docs/RUNBOOK.md#roostsmsfail
   - alert: RoostPushFail
     expr: >-
@@ -244,5 +269,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Push notifications are failing.
-      description: Most attempts are failing, so sleeping phones receive messages late. Check the log for the push services' responses.
+      description: >-
+        Most attempts are failing, so messages to idle phones are delayed. Check the log for the
+        push services' responses.
       runbook: docs/RUNBOOK.md#roostpushfail

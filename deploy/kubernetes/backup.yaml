@@ -3,8 +3,10 @@
 # the backup key, which is never stored on a node.
 #
 #   roost token > backup.key        # store a copy outside Kubernetes
-#   kubectl --namespace roost create secret generic roost-backup --from-file=key=backup.key --from-literal=repository=s3://bucket/roost
-#   kubectl --namespace roost exec --stdin roost-0 -- /roost backup init s3://bucket/roost --key-file /dev/stdin < backup.key
+#   kubectl --namespace roost create secret generic roost-backup --from-file=key=backup.key \
+#     --from-literal=repository=s3://bucket/roost
+#   kubectl --namespace roost exec --stdin roost-0 -- /roost backup init s3://bucket/roost \
+#     --key-file /dev/stdin < backup.key
 #   kubectl --namespace roost apply --filename deploy/kubernetes/backup.yaml
 apiVersion: batch/v1
 kind: CronJob

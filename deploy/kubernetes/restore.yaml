@@ -48,9 +48,9 @@ spec:
         - --key-file=/backup/key
         - --set=name=roost-0
         - --set=data_dir=/var/lib/roost
-        # If the nodes use this setting:
+        # If the nodes store files in a bucket:
         # - --set=media.bucket=s3://bucket/files
-        # The old nodes' audit logs, as an additional file in the roost-backup Secret:
+        # To replay the old nodes' audit logs, add them to the roost-backup Secret as a file:
         # - --replay=/backup/admin.log
         # If the repository contains backups from several clusters:
         # - --cluster=1a2b3c4d

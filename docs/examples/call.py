@@ -1,9 +1,9 @@
 """Calls any Roost method through server reflection, like grpcurl, with JSON input and output.
 
     pip install grpcio grpcio-reflection
-    python docs/examples/call.py --ca .roost/tls.crt 127.0.0.1:7401                 # lists services and methods
-    python docs/examples/call.py --ca .roost/tls.crt 127.0.0.1:7401 grpc.health.v1.Health/Check \
-        '{"service": "roost.v1.Messaging"}'
+    python docs/examples/call.py --ca .roost/tls.crt 127.0.0.1:7401    # lists services and methods
+    python docs/examples/call.py --ca .roost/tls.crt 127.0.0.1:7401 \
+        grpc.health.v1.Health/Check '{"service": "roost.v1.Messaging"}'
     python docs/examples/call.py 127.0.0.1:7651 roost.admin.v1.Admin/Status '{}' \
         -H "authorization: Bearer $(cat .roost/admin.token)"
 
@@ -39,12 +39,12 @@ def reflect(channel, request):
     return response
 
 
-def services(channel):
-    listed = reflect(channel, reflection.ServerReflectionRequest(list_services="*"))
-    return [service.name for service in listed.list_services_response.service]
+def list_services(channel):
+    response = reflect(channel, reflection.ServerReflectionRequest(list_services="*"))
+    return [service.name for service in response.list_services_response.service]
 
 
-def load(channel, pool, request, loaded):
+def load_files(channel, pool, request, loaded):
     """Adds the files returned by a reflection request to the pool, dependencies first."""
     for serialized in reflect(channel, request).file_descriptor_response.file_descriptor_proto:
         file = descriptor_pb2.FileDescriptorProto.FromString(serialized)
@@ -53,30 +53,45 @@ def load(channel, pool, request, loaded):
         loaded.add(file.name)
         for dependency in file.dependency:
             if dependency not in loaded:
-                load(channel, pool, reflection.ServerReflectionRequest(file_by_filename=dependency), loaded)
+                load_files(
+                    channel,
+                    pool,
+                    reflection.ServerReflectionRequest(file_by_filename=dependency),
+                    loaded,
+                )
         pool.Add(file)
 
 
-def service(channel, name):
+def find_service(channel, name):
     pool = descriptor_pool.DescriptorPool()
-    load(channel, pool, reflection.ServerReflectionRequest(file_containing_symbol=name), set())
+    load_files(
+        channel, pool, reflection.ServerReflectionRequest(file_containing_symbol=name), set()
+    )
     return pool.FindServiceByName(name)
 
 
-def list_all(channel):
-    for name in services(channel):
-        for method in service(channel, name).methods:
-            streams = ["stream " if streamed else "" for streamed in (method.client_streaming, method.server_streaming)]
-            print(f"{name}/{method.name}({streams[0]}{method.input_type.full_name})"
-                  f" returns ({streams[1]}{method.output_type.full_name})")
+def print_methods(channel):
+    for name in list_services(channel):
+        for method in find_service(channel, name).methods:
+            streams = [
+                "stream " if streamed else ""
+                for streamed in (method.client_streaming, method.server_streaming)
+            ]
+            print(
+                f"{name}/{method.name}({streams[0]}{method.input_type.full_name})"
+                f" returns ({streams[1]}{method.output_type.full_name})"
+            )
 
 
 def call(channel, path, payloads, headers):
     service_name, _, method_name = path.partition("/")
-    method = service(channel, service_name).methods_by_name[method_name]
+    method = find_service(channel, service_name).methods_by_name[method_name]
     request_type = message_factory.GetMessageClass(method.input_type)
     response_type = message_factory.GetMessageClass(method.output_type)
-    requests = [json_format.Parse(text, request_type(), descriptor_pool=method.input_type.file.pool) for text in payloads]
+    requests = [
+        json_format.Parse(text, request_type(), descriptor_pool=method.input_type.file.pool)
+        for text in payloads
+    ]
     stream = channel.stream_stream(
         f"/{path}",
         request_serializer=request_type.SerializeToString,
@@ -84,7 +99,10 @@ def call(channel, path, payloads, headers):
     )
     # On the wire a single message is a stream of one, so this handles all four method types.
     for response in stream(iter(requests), metadata=headers):
-        print(json.dumps(json_format.MessageToDict(response, preserving_proto_field_name=True)), flush=True)
+        print(
+            json.dumps(json_format.MessageToDict(response, preserving_proto_field_name=True)),
+            flush=True,
+        )
 
 
 def connect(server, ca):
@@ -101,10 +119,16 @@ def connect(server, ca):
 def main():
     parser = argparse.ArgumentParser(description="Calls a method through server reflection.")
     parser.add_argument("server", help="[https://]host:port")
-    parser.add_argument("method", nargs="?", help="for example grpc.health.v1.Health/Check; omit to list all methods")
-    parser.add_argument("json", nargs="*", help="the request, or one per message for a stream")
+    parser.add_argument(
+        "method",
+        nargs="?",
+        help="for example grpc.health.v1.Health/Check; omit to list all methods",
+    )
+    parser.add_argument("json", nargs="*", help="the request; repeat for a streaming method")
     parser.add_argument("-H", "--header", action="append", default=[], help="name: value")
-    parser.add_argument("--ca", help="trust only the certificates in this PEM file; implies https://")
+    parser.add_argument(
+        "--ca", help="trust only the certificates in this PEM file; implies https://"
+    )
     args = parser.parse_intermixed_args()
     headers = [tuple(part.strip() for part in header.split(":", 1)) for header in args.header]
     with connect(args.server, args.ca) as channel:
@@ -112,7 +136,7 @@ def main():
             if args.method:
                 call(channel, args.method, args.json or ["{}"], headers)
             else:
-                list_all(channel)
+                print_methods(channel)
         except grpc.RpcError as error:
             print(f"{error.code().name}: {error.details()}", file=sys.stderr)
             return 1

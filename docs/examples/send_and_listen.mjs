@@ -3,16 +3,18 @@
 //
 //     npm install --prefix target/javascript @grpc/grpc-js @grpc/proto-loader
 //     export ROOST_MODULES=target/javascript
-//     node docs/examples/send_and_listen.mjs --credentials ~/.config/roost/+4915100000001/phone.json \
+//     node docs/examples/send_and_listen.mjs \
+//         --credentials ~/.config/roost/+4915100000001/phone.json \
 //         --to +4915100000002 "Good morning"
-//     node docs/examples/send_and_listen.mjs --credentials ~/.config/roost/+4915100000002/phone.json --count 1
+//     node docs/examples/send_and_listen.mjs \
+//         --credentials ~/.config/roost/+4915100000002/phone.json --count 1
 //
 // `roost register` writes the credentials file. The schema is loaded from this checkout, so no code
 // generation is needed. An `https://HOST:PORT` server uses TLS. `--ca FILE` specifies the trusted
 // certificates, for example `--ca .roost/tls.crt` for `roost dev --tls`.
 //
 // The output is one JSON object per line: {"accepted": ID, "seq": N},
-// {"rejected": ID, "code": CODE}, {"tick": STATUS, "seq": N} or
+// {"rejected": ID, "code": CODE}, {"receipt": STATUS, "seq": N} or
 // {"seq": N, "id": ID, "from": USER, "body": TEXT}. A message sent by another of the user's devices
 // has "to" instead of "from" and does not count toward `--count`. When sending, the client exits
 // after the "delivered" receipt. Exit codes: 0 success, 1 rejected or disconnected, 4 timeout,
@@ -41,18 +43,26 @@ const { values: options, positionals } = parseArgs({
 });
 const [text] = positionals;
 if (!options.credentials || (text !== undefined && !options.to)) {
-  console.error("usage: send_and_listen.mjs --credentials FILE [--server URL] [--ca FILE] [--count N] [--to USER TEXT]");
+  console.error(
+    "usage: send_and_listen.mjs --credentials FILE [--server URL] [--ca FILE] [--count N] " +
+      "[--to USER TEXT]",
+  );
   process.exit(64);
 }
 
-const modules = createRequire(join(resolve(process.env.ROOST_MODULES ?? "."), "index.js"));
-const grpc = modules("@grpc/grpc-js");
-const loader = modules("@grpc/proto-loader");
+const require = createRequire(join(resolve(process.env.ROOST_MODULES ?? "."), "index.js"));
+const grpc = require("@grpc/grpc-js");
+const loader = require("@grpc/proto-loader");
 
 const schema = join(dirname(fileURLToPath(import.meta.url)), "../../proto/api");
 // Decode 64-bit integers as strings, because JavaScript numbers would lose precision.
 const definition = loader.loadSync("roost/v1/messaging.proto", {
-  includeDirs: [schema], keepCase: true, longs: String, enums: String, defaults: true, oneofs: true,
+  includeDirs: [schema],
+  keepCase: true,
+  longs: String,
+  enums: String,
+  defaults: true,
+  oneofs: true,
 });
 const { Messaging } = grpc.loadPackageDefinition(definition).roost.v1;
 
@@ -62,22 +72,24 @@ const isEncrypted = options.ca || scheme === "https";
 const channelCredentials = isEncrypted
   ? grpc.credentials.createSsl(options.ca && readFileSync(options.ca))
   : grpc.credentials.createInsecure();
-const session = new Messaging(address.replace(/\/$/, ""), channelCredentials, { "grpc.keepalive_time_ms": 10_000 }).Session();
+const session = new Messaging(address.replace(/\/$/, ""), channelCredentials, {
+  "grpc.keepalive_time_ms": 10_000,
+}).Session();
 
 const printJson = (line) => console.log(JSON.stringify(line));
 const count = Number(options.count);
 let received = 0;
-let hasReceipt = text === undefined;
+let isSendDone = text === undefined;
 let exitCode = 1;
 let serverTime;
-/** The message's cursor in the recipient's queue, once it is accepted. */
+/** Identifies the message in the recipient's queue. Set once the message is accepted. */
 let messageRef;
 /** Receipts that arrived before the send response. */
 const earlyReceipts = [];
 
 /** Half-closes the stream when done. The server finishes responding, then closes its side. */
 function endIfDone() {
-  if (hasReceipt && received >= count) {
+  if (isSendDone && received >= count) {
     exitCode = 0;
     session.end();
   }
@@ -100,16 +112,24 @@ function send() {
   // Each run uses a new producer id, whose positions start at 1.
   const producerId = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;
   const ordering = { producer_id: producerId.toString(), position: "1", sent_at_ms: serverTime };
-  session.write({ send: { id: randomUUID(), to: options.to, kind: "KIND_TEXT", body: Buffer.from(text), ...ordering } });
+  session.write({
+    send: {
+      id: randomUUID(),
+      to: options.to,
+      kind: "KIND_TEXT",
+      body: Buffer.from(text),
+      ...ordering,
+    },
+  });
 }
 
-function handleResponse({ id, message_ref: accepted, error }) {
+function handleResponse({ id, message_ref: acceptedRef, error }) {
   if (error) {
     printJson({ rejected: id, code: error.code });
     session.end();
     return;
   }
-  messageRef = accepted;
+  messageRef = acceptedRef;
   printJson({ accepted: id, seq: Number(messageRef.seq) });
   earlyReceipts.forEach(handleReceipt);
   endIfDone();
@@ -122,11 +142,13 @@ function handleReceipt(receipt) {
     return;
   }
   const seq = BigInt(messageRef.seq);
-  const isIn = (ranges) => ranges.some(({ first, last }) => BigInt(first) <= seq && seq <= BigInt(last));
-  const isCovered = isIn([{ first: "1", last: receipt.up_to_seq }, ...receipt.ranges]) && !isIn(receipt.lost);
+  const isIn = (ranges) =>
+    ranges.some(({ first, last }) => BigInt(first) <= seq && seq <= BigInt(last));
+  const isCovered =
+    isIn([{ first: "1", last: receipt.up_to_seq }, ...receipt.ranges]) && !isIn(receipt.lost);
   if (isCovered && receipt.peer === options.to && receipt.incarnation === messageRef.incarnation) {
-    printJson({ tick: receipt.status.replace("STATUS_", "").toLowerCase(), seq: Number(seq) });
-    hasReceipt = true;
+    printJson({ receipt: receipt.status.replace("STATUS_", "").toLowerCase(), seq: Number(seq) });
+    isSendDone = true;
   }
 }
 
@@ -147,7 +169,12 @@ function handleEntries({ incarnation, entries, skipped }) {
     }
     const { id, from, to } = envelope;
     // If `to` is set, another of this user's devices sent the message.
-    printJson({ seq: Number(seq), id, ...(to ? { to } : { from }), body: envelope.body.toString() });
+    printJson({
+      seq: Number(seq),
+      id,
+      ...(to ? { to } : { from }),
+      body: envelope.body.toString(),
+    });
     received += to ? 0 : 1;
   }
   for (const range of skipped) {
@@ -163,12 +190,18 @@ session.on("data", (frame) => {
     return; // Unacknowledged frames are redelivered in the next session.
   }
   switch (frame.frame) {
-    case "welcome": return handleWelcome(frame.welcome);
-    case "send": return handleResponse(frame.send);
-    case "entries": return handleEntries(frame.entries);
-    case "receipts": return handleReceipts(frame.receipts);
-    case "watching": return send();
-    case "goodbye": return console.error(`${frame.goodbye.error?.code}: ${frame.goodbye.error?.message}`);
+    case "welcome":
+      return handleWelcome(frame.welcome);
+    case "send":
+      return handleResponse(frame.send);
+    case "entries":
+      return handleEntries(frame.entries);
+    case "receipts":
+      return handleReceipts(frame.receipts);
+    case "watching":
+      return send();
+    case "goodbye":
+      return console.error(`${frame.goodbye.error?.code}: ${frame.goodbye.error?.message}`);
   }
 });
 session.on("error", (error) => {
@@ -182,5 +215,6 @@ const { user, device, key } = JSON.parse(readFileSync(options.credentials, "utf8
 const hello = { user, device, key: Buffer.from(key, "base64"), client: "send_and_listen.mjs" };
 // `attach` receives the queue and the receipts. `watch` receives only receipts, and can run
 // alongside the device's other sessions.
-const mode = count > 0 ? { attach: { window_entries: 256, on_first_frame: true } } : { watch: true };
+const mode =
+  count > 0 ? { attach: { window_entries: 256, on_first_frame: true } } : { watch: true };
 session.write({ hello: { ...hello, ...mode } });

@@ -3,15 +3,17 @@
 Generate the stubs from the repository root (pip install grpcio grpcio-tools):
 
     mkdir -p target/python
-    python -m grpc_tools.protoc -I proto/api --python_out=target/python --grpc_python_out=target/python \
-        proto/api/roost/v1/messaging.proto
+    python -m grpc_tools.protoc -I proto/api --python_out=target/python \
+        --grpc_python_out=target/python proto/api/roost/v1/messaging.proto
 
 `roost register` creates an account and a device, and writes the credentials file used here:
 
     export PYTHONPATH=target/python
-    python docs/examples/send_and_listen.py --credentials ~/.config/roost/+4915100000001/phone.json \
+    python docs/examples/send_and_listen.py \
+        --credentials ~/.config/roost/+4915100000001/phone.json \
         --to +4915100000002 "Good morning" "How are you?"
-    python docs/examples/send_and_listen.py --credentials ~/.config/roost/+4915100000002/phone.json --count 2
+    python docs/examples/send_and_listen.py \
+        --credentials ~/.config/roost/+4915100000002/phone.json --count 2
 
 An `https://HOST:PORT` server uses TLS. Its certificate must be signed by a CA that gRPC trusts or
 by one in `--ca FILE`. For `roost dev --tls`, pass `--ca .roost/tls.crt`.
@@ -19,7 +21,7 @@ by one in `--ca FILE`. For `roost dev --tls`, pass `--ca .roost/tls.crt`.
 The output is one JSON object per line: {"accepted": ID, "seq": N}, {"rejected": ID, "code": CODE},
 {"seq": N, "id": ID, "from": USER, "body": TEXT} or {"skipped": [FIRST, LAST]}. A message sent by
 another of the user's devices has "to" instead of "from" and does not count toward `--count`.
-Exit codes: 0 success, 1 final rejection, 4 timeout.
+Exit codes: 0 success, 1 permanent rejection, 4 timeout.
 
 This example makes two simplifications. It waits for each response before sending the next message;
 see docs/PROTOCOL.md for pipelining. It also keeps pending messages and the cursor in memory; a
@@ -106,23 +108,27 @@ class Client:
 
     def hello(self):
         user, device, key = (self.credentials[name] for name in ("user", "device", "key"))
-        hello = v1.Hello(user=user, device=device, key=base64.b64decode(key), client="send_and_listen.py")
+        hello = v1.Hello(
+            user=user, device=device, key=base64.b64decode(key), client="send_and_listen.py"
+        )
         if self.count:
             # The cursor doubles as an acknowledgment, in case the last ack was lost.
-            attach = v1.Attach(cursor=self.cursor, client=self.first_epoch, window_entries=256, on_first_frame=True)
+            attach = v1.Attach(
+                cursor=self.cursor, client=self.first_epoch, window_entries=256, on_first_frame=True
+            )
             hello.attach.CopyFrom(attach)
         return hello
 
     def handle_welcome(self, welcome):
         self.cursor = welcome.cursor
         self.first_epoch = self.first_epoch or welcome.epoch
-        self.server_ahead_ms = welcome.server_time_ms - now_ms()
+        self.clock_offset_ms = welcome.server_time_ms - now_ms()
 
     def next_send(self):
-        """Returns the first pending message. Resends keep its id and never raise its timestamp."""
+        """Returns the first pending message. A resend never has a new id or a later timestamp."""
         send = self.pending[0]
         send.producer_id, send.position = self.producer_id, self.position
-        server_ms = now_ms() + self.server_ahead_ms
+        server_ms = now_ms() + self.clock_offset_ms
         send.sent_at_ms = min(send.sent_at_ms or server_ms, server_ms)
         return send
 
@@ -207,10 +213,14 @@ def print_json(**line):
 
 
 def parse_args():
-    parser = argparse.ArgumentParser(description="Sends messages to a Roost user and receives queued messages.")
+    parser = argparse.ArgumentParser(
+        description="Sends messages to a Roost user and receives queued messages."
+    )
     servers = os.environ.get("ROOST_SERVER", "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
     parser.add_argument("--server", default=servers, help="[https://]host:port, comma-separated")
-    parser.add_argument("--ca", help="trust only the certificates in this PEM file; implies https://")
+    parser.add_argument(
+        "--ca", help="trust only the certificates in this PEM file; implies https://"
+    )
     parser.add_argument("--credentials", required=True, help="the file written by `roost register`")
     parser.add_argument("--to", help="the recipient of TEXT")
     parser.add_argument("--id", help="message id; multiple messages get ID-1, ID-2, ...")
@@ -222,7 +232,7 @@ def parse_args():
     args.tls = bool(args.ca) or any(server.startswith("https://") for server in servers)
     if args.tls and any(server.startswith("http://") for server in servers):
         parser.error("cannot mix TLS and plaintext servers")
-    # Goodbye also lists servers without a scheme.
+    # Strip the scheme, to match the addresses in a Goodbye frame.
     args.server = [server.split("://")[-1] for server in servers]
     if args.text and not args.to:
         parser.error("--to is required when sending")
@@ -239,7 +249,7 @@ def tls_credentials(args):
         return grpc.ssl_channel_credentials(file.read())
 
 
-def messages(args):
+def build_messages(args):
     message_id = args.id or str(uuid.uuid4())
     for number, text in enumerate(args.text, 1):
         send_id = message_id if len(args.text) == 1 else f"{message_id}-{number}"
@@ -250,7 +260,7 @@ def main():
     args = parse_args()
     with open(args.credentials, encoding="utf-8") as file:
         credentials = json.load(file)
-    client = Client(credentials, tls_credentials(args), messages(args), args.count)
+    client = Client(credentials, tls_credentials(args), build_messages(args), args.count)
     return run(client, deque(args.server), args.timeout)
 
 

@@ -27,8 +27,8 @@ def parse_args():
     parser.add_argument("--address", required=True, help="PHONE@DOMAIN")
     parser.add_argument("--server", default="127.0.0.1:7801", help="HOST:PORT")
     parser.add_argument("--ca", help="CA file used to verify the server's certificate")
-    parser.add_argument("--to", help="send to this address")
-    parser.add_argument("--count", type=int, default=1, help="how many messages to receive")
+    parser.add_argument("--to", help="the recipient's address")
+    parser.add_argument("--count", type=int, default=1, help="number of messages to receive")
     parser.add_argument("--timeout", type=float, default=30)
     parser.add_argument("message", nargs="*")
     return parser.parse_args()
@@ -46,34 +46,38 @@ class Client(slixmpp.ClientXMPP):
         self.register_plugin("xep_0199")
         self.register_plugin("xep_0203")
         self.pending = {}
-        self.add_event_handler("session_start", self.start)
+        self.add_event_handler("session_start", self.handle_session_start)
         self.add_event_handler("failed_all_auth", lambda _: self.fail("wrong address or password"))
-        self.add_event_handler("stanza_acked", self.accepted)
-        self.add_event_handler("receipt_received", self.delivered)
-        self.add_event_handler("disconnected", lambda reason: self.fail(f"connection lost: {reason}"))
-        self.add_event_handler("message_error", lambda error: self.fail(error["error"]["condition"]))
+        self.add_event_handler("stanza_acked", self.handle_accepted)
+        self.add_event_handler("receipt_received", self.handle_delivered)
+        self.add_event_handler(
+            "disconnected", lambda reason: self.fail(f"connection lost: {reason}")
+        )
+        self.add_event_handler(
+            "message_error", lambda error: self.fail(error["error"]["condition"])
+        )
         if not options.to:
-            self.add_event_handler("message", self.received)
+            self.add_event_handler("message", self.handle_received)
 
-    async def start(self, _):
+    async def handle_session_start(self, _):
         self.send_presence()
         for text in self.options.message:
             message = self.make_message(self.options.to, text, mtype="chat")
             self.pending[message["id"]] = text
             message.send()
 
-    def accepted(self, stanza):
+    def handle_accepted(self, stanza):
         if stanza["id"] in self.pending:
             print(json.dumps({"accepted": stanza["id"]}), flush=True)
 
-    def delivered(self, receipt):
+    def handle_delivered(self, receipt):
         if self.pending.pop(receipt["receipt"], None) is None:
             return
         print(json.dumps({"delivered": receipt["receipt"]}), flush=True)
         if not self.pending:
             self.finish()
 
-    def received(self, message):
+    def handle_received(self, message):
         if not message["body"]:
             return
         entry = {"from": message["from"].bare, "id": message["id"], "body": message["body"]}

@@ -85,9 +85,9 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         Frame::Read(read),
         Frame::ReceiptAck(ReceiptAck { revision: 4 }),
     ];
-    let framed = frames.map(|frame| encode_frame(&ClientFrame { frame: Some(frame) }));
-    let session = framed.concat();
-    framed.into_iter().chain([session]).collect()
+    let encoded_frames = frames.map(|frame| encode_frame(&ClientFrame { frame: Some(frame) }));
+    let session = encoded_frames.concat();
+    encoded_frames.into_iter().chain([session]).collect()
 }
 
 /// Encodes a message with its gRPC header.
@@ -153,7 +153,11 @@ pub(crate) fn authorization(input: &[u8]) {
     let (token, hash) = (token(), token().hash());
     if is_valid_admin_token(Some(text), hash.as_bytes()) {
         let last = text.split_whitespace().last();
-        assert_eq!(last, Some(&*token.reveal()), "another token is accepted");
+        assert_eq!(
+            last,
+            Some(&*token.reveal()),
+            "another token was accepted in place of the admin token"
+        );
     }
     if let Ok(parsed) = AdminToken::parse(text) {
         assert_eq!(parsed.reveal(), text);
@@ -178,7 +182,7 @@ pub(crate) fn names(input: &[u8]) {
         assert_eq!(user.as_str(), text);
         assert!(
             validate_message_id(text).is_ok(),
-            "a user id contains no NUL"
+            "a valid user id should not contain NUL"
         );
     }
     assert!(validate_device_name(text).is_err() || !text.contains('/'));

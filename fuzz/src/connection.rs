@@ -28,42 +28,44 @@ thread_local! {
 
 /// Sends the input to both ports and shuts down the write side. The node must then close the
 /// connection.
-pub(crate) fn read(input: &[u8]) {
+pub(crate) fn run(input: &[u8]) {
     let ports = PORTS.with(|ports| *ports.get_or_init(|| block_on(serve())));
     block_on(async {
         for port in ports {
             let exchange = async {
                 let mut stream = TcpStream::connect(port)
                     .await
-                    .expect("the port is listening");
+                    .expect("failed to connect to the port");
                 // The node may close the connection at any point.
                 let _ = stream.write_all(input).await;
                 let _ = stream.shutdown().await;
                 let _ = stream.read_to_end(&mut Vec::new()).await;
             };
-            let closed = tokio::time::timeout(CLOSE_TIMEOUT, exchange).await;
-            assert!(closed.is_ok(), "the connection was not closed");
+            let result = tokio::time::timeout(CLOSE_TIMEOUT, exchange).await;
+            assert!(result.is_ok(), "the node did not close the connection");
         }
     });
 }
 
 async fn serve() -> [SocketAddr; 2] {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("failed to create a temp directory");
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
-    let generated = SelfSigned::generate().expect("a certificate");
-    std::fs::write(&certificate, generated.certificate).expect("written");
-    std::fs::write(&key, generated.key).expect("written");
+    let self_signed = SelfSigned::generate().expect("failed to generate a certificate");
+    std::fs::write(&certificate, self_signed.certificate).expect("failed to write the file");
+    std::fs::write(&key, self_signed.key).expect("failed to write the file");
     let certificate = Certificate::load(certificate, key, &[])
         .await
-        .expect("loaded");
+        .expect("failed to load the certificate");
     [None, Some(certificate.server_config(&["h2"]))].map(|tls| {
         let limits = ListenerLimits {
             connections_max: 100,
             first_request_timeout: CLOSE_TIMEOUT * 2,
         };
         let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), limits);
-        let listener = listener.expect("a free port");
-        let address = listener.address().expect("an address");
+        let listener = listener.expect("failed to bind a port");
+        let address = listener
+            .address()
+            .expect("failed to get the listen address");
         let mut builder = Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
         let server = Http2Server::new(builder, Routes::default(), tls, CancellationToken::new());

@@ -9,13 +9,15 @@ use roost_client::Credentials;
 use tempfile::TempDir;
 
 thread_local! {
-    static DIRECTORY: TempDir = tempfile::tempdir().expect("a directory");
+    static DIRECTORY: TempDir = tempfile::tempdir().expect("failed to create a temp directory");
 }
 
 /// Writes a file in this thread's temporary directory, and returns its path.
 fn write_file(name: &str, content: &[u8]) -> PathBuf {
     let path = DIRECTORY.with(|directory| directory.path().join(name));
-    let directory = path.parent().expect("it is in a directory");
+    let directory = path
+        .parent()
+        .expect("the file is in a directory, so its path has a parent");
     fs::create_dir_all(directory).expect("failed to create the directory");
     fs::write(&path, content).expect("failed to write the file");
     path
@@ -24,9 +26,9 @@ fn write_file(name: &str, content: &[u8]) -> PathBuf {
 pub(crate) fn config(input: &[u8]) {
     let load = |content: &[u8]| Config::load(Some(&write_file("roost.toml", content)), [], []);
     if let Ok(config) = load(input) {
-        let dumped = config.dump();
-        let reloaded = load(dumped.as_bytes()).expect("a dumped config is valid");
-        assert_eq!(reloaded.dump(), dumped);
+        let dump = config.dump();
+        let reloaded = load(dump.as_bytes()).expect("a dumped config should be valid");
+        assert_eq!(reloaded.dump(), dump);
     }
 }
 
@@ -65,11 +67,12 @@ pub(crate) fn credentials_seeds() -> Vec<Vec<u8>> {
 /// Uses the input as both a write-ahead log and a manifest.
 pub(crate) fn log_headers(input: &[u8]) {
     let files = ["db/000001.log", "db/MANIFEST-000002"].map(|name| write_file(name, input));
-    let directory = files[0].parent().expect("it is in a directory");
-    roost_cluster::rocks::fuzzing::log_headers(directory)
-        .expect("the files are readable and writable");
+    let directory = files[0]
+        .parent()
+        .expect("the file is in a directory, so its path has a parent");
+    roost_cluster::rocks::fuzzing::log_headers(directory).expect("failed to check the log headers");
     for path in &files {
-        let content = fs::read(path).expect("the file was written above");
+        let content = fs::read(path).expect("failed to read the file");
         assert!(content == input, "{} has changed", path.display());
     }
 }

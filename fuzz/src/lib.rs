@@ -1,11 +1,11 @@
 //! Fuzz tests for everything that parses bytes from a client, a peer or a disk.
 //!
-//! [`ALL`] lists the targets. Each must accept arbitrary bytes without panicking, and checks
-//! invariants, such as that a value survives an encode/decode round trip. This package's tests run
-//! the seeds and deterministic mutations of them. `cargo xtask fuzz` runs coverage-guided fuzzing
-//! with libFuzzer.
+//! [`ALL`] lists the targets. Each target must accept arbitrary bytes without panicking, and checks
+//! invariants, for example that a value survives an encode/decode round trip. This package's tests
+//! run the seeds and deterministic mutations of them. `cargo xtask fuzz` runs coverage-guided
+//! fuzzing with libFuzzer.
 //!
-//! An input that finds a bug becomes a regression test next to the decoder, or a seed here.
+//! When an input exposes a bug, add it as a regression test next to the decoder, or as a seed here.
 
 mod client_input;
 mod connection;
@@ -26,17 +26,17 @@ pub struct Target {
     /// Name to pass to `cargo xtask fuzz`.
     pub name: &'static str,
     /// Parses arbitrary bytes. A panic is a bug.
-    pub read: fn(&[u8]),
+    pub run: fn(&[u8]),
     /// Generates valid inputs for the seed corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 /// Declares the targets. Each gets a test that runs the given number of inputs.
 macro_rules! targets {
-    ($($(#[$doc:meta])* $name:ident: $read:path, $seeds:path, $inputs:literal;)*) => {
+    ($($(#[$doc:meta])* $name:ident: $run:path, $seeds:path, $inputs:literal;)*) => {
         /// All targets.
         pub const ALL: &[Target] = &[
-            $(Target { name: stringify!($name), read: $read, seeds: $seeds }),*
+            $(Target { name: stringify!($name), run: $run, seeds: $seeds }),*
         ];
 
         #[cfg(test)]
@@ -47,7 +47,7 @@ macro_rules! targets {
                 $(#[$doc])*
                 #[test]
                 fn $name() {
-                    mutator::play(stringify!($name), $read, &$seeds(), $inputs);
+                    mutator::run_target(stringify!($name), $run, &$seeds(), $inputs);
                 }
             )*
         }
@@ -58,7 +58,7 @@ targets! {
     // From clients.
 
     /// The first bytes of a connection, on a TLS port and a plaintext port.
-    connection: connection::read, connection::seeds, 1_000;
+    connection: connection::run, connection::seeds, 1_000;
     /// Session frames: gRPC framing with its size limit, and protobuf.
     client_frames: client_input::frames, client_input::frames_seeds, 20_000;
     /// Requests of the accounts and admin APIs.
@@ -77,12 +77,14 @@ targets! {
     /// Peer link frames, at both ends.
     peer_frames: peer_frames::frames, peer_frames::frames_seeds, 5_000;
     /// Raft requests and responses, and snapshot chunks.
-    raft_messages: roost_cluster::raft::fuzzing::raft_message, roost_cluster::raft::fuzzing::raft_messages, 20_000;
+    raft_messages: roost_cluster::raft::fuzzing::raft_message,
+        roost_cluster::raft::fuzzing::raft_messages, 20_000;
 
     // From disk.
 
     /// Raft log entries, votes and progress.
-    raft_values: roost_cluster::raft::fuzzing::raft_value, roost_cluster::raft::fuzzing::raft_values, 20_000;
+    raft_values: roost_cluster::raft::fuzzing::raft_value,
+        roost_cluster::raft::fuzzing::raft_values, 20_000;
     /// Row keys.
     keys: store_rows::keys, store_rows::keys_seeds, 20_000;
     /// Row values and their checksums.
@@ -120,7 +122,8 @@ fn block_on<F: Future>(future: F) -> F::Output {
 /// Panics if the message changes when it is encoded and decoded again.
 fn assert_round_trip<M: prost::Message + Default + PartialEq>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
-        let decoded = M::decode(&message.encode_to_vec()[..]).expect("an encoded message decodes");
-        assert!(decoded == message, "the message changed in a round trip");
+        let decoded = M::decode(&message.encode_to_vec()[..])
+            .expect("failed to decode the re-encoded message");
+        assert!(decoded == message, "the message does not round-trip");
     }
 }

@@ -1,5 +1,5 @@
-//! Runs seeds and random mutations of them, deterministically for each `PROPTEST_RNG_SEED`. Needs
-//! no special build.
+//! Runs the seed inputs and random mutations of them. Results are deterministic for a given
+//! `PROPTEST_RNG_SEED`. Does not require an instrumented build.
 
 use std::cell::Cell;
 use std::panic;
@@ -14,18 +14,18 @@ const INPUT_BYTES_MAX: usize = 4096;
 const BOUNDARY_BYTES: [u8; 8] = [0, 1, 0x0a, 0x12, 0x7f, 0x80, 0xfe, 0xff];
 
 thread_local! {
-    static PANICS: Cell<u32> = const { Cell::new(0) };
+    static PANIC_COUNT: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Runs a target on each seed, and then on `inputs` mutated seeds.
 ///
 /// # Panics
 /// Panics if the target or one of its tasks panics. The message includes the input.
-pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) {
+pub(crate) fn run_target(name: &str, run: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) {
     install_panic_counter();
     assert!(!seeds.is_empty(), "{name} has no seeds");
     for seed in seeds {
-        run_input(name, read, seed);
+        run_input(name, run, seed);
     }
     let mut rng = SmallRng::seed_from_u64(1 + run_seed());
     for _ in 0..inputs {
@@ -34,13 +34,15 @@ pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) 
             mutate(&mut input, pick(seeds, &mut rng), &mut rng);
         }
         input.truncate(INPUT_BYTES_MAX);
-        run_input(name, read, &input);
+        run_input(name, run, &input);
     }
 }
 
-/// Returns the seed of this test run: 0 unless the environment overrides it.
+/// Returns the RNG seed for this test run: 0 unless the environment overrides it.
 fn run_seed() -> u64 {
-    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| {
+        seed.parse().expect("PROPTEST_RNG_SEED should be a number")
+    })
 }
 
 fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {
@@ -52,19 +54,19 @@ fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {
 fn install_panic_counter() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let default = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            PANICS.with(|panics| panics.set(panics.get() + 1));
-            default(info);
+            PANIC_COUNT.with(|panics| panics.set(panics.get() + 1));
+            default_hook(info);
         }));
     });
 }
 
-fn run_input(name: &str, read: fn(&[u8]), input: &[u8]) {
-    let has_panicked = panic::catch_unwind(|| read(input)).is_err();
-    let panics = PANICS.with(Cell::take);
+fn run_input(name: &str, run: fn(&[u8]), input: &[u8]) {
+    let has_panicked = panic::catch_unwind(|| run(input)).is_err();
+    let panic_count = PANIC_COUNT.with(Cell::take);
     assert!(
-        !has_panicked && panics == 0,
+        !has_panicked && panic_count == 0,
         "{name} panicked on this input: b\"{}\"",
         input.escape_ascii()
     );

@@ -69,14 +69,14 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     let messages = messages.map(|message| Message {
         message: Some(message),
     });
-    let single = messages.iter().map(|message| Frame {
+    let single_message_frames = messages.iter().map(|message| Frame {
         messages: vec![message.clone()],
     });
-    let combined = Frame {
+    let combined_frame = Frame {
         messages: messages.to_vec(),
     };
-    single
-        .chain([combined])
+    single_message_frames
+        .chain([combined_frame])
         .map(|frame| frame.encode_to_vec())
         .collect()
 }

@@ -20,8 +20,8 @@ const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(7),
     generation: 1,
 };
-/// Maximum number of commands per input. It allows for dozens, because the commands that matter may
-/// be an account's first ones.
+/// Maximum number of commands per input. The limit is in the dozens, because the interesting
+/// commands may be the first ones for an account.
 const COMMANDS_MAX: usize = 64;
 const BATCH_MAX: usize = 4;
 
@@ -30,11 +30,11 @@ pub(crate) fn apply(input: &[u8]) {
     let mut rest = &log[..];
     let batches: Vec<_> =
         std::iter::from_fn(|| command_generator::next_batch(&mut rest, BATCH_MAX)).collect();
-    check(&command_generator::machine(), &batches);
-    check(&MetaShard, &batches);
+    check_batching_and_retries(&command_generator::machine(), &batches);
+    check_batching_and_retries(&MetaShard, &batches);
 }
 
-/// Returns pseudorandom seeds, since any bytes decode to commands.
+/// Returns pseudorandom seeds, since any byte sequence decodes to commands.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let generate = |seed: u32| {
         let bytes =
@@ -44,24 +44,28 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     [0, 5_000, 70_000].map(generate).to_vec()
 }
 
-fn check(machine: &impl Machine, batches: &[Batch]) {
+fn check_batching_and_retries(machine: &impl Machine, batches: &[Batch]) {
     let (store, mut cache) = (MemoryStore::new(), RowCache::default());
     for batch in batches {
         let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
-        let applied = machine.apply(&mut txn, batch).expect("the store is intact");
+        let applied = machine
+            .apply(&mut txn, batch)
+            .expect("failed to apply the batch");
         assert_eq!(applied.outcomes.len(), batch.commands.len());
         let (writes, rows) = txn.finish();
-        store.write(Writes(writes)).expect("the store is intact");
+        store
+            .write(Writes(writes))
+            .expect("failed to write to the store");
         cache = rows;
     }
-    let unbatched = MemoryStore::new();
+    let unbatched_store = MemoryStore::new();
     for batch in batches {
         for command in &batch.commands {
-            if !apply_one(machine, &unbatched, batch, command) {
-                let first_digest = digest(&unbatched);
-                apply_one(machine, &unbatched, batch, command);
+            if !apply_one(machine, &unbatched_store, batch, command) {
+                let first_digest = digest(&unbatched_store);
+                apply_one(machine, &unbatched_store, batch, command);
                 assert_eq!(
-                    digest(&unbatched),
+                    digest(&unbatched_store),
                     first_digest,
                     "a retry changed the state: {command:?}"
                 );
@@ -70,14 +74,14 @@ fn check(machine: &impl Machine, batches: &[Batch]) {
     }
     assert_eq!(
         digest(&store),
-        digest(&unbatched),
+        digest(&unbatched_store),
         "batching changed the state"
     );
 }
 
 fn digest(store: &MemoryStore) -> u128 {
     let digest = Reader::new(store, STATE_PREFIX).digest();
-    digest.expect("the store is intact")
+    digest.expect("failed to compute the digest")
 }
 
 /// Applies a command. Returns true if applying it again would not be a pure retry: the command has
@@ -89,16 +93,16 @@ fn apply_one(
     batch: &Batch,
     command: &Command,
 ) -> bool {
-    let single = Batch {
+    let single_command_batch = Batch {
         commands: vec![command.clone()],
         ..batch.clone()
     };
     let mut txn = Txn::new(store, STATE_PREFIX);
     let applied = machine
-        .apply(&mut txn, &single)
-        .expect("the store is intact");
-    let written = store.write(Writes(txn.into_ops()));
-    written.expect("the store is intact");
+        .apply(&mut txn, &single_command_batch)
+        .expect("failed to apply the command");
+    let write_result = store.write(Writes(txn.into_ops()));
+    write_result.expect("failed to write to the store");
     let mut outcomes = applied.outcomes.into_iter();
     match outcomes.next().and_then(|outcome| outcome.outcome) {
         Some(outcome::Outcome::Done(done)) => {
@@ -111,11 +115,11 @@ fn apply_one(
         }
         Some(outcome::Outcome::Ack(ack)) => ack.more,
         Some(outcome::Outcome::Send(sent)) => {
-            let mut rejected = sent
+            let mut errors = sent
                 .responses
                 .iter()
                 .filter_map(|response| response.error.as_ref());
-            rejected.any(|error| error.retryable)
+            errors.any(|error| error.retryable)
         }
         _ => false,
     }

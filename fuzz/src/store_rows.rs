@@ -15,7 +15,7 @@ use crate::assert_round_trip;
 
 const COLUMNS: [Column; 3] = [Column::Node, Column::Log, Column::State];
 
-/// The first byte selects the column family.
+/// Checks that keys round-trip. The first input byte selects the column family.
 pub(crate) fn keys(input: &[u8]) {
     let Some((column, key)) = input.split_first() else {
         return;
@@ -23,7 +23,12 @@ pub(crate) fn keys(input: &[u8]) {
     let column = COLUMNS[usize::from(*column) % COLUMNS.len()];
     if let Ok(decoded) = Key::decode(column, key) {
         assert_eq!(decoded.column(), column);
-        assert_eq!(decoded.encode(), key, "{} changes", decoded.kind_name());
+        assert_eq!(
+            decoded.encode(),
+            key,
+            "{} key does not round-trip",
+            decoded.kind_name()
+        );
     }
 }
 
@@ -61,7 +66,8 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
     encoded.to_vec()
 }
 
-/// The first eight bytes are the key.
+/// Checks that values round-trip and that corruption is detected. The first eight input bytes are
+/// the key.
 pub(crate) fn values(input: &[u8]) {
     let (key, payload) = input.split_at(input.len().min(8));
     // Arbitrary bytes from disk must not cause a panic.

@@ -17,7 +17,7 @@ pub struct Certificate {
 
 impl Certificate {
     /// Generates a certificate for the loopback address and `localhost`, valid for `days` days.
-    /// Overwrites an existing one in the same directory.
+    /// Overwrites any existing certificate in `directory`.
     ///
     /// # Errors
     /// [`Error::Certificate`] if OpenSSL is not installed or fails.

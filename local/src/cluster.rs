@@ -23,7 +23,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if a port is in use, a process cannot be spawned, or a node does not become ready in
-    /// time. No node is left running.
+    /// time. On failure, all nodes are stopped.
     pub async fn start(config: Config) -> Result<Self, Error> {
         let mut cluster = Self::prepare(config)?;
         cluster.start_all()?;
@@ -41,7 +41,7 @@ impl Cluster {
         let config = Arc::new(config.validate()?);
         fs::create_dir_all(&config.data_dir).map_err(Error::file(&config.data_dir))?;
         let nodes = (1..=config.nodes)
-            .map(|k| Node::new(Arc::clone(&config), k))
+            .map(|node_number| Node::new(Arc::clone(&config), node_number))
             .collect();
         Ok(Self { nodes })
     }
@@ -53,9 +53,11 @@ impl Cluster {
     ///
     /// Fails if a port is in use or a process cannot be spawned.
     pub fn start_all(&mut self) -> Result<(), Error> {
-        let mut stopped: Vec<&mut Node> = self.stopped_nodes().collect();
-        stopped.iter().try_for_each(|node| node.check_ports())?;
-        stopped.iter_mut().try_for_each(|node| node.start())
+        let mut stopped_nodes: Vec<&mut Node> = self.stopped_nodes().collect();
+        stopped_nodes
+            .iter()
+            .try_for_each(|node| node.check_ports())?;
+        stopped_nodes.iter_mut().try_for_each(|node| node.start())
     }
 
     fn stopped_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
@@ -88,32 +90,32 @@ impl Cluster {
         &self.nodes
     }
 
-    /// Returns node `k`, numbered from 1.
+    /// Returns the node with the given number. Nodes are numbered from 1.
     ///
     /// # Panics
     ///
-    /// Panics if there is no such node.
-    pub fn node(&self, k: u16) -> &Node {
-        &self.nodes[self.node_index(k)]
+    /// Panics if the node does not exist.
+    pub fn node(&self, node_number: u16) -> &Node {
+        &self.nodes[self.node_index(node_number)]
     }
 
-    /// Returns a mutable reference to node `k`, numbered from 1.
+    /// Returns a mutable reference to the node with the given number. Nodes are numbered from 1.
     ///
     /// # Panics
     ///
-    /// Panics if there is no such node.
-    pub fn node_mut(&mut self, k: u16) -> &mut Node {
-        let index = self.node_index(k);
+    /// Panics if the node does not exist.
+    pub fn node_mut(&mut self, node_number: u16) -> &mut Node {
+        let index = self.node_index(node_number);
         &mut self.nodes[index]
     }
 
-    fn node_index(&self, k: u16) -> usize {
-        let nodes = self.nodes.len();
+    fn node_index(&self, node_number: u16) -> usize {
+        let node_count = self.nodes.len();
         assert!(
-            (1..=nodes).contains(&usize::from(k)),
-            "node {k} does not exist in a cluster of {nodes}"
+            (1..=node_count).contains(&usize::from(node_number)),
+            "node {node_number} does not exist in a cluster of {node_count} nodes"
         );
-        usize::from(k) - 1
+        usize::from(node_number) - 1
     }
 
     /// Returns the client URLs of all nodes.
@@ -126,7 +128,7 @@ impl Cluster {
         self.nodes.iter().map(Node::admin_url).collect()
     }
 
-    /// Reads the admin token, which bootstrap writes to the nodes' data directories.
+    /// Reads the admin token, which the nodes write to their data directories at bootstrap.
     ///
     /// # Errors
     ///
@@ -147,14 +149,14 @@ impl Cluster {
     ///
     /// [`Error::Process`] if waiting for a process fails.
     pub async fn next_exit(&mut self) -> Result<(u16, ExitStatus), Error> {
-        let watched = self.nodes.iter_mut().filter(|node| node.has_process());
-        let mut waits: Vec<_> = watched
+        let nodes_with_process = self.nodes.iter_mut().filter(|node| node.has_process());
+        let mut waits: Vec<_> = nodes_with_process
             .map(|node| (node.number(), Box::pin(node.wait())))
             .collect();
         poll_fn(|context| {
-            for (k, wait) in &mut waits {
+            for (node_number, wait) in &mut waits {
                 if let Poll::Ready(status) = wait.as_mut().poll(context) {
-                    return Poll::Ready(status.map(|status| (*k, status)));
+                    return Poll::Ready(status.map(|status| (*node_number, status)));
                 }
             }
             Poll::Pending
@@ -169,10 +171,12 @@ impl Cluster {
     ///
     /// [`Error::Process`] if a process cannot be signaled.
     pub async fn stop(&mut self, grace: Duration) -> Result<(), Error> {
-        let mut running: Vec<&mut Node> = self.running_nodes().collect();
-        running.iter().try_for_each(|node| node.send_terminate())?;
+        let mut running_nodes: Vec<&mut Node> = self.running_nodes().collect();
+        running_nodes
+            .iter()
+            .try_for_each(|node| node.send_terminate())?;
         let deadline = Instant::now() + grace;
-        for node in &mut running {
+        for node in &mut running_nodes {
             if timeout_at(deadline, node.wait()).await.is_err() {
                 node.kill().await?;
             }
@@ -187,9 +191,9 @@ impl Cluster {
     ///
     /// [`Error::Process`] if a process cannot be signaled.
     pub async fn kill_all(&mut self) -> Result<(), Error> {
-        let mut running: Vec<&mut Node> = self.running_nodes().collect();
-        running.iter().try_for_each(|node| node.send_kill())?;
-        for node in &mut running {
+        let mut running_nodes: Vec<&mut Node> = self.running_nodes().collect();
+        running_nodes.iter().try_for_each(|node| node.send_kill())?;
+        for node in &mut running_nodes {
             node.wait().await?;
         }
         Ok(())

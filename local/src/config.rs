@@ -17,9 +17,9 @@ use crate::{Error, SmsSink};
 
 /// Default cluster token, in the format of `roost token`. Needed because test nodes may listen on
 /// non-loopback addresses.
-const TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0";
+const DEFAULT_CLUSTER_TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0";
 
-/// Value of `sms.per_day_max`; more than any test needs.
+/// Value of `sms.per_day_max`, high enough that no test reaches it.
 const SMS_PER_DAY_MAX: i64 = 1_000_000_000;
 
 /// Cluster configuration: the binary, the data directory, the number of nodes, and non-default
@@ -72,7 +72,7 @@ impl Config {
             base_port: 7400,
             shards: 16,
             replication_factor: None,
-            token: TOKEN.to_owned(),
+            token: DEFAULT_CLUSTER_TOKEN.to_owned(),
             tls: None,
             sms_sink: None,
             toml: String::new(),
@@ -112,9 +112,9 @@ impl Config {
         }
     }
 
-    /// Sets the base port. Node `k` serves clients on `base_port + k`. Relative to that, it serves
-    /// peers at +100, health and metrics at +200, the admin API at +250, browsers at +300, and XMPP
-    /// at +400 (+450 for direct TLS).
+    /// Sets the base port. Each node serves clients on `base_port` plus its node number. Relative
+    /// to that port, it serves peers at +100, health and metrics at +200, the admin API at +250,
+    /// browsers at +300, and XMPP at +400 (+450 for direct TLS).
     #[must_use]
     pub fn base_port(self, base_port: u16) -> Self {
         Self { base_port, ..self }
@@ -167,15 +167,18 @@ impl Config {
         }
     }
 
-    /// Sets the overrides for node `k`, numbered from 1.
+    /// Sets the overrides for one node. Nodes are numbered from 1.
     #[must_use]
-    pub fn node(mut self, k: u16, overrides: Overrides) -> Self {
-        self.overrides.insert(k, overrides);
+    pub fn node(mut self, node_number: u16, overrides: Overrides) -> Self {
+        self.overrides.insert(node_number, overrides);
         self
     }
 
-    pub(crate) fn overrides(&self, k: u16) -> Overrides {
-        self.overrides.get(&k).cloned().unwrap_or_default()
+    pub(crate) fn overrides(&self, node_number: u16) -> Overrides {
+        self.overrides
+            .get(&node_number)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Validates the config. Also makes paths absolute, because a prefix command may change the
@@ -183,7 +186,7 @@ impl Config {
     pub(crate) fn validate(mut self) -> Result<Self, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Invalid(format!(
-                "invalid node count {}: must be 1 to {NODES_MAX}",
+                "invalid node count {}: must be between 1 and {NODES_MAX}",
                 self.nodes
             )));
         }
@@ -193,13 +196,13 @@ impl Config {
                 self.base_port
             )));
         }
-        if let Some(k) = self
+        if let Some(node_number) = self
             .overrides
             .keys()
-            .find(|k| !(1..=self.nodes).contains(k))
+            .find(|node_number| !(1..=self.nodes).contains(node_number))
         {
             return Err(Error::Invalid(format!(
-                "node {k} does not exist in a cluster of {}",
+                "node {node_number} does not exist in a cluster of {} nodes",
                 self.nodes
             )));
         }
@@ -211,21 +214,24 @@ impl Config {
         Ok(self)
     }
 
-    pub(crate) fn addresses(&self, k: u16) -> Addresses {
-        let host = self.overrides.get(&k).and_then(|overrides| overrides.host);
+    pub(crate) fn addresses(&self, node_number: u16) -> Addresses {
+        let host = self
+            .overrides
+            .get(&node_number)
+            .and_then(|overrides| overrides.host);
         Addresses::new(
             host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             self.base_port,
-            k,
+            node_number,
         )
     }
 
-    /// Renders the config of node `k` as TOML, with the node's current `overrides`.
-    pub(crate) fn render(&self, k: u16, overrides: &Overrides) -> Result<String, Error> {
-        let mut table = self.table(k);
+    /// Renders a node's config as TOML, with the node's current `overrides`.
+    pub(crate) fn render(&self, node_number: u16, overrides: &Overrides) -> Result<String, Error> {
+        let mut table = self.default_table(node_number);
         for extra in [&self.toml, &overrides.toml] {
             let extra = extra.parse().map_err(|source| Error::Toml {
-                node: name(k),
+                node: node_name(node_number),
                 source,
             })?;
             merge(&mut table, extra);
@@ -233,17 +239,21 @@ impl Config {
         Ok(table.to_string())
     }
 
-    fn table(&self, k: u16) -> Table {
-        let addresses = self.addresses(k);
+    fn default_table(&self, node_number: u16) -> Table {
+        let addresses = self.addresses(node_number);
         let bootstrap_nodes = 1..=self.bootstrap_nodes.unwrap_or(self.nodes);
-        let peers = bootstrap_nodes.map(|k| Value::from(self.addresses(k).peer.to_string()));
+        let peers = bootstrap_nodes
+            .map(|node_number| Value::from(self.addresses(node_number).peer.to_string()));
         let replicas = self.replication_factor.unwrap_or(3);
         let mut table = Table::new();
         table.insert(
             "data_dir".into(),
-            self.node_dir(k).to_string_lossy().into_owned().into(),
+            self.node_dir(node_number)
+                .to_string_lossy()
+                .into_owned()
+                .into(),
         );
-        table.insert("name".into(), name(k).into());
+        table.insert("name".into(), node_name(node_number).into());
         table.insert("exit_with_stdin".into(), true.into());
         if !addresses.client.ip().is_loopback() && self.tls.is_none() {
             table.insert("insecure".into(), true.into());
@@ -297,14 +307,14 @@ impl Config {
         table
     }
 
-    pub(crate) fn node_dir(&self, k: u16) -> PathBuf {
-        self.data_dir.join(name(k))
+    pub(crate) fn node_dir(&self, node_number: u16) -> PathBuf {
+        self.data_dir.join(node_name(node_number))
     }
 }
 
-/// Returns the name of node `k`.
-pub(crate) fn name(k: u16) -> String {
-    format!("node-{k}")
+/// Returns the name of the node with the given number.
+pub(crate) fn node_name(node_number: u16) -> String {
+    format!("node-{node_number}")
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, Error> {
@@ -336,10 +346,10 @@ fn merge(table: &mut Table, extra: Table) {
 mod tests {
     use super::*;
 
-    fn render_config(config: Config, k: u16) -> String {
-        let overrides = config.overrides(k);
+    fn render_config(config: Config, node_number: u16) -> String {
+        let overrides = config.overrides(node_number);
         config
-            .render(k, &overrides)
+            .render(node_number, &overrides)
             .unwrap_or_else(|error| panic!("{error}"))
     }
 

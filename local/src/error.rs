@@ -25,7 +25,7 @@ pub enum Error {
         /// Purpose of the port, such as `client`, `peer` or `http`.
         purpose: &'static str,
     },
-    /// No port range is free for the whole cluster.
+    /// No free port range is large enough for the whole cluster.
     #[error(
         "no free port range for {nodes} nodes between {from} and {to}: stop clusters that are no \
          longer needed"
@@ -96,21 +96,25 @@ pub enum Error {
         node: String,
         /// The exit status.
         status: ExitStatus,
-        /// Its log file.
+        /// The node's log file.
         log: PathBuf,
         /// The last lines of the log.
         tail: String,
     },
     /// The node did not become ready in time.
-    #[error("{node} is not ready after {} s ({last}); tail of {}:\n{tail}", after.as_secs(), log.display())]
+    #[error(
+        "{node} is not ready after {} s ({last_response}); tail of {}:\n{tail}",
+        timeout.as_secs(),
+        log.display()
+    )]
     NotReady {
         /// The node.
         node: String,
         /// The timeout that elapsed.
-        after: Duration,
+        timeout: Duration,
         /// The last response from `/readyz`.
-        last: String,
-        /// Its log file.
+        last_response: String,
+        /// The node's log file.
         log: PathBuf,
         /// The last lines of the log.
         tail: String,

@@ -23,7 +23,7 @@ use crate::Error;
 
 /// Maximum number of SMS messages queued for [`SmsSink::next`], and of push notifications queued
 /// for [`SmsSink::next_push`]. At the limit, nodes get a 503 and retry later.
-const QUEUED_MAX: usize = 1024;
+const QUEUED_EVENTS_MAX: usize = 1024;
 /// Maximum request size.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 /// Timeout for one request.
@@ -89,15 +89,15 @@ impl SmsSink {
     /// Fails if the file cannot be written or no port is free.
     pub async fn start(directory: &Path) -> Result<Self, Error> {
         let secret_file =
-            std::path::absolute(directory.join("texts.secret")).map_err(Error::file(directory))?;
+            std::path::absolute(directory.join("sms.secret")).map_err(Error::file(directory))?;
         let secret = write_secret(&secret_file).map_err(Error::file(&secret_file))?;
         let start_error = |error| Error::Invalid(format!("failed to start the SMS sink: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0")
             .await
             .map_err(start_error)?;
         let url = format!("http://{}/", listener.local_addr().map_err(start_error)?);
-        let (sms_sender, sms_receiver) = mpsc::channel(QUEUED_MAX);
-        let (push_sender, push_receiver) = mpsc::channel(QUEUED_MAX);
+        let (sms_sender, sms_receiver) = mpsc::channel(QUEUED_EVENTS_MAX);
+        let (push_sender, push_receiver) = mpsc::channel(QUEUED_EVENTS_MAX);
         let rejections = Arc::default();
         let handler = WebhookHandler {
             key: hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
@@ -148,8 +148,7 @@ impl SmsSink {
         next.expect("the server runs as long as the sink exists")
     }
 
-    /// Rejects one upcoming request with this HTTP status. Repeated calls apply to successive
-    /// requests.
+    /// Rejects the next request with this HTTP status. Repeated calls apply to successive requests.
     pub fn reject_next(&self, status: u16) {
         lock(&self.rejections).next.push_back(status);
     }
@@ -184,7 +183,7 @@ struct WebhookHandler {
 impl WebhookHandler {
     /// Handles an SMS or push notification request, and returns the HTTP status.
     fn handle(&self, request: &Request) -> u16 {
-        if !self.is_signed(request) {
+        if !self.has_valid_signature(request) {
             return 401;
         }
         let (sms, push) = (parse_sms(&request.body), parse_push(&request.body));
@@ -202,18 +201,18 @@ impl WebhookHandler {
         if is_queued { 200 } else { 503 }
     }
 
-    fn is_signed(&self, request: &Request) -> bool {
+    fn has_valid_signature(&self, request: &Request) -> bool {
         let header = |name| request.headers.get(name).map_or("", String::as_str);
-        let mut signed = format!("{}.", header("roost-timestamp")).into_bytes();
-        signed.extend(&request.body);
+        let mut signed_payload = format!("{}.", header("roost-timestamp")).into_bytes();
+        signed_payload.extend(&request.body);
         let signature = header("roost-signature").strip_prefix("sha256=");
         let tag = signature.and_then(|digits| hex::decode(digits).ok());
-        tag.is_some_and(|tag| hmac::verify(&self.key, &signed, &tag).is_ok())
+        tag.is_some_and(|tag| hmac::verify(&self.key, &signed_payload, &tag).is_ok())
     }
 }
 
 struct Request {
-    /// Keyed by lowercase name.
+    /// Header values, keyed by lowercase name.
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
 }
@@ -222,11 +221,11 @@ async fn serve(listener: TcpListener, handler: Arc<WebhookHandler>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => {
-                if let Ok((stream, _)) = accepted {
+            accept_result = listener.accept() => {
+                if let Ok((stream, _)) = accept_result {
                     let handler = Arc::clone(&handler);
                     connections.spawn(async move {
-                        // On failure, the node retries.
+                        // Ignore errors, because the node retries failed requests.
                         drop(timeout(REQUEST_TIMEOUT, serve_connection(stream, &handler)).await);
                     });
                 }

@@ -23,18 +23,22 @@ pub struct HttpResponse {
     pub body: String,
 }
 
-/// Sends a GET request for `path` to `address`. `limit` is the timeout for the whole exchange.
+/// Sends a GET request for `path` to `address`. `request_timeout` applies to the whole exchange.
 ///
 /// # Errors
 ///
 /// Fails if the connection fails, the request times out, or the response is not HTTP.
-pub async fn get(address: SocketAddr, path: &str, limit: Duration) -> io::Result<HttpResponse> {
-    timeout(limit, exchange(address, path))
+pub async fn get(
+    address: SocketAddr,
+    path: &str,
+    request_timeout: Duration,
+) -> io::Result<HttpResponse> {
+    timeout(request_timeout, exchange(address, path))
         .await
         .unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no response within {limit:?}"),
+                format!("no response within {request_timeout:?}"),
             ))
         })
 }

@@ -4,10 +4,11 @@
 //! it, and [`Node`] is one process, which can be started, signaled, killed, and restarted with the
 //! same data.
 //!
-//! This crate writes each node's config as text, and controls a node only through signals, its log
-//! file and its HTTP port. It never links the node's code or reads its data. It leaves no process
-//! behind: dropping a [`Cluster`] kills its nodes, and if this process dies for any reason,
-//! including `kill -9`, each node reads EOF on its standard input and exits (`exit_with_stdin`).
+//! This crate writes each node's config as text, and interacts with a node only through signals,
+//! its log file and its HTTP port. It never links against the node's code or reads its data. It
+//! does not leave processes behind: dropping a [`Cluster`] kills its nodes, and if this process
+//! dies for any reason, including `kill -9`, each node reads EOF on its standard input and exits
+//! (`exit_with_stdin`).
 //!
 //! [`SmsSink`] receives the SMS messages that the nodes send. [`Certificate`] generates a
 //! certificate for [`Config::tls`].

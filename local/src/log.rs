@@ -1,7 +1,8 @@
 //! Opens a node's log file for its process, and reads the tail for error messages.
 //!
-//! The log is appended to across restarts. A large log is rotated when the node starts, so a node
-//! has at most two log files. Their size is bounded unless a single run writes more than the limit.
+//! The node appends to the same log across restarts. A large log is rotated when the node starts,
+//! so a node has at most two log files. Their size is bounded unless a single run writes more than
+//! the limit.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};

@@ -1,9 +1,9 @@
 //! A single node: its files, its addresses and its process.
 //!
-//! The process leads its own process group, and signals go to the whole group. A prefix command
-//! (strace, a shell) is therefore stopped and killed along with the node, and Ctrl-C in the
-//! terminal does not reach the nodes directly. Only this process holds the write end of the node's
-//! standard input, which lets the node detect that this process has died.
+//! Each node runs in its own process group, and signals are sent to the whole group. A prefix
+//! command (strace, a shell) is therefore stopped and killed along with the node, and Ctrl-C in the
+//! terminal does not reach the nodes directly. Only the parent process holds the write end of the
+//! node's standard input, which lets the node detect that its parent has died.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::name;
+use crate::config::node_name;
 use crate::http::{self, HttpResponse};
 use crate::ports::Addresses;
 use crate::{Config, Error, Overrides, log};
@@ -38,8 +38,8 @@ pub struct Node {
     last_exit: Option<ExitStatus>,
 }
 
-/// A node's process. The pipe is stored separately from `child`, because waiting for a `Child`
-/// closes its stdin.
+/// A node's process. The stdin pipe is stored separately from `child`, because waiting for a
+/// `Child` closes its stdin.
 #[derive(Debug)]
 struct Process {
     child: Child,
@@ -47,12 +47,12 @@ struct Process {
 }
 
 impl Node {
-    pub(crate) fn new(config: Arc<Config>, k: u16) -> Self {
-        let overrides = config.overrides(k);
+    pub(crate) fn new(config: Arc<Config>, node_number: u16) -> Self {
+        let overrides = config.overrides(node_number);
         Self {
-            number: k,
-            name: name(k),
-            addresses: config.addresses(k),
+            number: node_number,
+            name: node_name(node_number),
+            addresses: config.addresses(node_number),
             overrides,
             config,
             process: None,
@@ -138,7 +138,7 @@ impl Node {
         self.config.data_dir.join(format!("{}.log", self.name))
     }
 
-    /// Returns the path to which bootstrap writes the admin token.
+    /// Returns the path of the file where the node writes the admin token at bootstrap.
     pub fn admin_token_file(&self) -> PathBuf {
         self.data_dir().join("admin.token")
     }
@@ -241,8 +241,8 @@ impl Node {
     /// [`Error::Exited`] if the process exits first; [`Error::NotReady`] on timeout. Both include
     /// the tail of the log.
     pub async fn wait_ready(&mut self) -> Result<(), Error> {
-        let limit = self.config.ready_timeout;
-        let deadline = Instant::now() + limit;
+        let ready_timeout = self.config.ready_timeout;
+        let deadline = Instant::now() + ready_timeout;
         loop {
             if let Some(status) = self.exit_status()? {
                 let (node, log, tail) = self.diagnostics();
@@ -267,8 +267,8 @@ impl Node {
                 let (node, log, tail) = self.diagnostics();
                 return Err(Error::NotReady {
                     node,
-                    after: limit,
-                    last: last_response,
+                    timeout: ready_timeout,
+                    last_response,
                     log,
                     tail,
                 });
@@ -369,8 +369,8 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Returns the exit status of the last process, or `None` if it is still running or none was
-    /// started.
+    /// Returns the exit status of the last process, or `None` if it is still running or the node
+    /// was never started.
     ///
     /// # Errors
     ///

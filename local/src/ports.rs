@@ -26,7 +26,7 @@ const OFFSETS: [u16; 7] = [
     XMPP_OFFSET,
     XMPPS_OFFSET,
 ];
-/// Distance between base ports that guarantees that two clusters have no port in common.
+/// Minimum distance between base ports for two clusters to be guaranteed not to share a port.
 pub(crate) const BASE_PORT_STRIDE: u16 = 500;
 
 /// Range of base ports that [`free_base_port`] tries. It lies below 32768, where the kernel's
@@ -38,7 +38,7 @@ const LAST_BASE_PORT: u16 = 32_400;
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
 /// File locks on base ports, held until this process exits.
-static CLAIMS: Mutex<Vec<File>> = Mutex::new(Vec::new());
+static RESERVATIONS: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 /// Listen addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,15 +54,15 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// Returns the addresses of node `k`, numbered from 1, on `host`.
-    pub(crate) fn new(host: IpAddr, base: u16, k: u16) -> Self {
-        let with_offset = |offset| SocketAddr::new(host, base + offset + k);
+    /// Returns the addresses of a node on `host`. Nodes are numbered from 1.
+    pub(crate) fn new(host: IpAddr, base_port: u16, node_number: u16) -> Self {
+        let with_offset = |offset| SocketAddr::new(host, base_port + offset + node_number);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         Self {
             client: with_offset(0),
             peer: with_offset(PEER_OFFSET),
             http: with_offset(HTTP_OFFSET),
-            admin: SocketAddr::new(loopback, base + ADMIN_OFFSET + k),
+            admin: SocketAddr::new(loopback, base_port + ADMIN_OFFSET + node_number),
             web: with_offset(WEB_OFFSET),
             xmpp: with_offset(XMPP_OFFSET),
             xmpps: with_offset(XMPPS_OFFSET),
@@ -112,7 +112,7 @@ fn is_in_use(address: SocketAddr) -> bool {
     }
 }
 
-/// Returns a base port for which all ports of `nodes` nodes are free on the loopback address.
+/// Returns a base port such that all ports of `nodes` nodes are free on the loopback address.
 ///
 /// The base port is reserved with a file lock until this process exits, so that two test processes
 /// never get the same one.
@@ -121,19 +121,20 @@ fn is_in_use(address: SocketAddr) -> bool {
 ///
 /// [`Error::NoFreePorts`] if every range is taken.
 pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
-    let slot = nodes.clamp(10, NODES_MAX);
-    let bases = (FIRST_BASE_PORT..=LAST_BASE_PORT)
+    let range_size = nodes.clamp(10, NODES_MAX);
+    let base_ports = (FIRST_BASE_PORT..=LAST_BASE_PORT)
         .step_by(usize::from(BASE_PORT_STRIDE))
-        .flat_map(|block| (0..NODES_MAX / slot).map(move |i| block + i * slot));
-    for base in bases {
-        // The check briefly binds the ports, so only the process that has reserved them may run it.
-        let Some(claim) = claim(base, nodes) else {
+        .flat_map(|block| (0..NODES_MAX / range_size).map(move |i| block + i * range_size));
+    for base_port in base_ports {
+        // Reserve the ports before checking them: the check briefly binds them, which could disrupt
+        // another process that is using them.
+        let Some(lock_files) = try_reserve(base_port, nodes) else {
             continue;
         };
-        if all_free(base, nodes) {
-            let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
-            claims.extend(claim);
-            return Ok(base);
+        if are_ports_free(base_port, nodes) {
+            let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+            reservations.extend(lock_files);
+            return Ok(base_port);
         }
     }
     Err(Error::NoFreePorts {
@@ -143,22 +144,23 @@ pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
     })
 }
 
-fn all_free(base: u16, nodes: u16) -> bool {
+fn are_ports_free(base_port: u16, nodes: u16) -> bool {
     let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let mut ports = (1..=nodes).flat_map(|k| OFFSETS.map(|offset| base + offset + k));
+    let mut ports =
+        (1..=nodes).flat_map(|node_number| OFFSETS.map(|offset| base_port + offset + node_number));
     ports.all(|port| !is_in_use(SocketAddr::new(localhost, port)))
 }
 
 /// Locks one file per block of ten nodes, so that clusters of different sizes do not overlap.
-fn claim(base: u16, nodes: u16) -> Option<Vec<File>> {
+fn try_reserve(base_port: u16, nodes: u16) -> Option<Vec<File>> {
     (0..nodes.max(1))
         .step_by(10)
-        .map(|offset| lock(base + offset))
+        .map(|offset| try_lock_file(base_port + offset))
         .collect()
 }
 
-fn lock(base: u16) -> Option<File> {
-    let path = std::env::temp_dir().join(format!("roost-ports-{base}.lock"));
+fn try_lock_file(base_port: u16) -> Option<File> {
+    let path = std::env::temp_dir().join(format!("roost-ports-{base_port}.lock"));
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -223,7 +225,7 @@ mod tests {
     #[test]
     fn free_base_ports_do_not_overlap() -> Result<(), Error> {
         let (a, b) = (free_base_port(3)?, free_base_port(3)?);
-        assert!(a.abs_diff(b) >= 10, "{a} and {b}");
+        assert!(a.abs_diff(b) >= 10, "base ports {a} and {b} overlap");
         Ok(())
     }
 }

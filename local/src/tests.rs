@@ -1,8 +1,8 @@
 //! Tests with real processes, in which this test binary acts as the node.
 //!
 //! The `roost` binary of these clusters is a shell script that runs [`fake_node`] in a separate
-//! process. It serves `/readyz` and exits on EOF on its standard input, which is all that this
-//! crate needs from a node.
+//! process. The fake node serves `/readyz` and exits when its standard input is closed, which is
+//! all that this crate needs from a node.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -20,15 +20,15 @@ use crate::{Cluster, Config, Error, free_base_port};
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
 
-const FAKE_CONFIG: &str = "ROOST_LOCAL_FAKE_CONFIG";
-const PARENT_DIR: &str = "ROOST_LOCAL_PARENT_DIR";
+const FAKE_CONFIG_VARIABLE: &str = "ROOST_LOCAL_FAKE_CONFIG";
+const PARENT_DIR_VARIABLE: &str = "ROOST_LOCAL_PARENT_DIR";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Not a test: the fake node that the script starts. Does nothing when run directly.
 #[test]
 #[ignore = "helper: acts as the node for other tests"]
 fn fake_node() -> TestResult {
-    let Some(config) = std::env::var_os(FAKE_CONFIG) else {
+    let Some(config) = std::env::var_os(FAKE_CONFIG_VARIABLE) else {
         return Ok(());
     };
     let config: toml::Table = fs::read_to_string(config)?.parse()?;
@@ -51,7 +51,7 @@ fn fake_node() -> TestResult {
 #[tokio::test]
 #[ignore = "helper: acts as the parent process that is killed"]
 async fn parent() -> TestResult {
-    let Some(dir) = std::env::var_os(PARENT_DIR) else {
+    let Some(dir) = std::env::var_os(PARENT_DIR_VARIABLE) else {
         return Ok(());
     };
     let dir = PathBuf::from(dir);
@@ -72,7 +72,7 @@ fn config(dir: &Path) -> Result<Config, Box<dyn std::error::Error>> {
     let test_binary = std::env::current_exe()?;
     let script = format!(
         "[ \"$1 $2\" = \"node --config\" ] || exit 64\n\
-         export {FAKE_CONFIG}=\"$3\"\n\
+         export {FAKE_CONFIG_VARIABLE}=\"$3\"\n\
          exec '{}' --exact tests::fake_node --ignored --nocapture",
         test_binary.display()
     );
@@ -198,13 +198,13 @@ async fn next_exit_reports_dead_node_and_keeps_others_running() -> TestResult {
         .node(2)
         .pid()
         .and_then(|pid| Pid::from_raw(pid.cast_signed()))
-        .ok_or("no process")?;
+        .ok_or("the node is not running")?;
     kill_process(victim, Signal::KILL)?;
     while cluster.node_mut(2).is_running() {
         sleep(Duration::from_millis(10)).await;
     }
-    let (k, status) = timeout(TIMEOUT, cluster.next_exit()).await??;
-    assert_eq!((k, status.signal()), (2, Some(9)));
+    let (node_number, status) = timeout(TIMEOUT, cluster.next_exit()).await??;
+    assert_eq!((node_number, status.signal()), (2, Some(9)));
     assert!(cluster.node_mut(1).is_running());
     assert!(!cluster.node_mut(2).is_running());
     Ok(())
@@ -214,20 +214,20 @@ async fn next_exit_reports_dead_node_and_keeps_others_running() -> TestResult {
 async fn dropping_cluster_kills_nodes() -> TestResult {
     let dir = TempDir::new()?;
     let cluster = Cluster::start(config(dir.path())?.nodes(1)).await?;
-    let pid = cluster.node(1).pid().ok_or("no process")?;
+    let pid = cluster.node(1).pid().ok_or("the node is not running")?;
     drop(cluster);
     assert!(wait_for_exit(pid).await);
     Ok(())
 }
 
-/// `kill -9` runs no cleanup in the parent, so only the closed pipe can stop the nodes. That works
-/// only if no node inherited another node's pipe.
+/// `kill -9` gives the parent no chance to clean up, so only the closed stdin pipe can stop the
+/// nodes. This works only if the nodes did not inherit each other's pipes.
 #[tokio::test]
 async fn nodes_exit_when_parent_is_killed() -> TestResult {
     let dir = TempDir::new()?;
     let mut parent = Command::new(std::env::current_exe()?)
         .args(["--exact", "tests::parent", "--ignored"])
-        .env(PARENT_DIR, dir.path())
+        .env(PARENT_DIR_VARIABLE, dir.path())
         .spawn()?;
     let deadline = Instant::now() + TIMEOUT;
     while !dir.path().join("pids").exists() && Instant::now() < deadline {

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    // HEAD's reflog grows with every commit and checkout. Without a repository, there is nothing to
-    // watch.
-    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
-        && Path::new(&log).exists()
+    // Watch HEAD's reflog, which grows with every commit and checkout. Without a repository, there
+    // is nothing to watch.
+    if let Some(reflog) = git(&["rev-parse", "--git-path", "logs/HEAD"])
+        && Path::new(&reflog).exists()
     {
-        println!("cargo:rerun-if-changed={log}");
+        println!("cargo:rerun-if-changed={reflog}");
     }
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=ROOST_COMMIT");
-    // Set when building without the repository, for example in a container.
+    // `ROOST_COMMIT` is set when building without the repository, for example in a container.
     let from_env = std::env::var("ROOST_COMMIT").ok();
     let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
     println!(

@@ -19,8 +19,8 @@ fn main() {
         .parent()
         .is_some_and(|parent| parent.ends_with("roost/rocksdb"));
     let key = library.file_name().unwrap_or_default().to_string_lossy();
-    let lock = std::fs::read_to_string(LOCKFILE).unwrap_or_default();
-    let mut lines = lock.lines();
+    let lockfile = std::fs::read_to_string(LOCKFILE).unwrap_or_default();
+    let mut lines = lockfile.lines();
     let has_package = lines.any(|line| line == "name = \"librocksdb-sys\"");
     let version = lines
         .next()

@@ -12,8 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let compile = |file| protox::compile([file], ["."]);
     config().compile_fds(compile("roost/accounts/v1/accounts.proto")?)?;
-    // Only sessions are numerous enough for buffer size to matter. This overwrites the code that
-    // the previous call generated for the imported file.
+    // Buffer size matters only for sessions, because there are so many of them. This overwrites the
+    // code that the previous call generated for the imported `messaging.proto`.
     config()
         .codec_path("crate::codec::SmallBuffers")
         .compile_fds(compile("roost/v1/messaging.proto")?)?;

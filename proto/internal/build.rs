@@ -46,10 +46,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.peer.v1.ShardResponse.response.cluster")
         .boxed(".roost.peer.v1.ShardRequest.request.ephemeral")
         .boxed(".roost.peer.v1.Push.push.ephemeral")
-        // Unset in most messages.
+        // Boxed because most messages leave these fields unset.
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
-        // Set only for service accounts.
+        // Boxed because it is set only for service accounts.
         .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(all_descriptors)?;
     Ok(())

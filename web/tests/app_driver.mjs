@@ -29,7 +29,8 @@ const browser = await puppeteer.launch({
     // Chromium's sandbox does not run as root.
     ...(process.getuid() === 0 ? ['--no-sandbox'] : []),
     // Headless Chromium otherwise reports that there is no mouse.
-    '--blink-settings=primaryHoverType=2,availableHoverTypes=2,primaryPointerType=4,availablePointerTypes=4',
+    '--blink-settings=primaryHoverType=2,availableHoverTypes=2,' +
+      'primaryPointerType=4,availablePointerTypes=4',
     '--lang=en',
     '--disable-gpu',
     '--disable-quic',
@@ -335,7 +336,7 @@ export class TestUser {
   }
 
   async screenshot(file) {
-    const directory = process.env.PICTURES
+    const directory = process.env.SCREENSHOT_DIR
     if (directory) await this.page.screenshot({ path: path.join(directory, `${file}.png`) })
   }
 }

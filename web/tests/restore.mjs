@@ -50,7 +50,8 @@ class Device {
     for (const deadlineMs = Date.now() + TIMEOUT_MS; !(await isDone()); await sleep(20)) {
       if (Date.now() > deadlineMs)
         assert.fail(
-          `${this.user} timed out waiting for ${description}: ${JSON.stringify([this.roost.connection, await this.messages()])}`,
+          `${this.user} timed out waiting for ${description}: ` +
+            `${JSON.stringify([this.roost.connection, await this.messages()])}`,
         )
     }
   }

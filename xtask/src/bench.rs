@@ -11,8 +11,8 @@ use crate::{demo, system_packages};
 
 /// The release profile, so that the measured build is the one that ships.
 const PROFILE: &str = "release";
-/// The baseline systems, and strace to count their sync calls. Each entry is a file and the Debian
-/// package that provides it.
+/// The baseline systems, and strace to count their sync calls. Each entry is a file path and the
+/// Debian package that provides it.
 const BASELINE_TOOLS: [(&str, &str); 6] = [
     ("/usr/sbin/nats-server", "nats-server"),
     ("/usr/sbin/nginx", "nginx"),
@@ -48,15 +48,15 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         options if options.iter().any(|option| option.starts_with("--flame")) => &FLAME_GRAPH_TOOLS,
         _ => &[],
     };
-    let missing = tools.iter().filter(|(file, _)| !Path::new(file).exists());
-    let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
-    system_packages::install_without_services(&missing)?;
+    let missing_packages = tools.iter().filter(|(file, _)| !Path::new(file).exists());
+    let missing_packages: Vec<&str> = missing_packages.map(|(_, package)| *package).collect();
+    system_packages::install_without_services(&missing_packages)?;
     if options.contains(&"--tls") || options.contains(&"--baselines") {
         // OpenSSL generates the certificate.
         system_packages::ensure_openssl()?;
     }
-    // Unlike other commands, this builds only these packages, so that shared dependencies do not
-    // get test-only features that are not shipped.
+    // Unlike other commands, build only these two packages, so that shared dependencies are not
+    // compiled with test-only features that do not ship.
     let mut build = workspace.cargo();
     build.args(["build", "--locked", "--profile", PROFILE]);
     build.args(["--package", "roost", "--package", "roost-bench"]);

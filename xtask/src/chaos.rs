@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::workspace::{FEATURES, Workspace, output, run};
-use crate::{demo, next_level, system_packages, web};
+use crate::{demo, next_feature_level, system_packages, web};
 
 /// Fault injection tools. Each entry lists the possible paths of a tool's executable or library,
 /// and the Debian package that provides it.
@@ -28,15 +28,15 @@ pub(crate) fn has_network_namespaces() -> bool {
     system_packages::is_root() || output(&mut unshare).is_ok()
 }
 
-/// Builds the binaries and runs the chaos test. `options` are passed to the `chaos` binary. The
-/// node itself injects some of the faults.
+/// Builds the binaries and runs the chaos test. `options` are passed to the `chaos` binary. Some of
+/// the faults are injected by the node itself.
 ///
 /// # Errors
 ///
 /// Fails if a missing tool cannot be installed, the SDK does not build, or the cluster violates a
 /// guarantee.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
-    run(&mut prepare(workspace, options)?).context("the chaos test failed")
+    run(&mut prepare_command(workspace, options)?).context("the chaos test failed")
 }
 
 /// Runs the `mixed-versions` scenario with a second binary whose formats actually differ from the
@@ -46,20 +46,20 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
 ///
 /// Fails in the same cases as [`run_with`], or if that binary does not build.
 pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
-    let mut chaos = prepare(
+    let mut chaos = prepare_command(
         workspace,
         &[&["--scenario", "mixed-versions"], options].concat(),
     )?;
-    chaos.env("ROOST_NEXT_BIN", next_level::build(workspace)?);
+    chaos.env("ROOST_NEXT_BIN", next_feature_level::build(workspace)?);
     run(&mut chaos).context("the upgrade test failed")
 }
 
-fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
+fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
         system_packages::install(&missing_packages())?;
         ensure!(
             has_network_namespaces(),
-            "network namespaces require root on this system: run as root"
+            "network namespaces require root on this system: rerun as root"
         );
         // One device in each run uses the TypeScript SDK.
         web::build(workspace)?;
@@ -70,14 +70,14 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
         chaos.env("PATH", system_packages::path_with_node(&workspace.target)?);
     }
-    // The matrix file is in the checkout.
+    // Run in the checkout, which contains the matrix file.
     chaos.current_dir(&workspace.root);
     let has_option = |name: &str| {
         let mut options = options.iter().map(|option| option.split('=').next());
         options.any(|option| option == Some(name))
     };
     if has_option("--matrix") {
-        chaos.args(["--commit", commit(workspace)?.trim()]);
+        chaos.args(["--commit", describe_commit(workspace)?.trim()]);
     }
     if !has_option("--out") {
         chaos.arg("--out").arg(workspace.target.join("chaos"));
@@ -86,7 +86,7 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
 }
 
 /// Returns the commit under test, marked as dirty if the checkout has uncommitted changes.
-pub(crate) fn commit(workspace: &Workspace) -> Result<String> {
+pub(crate) fn describe_commit(workspace: &Workspace) -> Result<String> {
     let mut git = Command::new("git");
     git.args(["describe", "--always", "--dirty", "--exclude", "*"]);
     output(git.current_dir(&workspace.root)).context("failed to determine the commit under test")

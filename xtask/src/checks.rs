@@ -18,16 +18,16 @@ use crate::system_packages::{
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{
-    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, next_level, rocksdb,
-    system_packages, tools, web,
+    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, next_feature_level,
+    rocksdb, system_packages, tools, web,
 };
 
 /// The package whose tests spawn processes. Its directory has the same name.
-const PROCESS_TESTS: &str = "chaos-tests";
-/// The suite in [`PROCESS_TESTS`] that is too slow for everyday runs.
-const FULL_TESTS: &str = "full";
-/// The suite in [`PROCESS_TESTS`] that mounts file systems and attaches to other processes.
-const ROOT_TESTS: &str = "root";
+const PROCESS_TESTS_PACKAGE: &str = "chaos-tests";
+/// The suite in [`PROCESS_TESTS_PACKAGE`] that is too slow for everyday runs.
+const FULL_SUITE: &str = "full";
+/// The suite in [`PROCESS_TESTS_PACKAGE`] that mounts file systems and attaches to other processes.
+const ROOT_SUITE: &str = "root";
 
 /// Name prefixes of the node tests that run as separate checks.
 const SIMULATION: &str = "simulation::";
@@ -35,20 +35,23 @@ const MUTATION_TESTS: &str = "mutation_tests::";
 /// The simulation test that runs one random fault schedule per seed.
 const SEEDED_SIMULATION: &str = "simulation::every_seed_upholds_all_guarantees";
 
-/// Scenarios that together cover every fault. A test next to the scenarios enforces this.
-const ALL_FAULTS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,membership";
+/// Scenarios that together cover every fault. A test next to the scenario definitions enforces
+/// this.
+const ALL_FAULT_SCENARIOS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,\
+     backup-restore+mixed-versions,membership";
 
 /// The scenarios that do not require root.
-const ROOTLESS_FAULTS: &str =
+const ROOTLESS_SCENARIOS: &str =
     "rootless,wan,kill-half,kill-minority,accounts,backup-restore+mixed-versions,membership";
 
-/// libFuzzer run time per target in a full run. The unit tests run fixed inputs in every run.
+/// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
+/// targets with fixed inputs.
 const FUZZ_SECONDS: u64 = 30;
 
 /// Environment variable with the seed of randomized tests. `.cargo/config.toml` sets the default.
 const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 
-/// Name of the check that [`Needs::Build`] refers to.
+/// Name of the check that [`Prerequisite::Build`] refers to.
 const BUILD: &str = "build";
 
 /// All checks, ordered so that cheap failures come first.
@@ -56,127 +59,127 @@ const CHECKS: &[Check] = &[
     Check {
         name: "format",
         description: "Rust formatting",
-        mode: Some(Mode::Quick),
-        needs: Needs::Sources,
+        min_mode: Some(Mode::Quick),
+        prerequisite: Prerequisite::Sources,
         run: |workspace, _| run(workspace.cargo().args(["fmt", "--all", "--check"])).map(passed),
     },
     Check {
         name: "dependencies",
         description: "Licenses, duplicate versions, unused dependencies and features",
-        mode: Some(Mode::Default),
-        needs: Needs::Sources,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Sources,
         run: |workspace, _| dependency_checks::audit(workspace).map(passed),
     },
     Check {
         name: "advisories",
         description: "Security advisories and yanked crates; needs internet access",
-        mode: None,
-        needs: Needs::Sources,
+        min_mode: None,
+        prerequisite: Prerequisite::Sources,
         run: |workspace, _| dependency_checks::advisories(workspace).map(passed),
     },
     Check {
         name: "workflow",
         description: "GitHub Actions workflow, with actionlint",
-        mode: Some(Mode::Full),
-        needs: Needs::Sources,
+        min_mode: Some(Mode::Full),
+        prerequisite: Prerequisite::Sources,
         run: workflow,
     },
     Check {
         name: "next-level",
         description: "The example format change still applies",
-        mode: Some(Mode::Default),
-        needs: Needs::Sources,
-        run: |workspace, _| next_level::check(workspace).map(passed),
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Sources,
+        run: |workspace, _| next_feature_level::check(workspace).map(passed),
     },
     Check {
         name: "lints",
         description: "Clippy, with warnings as errors",
-        mode: Some(Mode::Default),
-        needs: Needs::RocksDb,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| lints(workspace).map(passed),
     },
     Check {
         name: BUILD,
         description: "All binaries and tests compile",
-        mode: Some(Mode::Quick),
-        needs: Needs::RocksDb,
+        min_mode: Some(Mode::Quick),
+        prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| build(workspace).map(passed),
     },
     Check {
         name: "unit",
         description: "Unit and property tests",
-        mode: Some(Mode::Quick),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Quick),
+        prerequisite: Prerequisite::Build,
         run: |workspace, plan| unit_tests(workspace, plan.seed).map(passed),
     },
     Check {
         name: "web",
-        description: "Biome, type checks and tests of the TypeScript SDK and web app",
-        mode: Some(Mode::Default),
-        needs: Needs::Sources,
+        description: "Biome, type checks and tests for the TypeScript SDK and web app",
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Sources,
         run: |workspace, _| web::test(workspace).map(passed),
     },
     Check {
         name: "counts",
         description: "Instruction counts of hot paths",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, _| instruction_counts::check(workspace).map(passed),
     },
     Check {
         name: "help",
         description: "Help texts in xtask/help match the binaries",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, _| help::check(workspace).map(passed),
     },
     Check {
         name: "docs",
         description: "Links and commands in the documentation",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, _| doc_checks::check(workspace).map(passed),
     },
     Check {
         name: "doctests",
         description: "Examples in the API documentation",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, _| documentation_tests(workspace).map(passed),
     },
     Check {
         name: "simulation",
         description: "Deterministic simulation of a cluster",
-        mode: Some(Mode::Quick),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Quick),
+        prerequisite: Prerequisite::Build,
         run: |workspace, plan| simulation(workspace, plan).map(passed),
     },
     Check {
         name: "mutation",
         description: "The simulation detects deliberate bugs",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, _| node_tests(workspace, MUTATION_TESTS, &[]).map(passed),
     },
     Check {
         name: "process",
         description: "End-to-end tests with real node processes",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: |workspace, plan| process_tests(workspace, plan.seed).map(passed),
     },
     Check {
         name: "chaos",
         description: "Fault injection into a cluster under load",
-        mode: Some(Mode::Default),
-        needs: Needs::Build,
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
         run: chaos_tests,
     },
     Check {
         name: "fuzz",
         description: "Coverage-guided fuzzing of the decoders",
-        mode: Some(Mode::Full),
-        needs: Needs::RocksDb,
+        min_mode: Some(Mode::Full),
+        prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| fuzz::run_all(workspace, FUZZ_SECONDS).map(passed),
     },
 ];
@@ -185,7 +188,7 @@ const CHECKS: &[Check] = &[
 pub(crate) struct Plan {
     checks: Vec<&'static Check>,
     mode: Mode,
-    /// Seed of the randomized tests. Only a full run has one.
+    /// Seed for the randomized tests. Set only in a full run.
     seed: Option<u64>,
 }
 
@@ -193,8 +196,8 @@ struct Check {
     name: &'static str,
     description: &'static str,
     /// The least thorough mode that includes the check, or `None` if it only runs when named.
-    mode: Option<Mode>,
-    needs: Needs,
+    min_mode: Option<Mode>,
+    prerequisite: Prerequisite,
     run: fn(&Workspace, &Plan) -> Result<Outcome>,
 }
 
@@ -205,9 +208,9 @@ enum Mode {
     Full,
 }
 
-/// Prerequisites of a check. Each includes the previous one.
+/// Prerequisites of a check. Each variant includes the previous one.
 #[derive(Clone, Copy, PartialEq)]
-enum Needs {
+enum Prerequisite {
     Sources,
     /// The C++ toolchain and the RocksDB library.
     RocksDb,
@@ -255,12 +258,12 @@ impl Plan {
             );
         }
         let is_selected = |check: &Check| match names.as_slice() {
-            [] => check.mode.is_some_and(|min_mode| min_mode <= mode),
+            [] => check.min_mode.is_some_and(|min_mode| min_mode <= mode),
             names => names.contains(&check.name),
         };
         let needs_build = CHECKS
             .iter()
-            .any(|check| is_selected(check) && check.needs == Needs::Build);
+            .any(|check| is_selected(check) && check.prerequisite == Prerequisite::Build);
         let checks = CHECKS
             .iter()
             .filter(|check| is_selected(check) || (needs_build && check.name == BUILD));
@@ -271,7 +274,7 @@ impl Plan {
         })
     }
 
-    /// Runs the checks, prints a summary, and returns whether none failed.
+    /// Runs the checks and prints a summary. Returns `false` if any check failed.
     ///
     /// # Errors
     ///
@@ -280,7 +283,7 @@ impl Plan {
         let needs_compiler = self
             .checks
             .iter()
-            .any(|check| check.needs != Needs::Sources);
+            .any(|check| check.prerequisite != Prerequisite::Sources);
         if needs_compiler {
             system_packages::ensure()?;
             rocksdb::ensure(workspace)?;
@@ -291,8 +294,8 @@ impl Plan {
         let mut results = Vec::new();
         let mut build_failed = false;
         for check in &self.checks {
-            let result = measure(check.name, || {
-                if build_failed && check.needs == Needs::Build {
+            let result = run_timed(check.name, || {
+                if build_failed && check.prerequisite == Prerequisite::Build {
                     return Ok(skipped("the build failed"));
                 }
                 (check.run)(workspace, self)
@@ -301,7 +304,7 @@ impl Plan {
             results.push(result);
         }
         if needs_compiler {
-            results.push(measure("RocksDB compiled once", || {
+            results.push(run_timed("RocksDB compiled once", || {
                 anyhow::ensure!(
                     rocksdb::completed_builds(&workspace.target).len() <= rocksdb_builds,
                     "RocksDB was recompiled: check that .cargo/config.toml includes \
@@ -330,7 +333,7 @@ Options:
 Checks (each mode includes the previous ones: quick, default, full):"
         .to_owned();
     for check in CHECKS {
-        let mode = match check.mode {
+        let mode = match check.min_mode {
             Some(Mode::Quick) => "quick",
             Some(Mode::Default) => "default",
             Some(Mode::Full) => "full",
@@ -346,7 +349,7 @@ fn passed((): ()) -> Outcome {
 }
 
 fn skipped(reason: &str) -> Outcome {
-    println!("did not run: {reason}");
+    println!("skipped: {reason}");
     Outcome::Skipped
 }
 
@@ -361,17 +364,17 @@ fn print_seed(seed: Option<u64>) {
     }
 }
 
-fn measure(name: &'static str, body: impl FnOnce() -> Result<Outcome>) -> CheckResult {
+fn run_timed(name: &'static str, body: impl FnOnce() -> Result<Outcome>) -> CheckResult {
     println!("\n== {name}");
-    let start = Instant::now();
+    let started_at = Instant::now();
     let outcome = body().unwrap_or_else(|error| {
         println!("{error:#}");
         Outcome::Failed
     });
-    let elapsed = start.elapsed();
+    let elapsed = started_at.elapsed();
     println!(
         "== {name}: {} in {}",
-        verdict(outcome),
+        outcome_label(outcome),
         format_duration(elapsed)
     );
     CheckResult {
@@ -381,7 +384,7 @@ fn measure(name: &'static str, body: impl FnOnce() -> Result<Outcome>) -> CheckR
     }
 }
 
-fn verdict(outcome: Outcome) -> &'static str {
+fn outcome_label(outcome: Outcome) -> &'static str {
     match outcome {
         Outcome::Passed => "passed",
         Outcome::Failed => "FAILED",
@@ -399,7 +402,7 @@ fn print_summary(results: &[CheckResult]) {
     {
         println!(
             "{:<8} {name}, {}",
-            verdict(*outcome),
+            outcome_label(*outcome),
             format_duration(*elapsed)
         );
     }
@@ -419,7 +422,7 @@ fn workflow(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
     match tools::actionlint(workspace) {
         Some(mut actionlint) => run(&mut actionlint).map(passed),
         None => Ok(skipped(
-            "actionlint is not available; install it or micromamba",
+            "actionlint is not available; install either actionlint or micromamba",
         )),
     }
 }
@@ -447,7 +450,7 @@ fn build(workspace: &Workspace) -> Result<()> {
 /// Runs the unit tests, and the integration tests that no other check covers.
 fn unit_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     let tests = || {
-        let mut tests = tests(workspace);
+        let mut tests = test_command(workspace);
         tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
         tests
     };
@@ -501,33 +504,34 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
 }
 
 /// Runs the process tests. Fails if there are none, so that a missing suite does not look like a
-/// pass. Only a full run has a `seed`.
+/// pass. `seed` is set only in a full run.
 fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
-    let mut integration = integration_tests(&workspace.root.join(PROCESS_TESTS))?;
-    integration.retain(|name| can_run(name, seed.is_some(), is_root()));
+    let mut suites = integration_tests(&workspace.root.join(PROCESS_TESTS_PACKAGE))?;
+    suites.retain(|name| can_run(name, seed.is_some(), is_root()));
     ensure_python()?;
     ensure_browser()?;
     ensure_xmpp_clients()?;
     ensure_openssl()?;
     ensure_prometheus()?;
     ensure_proxies()?;
-    if integration.iter().any(|name| name == ROOT_TESTS) {
+    if suites.iter().any(|name| name == ROOT_SUITE) {
         ensure_strace()?;
     }
     anyhow::ensure!(
-        !integration.is_empty(),
-        "no tests found in {PROCESS_TESTS}/tests"
+        !suites.is_empty(),
+        "no tests found in {PROCESS_TESTS_PACKAGE}/tests"
     );
-    let mut tests = tests(workspace);
+    let mut tests = test_command(workspace);
     tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
     tests.env("PATH", path_with_node(&workspace.target)?);
-    run(select_suites(&mut tests, &integration))
+    run(select_suites(&mut tests, &suites))
 }
 
-/// Runs every fault with a fixed seed. A full run repeats them for longer with another seed, and
-/// adds an upgrade that changes formats. Without root, only the faults that do not require it run.
+/// Injects every fault with a fixed seed. A full run repeats the faults for longer with another
+/// seed, and adds an upgrade that changes formats. Without root, faults that require root are
+/// skipped.
 fn chaos_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     if !chaos::has_network_namespaces() {
         return Ok(skipped("network namespaces require root on this system"));
@@ -538,28 +542,30 @@ fn chaos_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     };
     if !is_root() {
         println!("skipped: faults that mount disks or limit memory; run as root");
-        return run_scenarios(ROOTLESS_FAULTS, "1", "2").map(passed);
+        return run_scenarios(ROOTLESS_SCENARIOS, "1", "2").map(passed);
     }
-    run_scenarios(ALL_FAULTS, "1", "2")?;
+    run_scenarios(ALL_FAULT_SCENARIOS, "1", "2")?;
     if plan.mode == Mode::Full {
-        run_scenarios(ALL_FAULTS, "2", "6")?;
+        run_scenarios(ALL_FAULT_SCENARIOS, "2", "6")?;
         chaos::upgrade(workspace, &["--seed", "3"])?;
     }
     Ok(Outcome::Passed)
 }
 
 /// Returns whether a suite can run. A skipped suite is reported and never counts as passed.
-fn can_run(name: &str, full: bool, root: bool) -> bool {
+fn can_run(name: &str, is_full_run: bool, has_root: bool) -> bool {
     match name {
-        FULL_TESTS if !full => println!("skipped: {name}, which is slow; add --full"),
-        ROOT_TESTS if !root => println!("skipped: {name}, which mounts file systems; run as root"),
+        FULL_SUITE if !is_full_run => println!("skipped: {name}, which is slow; add --full"),
+        ROOT_SUITE if !has_root => {
+            println!("skipped: {name}, which mounts file systems; run as root")
+        }
         _ => return true,
     }
     false
 }
 
-fn select_suites<'a>(tests: &'a mut Command, integration: &[String]) -> &'a mut Command {
-    for name in integration {
+fn select_suites<'a>(tests: &'a mut Command, suites: &[String]) -> &'a mut Command {
+    for name in suites {
         tests.args(["--test", name]);
     }
     println!("{}", format_command(tests));
@@ -567,7 +573,7 @@ fn select_suites<'a>(tests: &'a mut Command, integration: &[String]) -> &'a mut 
 }
 
 /// Returns the test command: nextest if it is installed, otherwise `cargo test`.
-fn tests(workspace: &Workspace) -> Command {
+fn test_command(workspace: &Workspace) -> Command {
     if has_nextest(workspace) {
         let mut nextest = workspace.cargo();
         nextest.args([
@@ -603,11 +609,11 @@ fn workspace_command(workspace: &Workspace, command: &str) -> Command {
     cargo
 }
 
-/// Returns the integration tests of all workspace members except [`PROCESS_TESTS`].
+/// Returns the integration tests of all workspace members except [`PROCESS_TESTS_PACKAGE`].
 fn other_integration_tests(root: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for package in members(root)? {
-        if package != root.join(PROCESS_TESTS) {
+        if package != root.join(PROCESS_TESTS_PACKAGE) {
             names.extend(integration_tests(&package)?);
         }
     }
@@ -618,7 +624,8 @@ fn other_integration_tests(root: &Path) -> Result<Vec<String>> {
 
 /// Returns the directories of the workspace members, which the manifest must list without globs.
 fn members(root: &Path) -> Result<Vec<PathBuf>> {
-    let manifest = fs::read_to_string(root.join("Cargo.toml")).context("cannot read Cargo.toml")?;
+    let manifest =
+        fs::read_to_string(root.join("Cargo.toml")).context("failed to read Cargo.toml")?;
     let (list, _) = manifest
         .split_once("\nmembers = [")
         .and_then(|(_, rest)| rest.split_once(']'))
@@ -634,7 +641,7 @@ fn integration_tests(package: &Path) -> Result<Vec<String>> {
     if !tests.exists() {
         return Ok(Vec::new());
     }
-    let mut names: Vec<String> = entries(&tests)?
+    let mut names: Vec<String> = list_dir(&tests)?
         .into_iter()
         .filter_map(|name| test_name(&tests, &name))
         .collect();
@@ -653,9 +660,9 @@ fn test_name(tests: &Path, entry: &str) -> Option<String> {
     }
 }
 
-fn entries(directory: &Path) -> Result<Vec<String>> {
-    let entries =
-        fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
+fn list_dir(directory: &Path) -> Result<Vec<String>> {
+    let entries = fs::read_dir(directory)
+        .with_context(|| format!("failed to read {}", directory.display()))?;
     Ok(entries
         .filter_map(Result::ok)
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -666,7 +673,7 @@ fn entries(directory: &Path) -> Result<Vec<String>> {
 mod tests {
     use super::*;
 
-    fn selected(args: &[&str]) -> Result<Vec<&'static str>> {
+    fn selected_checks(args: &[&str]) -> Result<Vec<&'static str>> {
         Ok(Plan::parse(args)?
             .checks
             .iter()
@@ -676,18 +683,21 @@ mod tests {
 
     #[test]
     fn named_checks_include_the_build_only_if_needed() -> Result<()> {
-        assert_eq!(selected(&["web", "format"])?, ["format", "web"]);
-        assert_eq!(selected(&["docs", "unit"])?, ["build", "unit", "docs"]);
+        assert_eq!(selected_checks(&["web", "format"])?, ["format", "web"]);
+        assert_eq!(
+            selected_checks(&["docs", "unit"])?,
+            ["build", "unit", "docs"]
+        );
         Ok(())
     }
 
     #[test]
     fn modes_select_their_checks() -> Result<()> {
         assert_eq!(
-            selected(&["--quick"])?,
+            selected_checks(&["--quick"])?,
             ["format", "build", "unit", "simulation"]
         );
-        let (default, full) = (selected(&[])?, selected(&["--full"])?);
+        let (default, full) = (selected_checks(&[])?, selected_checks(&["--full"])?);
         assert!(default.contains(&"chaos") && !default.contains(&"workflow"));
         assert!(full.contains(&"workflow") && !full.contains(&"advisories"));
         Ok(())
@@ -695,8 +705,10 @@ mod tests {
 
     #[test]
     fn rejects_invalid_arguments() {
-        assert!(selected(&["fly"]).is_err_and(|error| error.to_string().contains("format, ")));
-        assert!(selected(&["--quick", "--full"]).is_err());
+        assert!(
+            selected_checks(&["fly"]).is_err_and(|error| error.to_string().contains("format, "))
+        );
+        assert!(selected_checks(&["--quick", "--full"]).is_err());
     }
 
     #[test]
@@ -709,7 +721,7 @@ mod tests {
         );
         let suites = other_integration_tests(&root)?;
         assert!(suites.iter().any(|name| name == NODE_TESTS));
-        assert!(!suites.iter().any(|name| name == ROOT_TESTS));
+        assert!(!suites.iter().any(|name| name == ROOT_SUITE));
         Ok(())
     }
 

@@ -14,9 +14,9 @@ const DEMO_BINARIES: [&str; 2] = ["roost", "demo"];
 /// Builds these workspace binaries and returns their directory. `options` are extra arguments for
 /// cargo.
 ///
-/// Cargo unifies the features of shared dependencies across the selected packages. This always
-/// selects the whole workspace, because with fewer packages the next command would recompile some
-/// dependencies.
+/// Cargo unifies the features of shared dependencies across the selected packages. This function
+/// always selects the whole workspace, because with fewer packages the next command would recompile
+/// some dependencies.
 pub(crate) fn build(workspace: &Workspace, binaries: &[&str], options: &[&str]) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
     cargo.args(["build", "--locked", "--workspace", "--profile", PROFILE]);
@@ -41,7 +41,8 @@ pub(crate) fn dev(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let path = roost.display();
     // `roost dev` prints the example commands itself, because it knows its ports and directory.
     println!(
-        "\nStarting a three-node cluster; press Ctrl-C to stop it. To use the commands that it prints, first run:\n\n  alias roost={path}\n"
+        "\nStarting a three-node cluster; press Ctrl-C to stop it. To use the commands that it \
+         prints, first run:\n\n  alias roost={path}\n"
     );
     let error = Command::new(&roost)
         .arg("dev")

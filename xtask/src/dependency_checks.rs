@@ -53,8 +53,8 @@ fn check_unused(workspace: &Workspace) -> Result<()> {
 
 fn check_features(workspace: &Workspace) -> Result<()> {
     let mismatches = feature_mismatches(
-        &features(workspace, "normal,build")?,
-        &features(workspace, "normal,build,dev")?,
+        &enabled_features(workspace, "normal,build")?,
+        &enabled_features(workspace, "normal,build,dev")?,
     );
     ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     println!("tests and binaries enable the same features");
@@ -62,7 +62,7 @@ fn check_features(workspace: &Workspace) -> Result<()> {
 }
 
 /// Returns each package with its enabled features, with one entry per distinct feature set.
-fn features(workspace: &Workspace, edges: &str) -> Result<Packages> {
+fn enabled_features(workspace: &Workspace, edges: &str) -> Result<Packages> {
     let mut tree = workspace.cargo();
     tree.args(["tree", "--locked", "--workspace", "--edges", edges]);
     tree.args(["--prefix=none", "--format={p}|{f}"]);
@@ -78,11 +78,14 @@ fn features(workspace: &Workspace, edges: &str) -> Result<Packages> {
 /// both compiles these packages and all their dependents twice.
 fn feature_mismatches(binary_packages: &Packages, all_packages: &Packages) -> Vec<String> {
     let names: BTreeSet<&String> = binary_packages.iter().map(|(package, _)| package).collect();
-    let differing = binary_packages.symmetric_difference(all_packages);
-    let shared = differing.filter(|(package, _)| names.contains(package));
-    shared
+    let differences = binary_packages.symmetric_difference(all_packages);
+    let mismatches = differences.filter(|(package, _)| names.contains(package));
+    mismatches
         .map(|(package, features)| {
-            format!("{package} is compiled with [{features}] only for binaries, or only for tests")
+            format!(
+                "{package} is compiled with features [{features}] for either binaries or tests, \
+                 but not both"
+            )
         })
         .collect()
 }

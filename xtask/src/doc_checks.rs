@@ -15,20 +15,22 @@ use crate::{USAGE, help};
 ///
 /// Fails with a list of all broken links and invalid commands.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    let mut list = Command::new("git");
-    list.args(["ls-files", "*.md"]).current_dir(&workspace.root);
+    let mut git = Command::new("git");
+    git.args(["ls-files", "*.md"]).current_dir(&workspace.root);
     let roost = workspace.binaries().join("roost");
     let mut problems = Vec::new();
-    for page in output(&mut list)?.lines() {
+    for page in output(&mut git)?.lines() {
         let file = workspace.root.join(page);
         let text = fs::read_to_string(&file).with_context(|| page.to_owned())?;
-        let links = links(&text).filter(|link| !is_valid_link(&file, link));
-        let calls = commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
-        let tasks = commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args));
+        let broken_links = links(&text).filter(|link| !is_valid_link(&file, link));
+        let invalid_roost_commands =
+            commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
+        let invalid_xtask_commands =
+            commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args));
         problems.extend(
-            links
-                .chain(calls)
-                .chain(tasks)
+            broken_links
+                .chain(invalid_roost_commands)
+                .chain(invalid_xtask_commands)
                 .map(|problem| format!("{page}: {problem}")),
         );
     }
@@ -118,7 +120,8 @@ mod tests {
 
     #[test]
     fn extracts_links_and_commands() {
-        let text = "# A `b` c\n[x](#a-b-c) [y](https://z)\nThe roost flies: `roost node list`\nsudo -E roost status  # all\n";
+        let text = "# A `b` c\n[x](#a-b-c) [y](https://z)\nThe roost flies: `roost node list`\n\
+             sudo -E roost status  # all\n";
         assert_eq!(links(text).collect::<Vec<_>>(), ["#a-b-c"]);
         assert_eq!(anchors(text).next().as_deref(), Some("a-b-c"));
         let invocations: Vec<&str> = commands(text, "roost ").collect();

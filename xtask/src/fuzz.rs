@@ -1,8 +1,8 @@
 //! `fuzz`: uses libFuzzer to search for inputs that make a decoder panic.
 //!
 //! The targets are in the `fuzz` package, whose tests run some inputs without libFuzzer on every
-//! `cargo xtask test`. This command recompiles the workspace's own packages with coverage
-//! instrumentation (`fuzz/rustc.sh`), but not dependencies or RocksDB.
+//! `cargo xtask test`. This command recompiles the workspace's own packages, but not their
+//! dependencies or RocksDB, with coverage instrumentation (`fuzz/rustc_wrapper.sh`).
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -61,7 +61,11 @@ pub(crate) fn run_all(workspace: &Workspace, seconds: u64) -> Result<()> {
             failures.push(target);
         }
     }
-    ensure!(failures.is_empty(), "failed: {}", failures.join(", "));
+    ensure!(
+        failures.is_empty(),
+        "fuzz targets failed: {}",
+        failures.join(", ")
+    );
     Ok(())
 }
 
@@ -72,7 +76,7 @@ fn build(workspace: &Workspace) -> Result<std::path::PathBuf> {
         .args(["--features", "roost-fuzz/libfuzzer", "--bin", "fuzz"])
         .env(
             "RUSTC_WORKSPACE_WRAPPER",
-            workspace.root.join("fuzz/rustc.sh"),
+            workspace.root.join("fuzz/rustc_wrapper.sh"),
         );
     run(&mut cargo)?;
     Ok(workspace.binaries().join("fuzz"))
@@ -92,13 +96,13 @@ fn run_target(workspace: &Workspace, binary: &Path, target: &str, seconds: u64) 
         .args(LIBFUZZER_OPTIONS)
         .stderr(File::create(&log)?)
         .status()
-        .with_context(|| format!("cannot start {}", binary.display()))?;
+        .with_context(|| format!("failed to start {}", binary.display()))?;
     let text = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
     if status.success() {
-        let inputs = text
+        let input_count = text
             .lines()
             .find_map(|line| line.strip_prefix(INPUT_COUNT_PREFIX));
-        println!("{target}: {} inputs", inputs.unwrap_or("no").trim());
+        println!("{target}: {} inputs", input_count.unwrap_or("no").trim());
         return Ok(());
     }
     let panic = text
@@ -106,7 +110,7 @@ fn run_target(workspace: &Workspace, binary: &Path, target: &str, seconds: u64) 
         .skip_while(|line| !line.contains("panicked at"));
     let panic: Vec<&str> = panic.take(3).collect();
     bail!(
-        "{target} failed: {}\nThe input is the newest file in {}, next to the log",
+        "{target} failed: {}\nThe failing input is the newest file in {}, next to the log",
         panic.join(" "),
         directory.display()
     )

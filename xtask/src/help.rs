@@ -1,7 +1,7 @@
 //! Provides `--help` for every command without compiling anything.
 //!
-//! Some commands forward their options to a binary that takes minutes to build. Those binaries'
-//! help texts are stored in `xtask/help`, and [`check`] verifies that they are up to date.
+//! Some commands forward their options to a binary that takes minutes to build. The help texts of
+//! those binaries are stored in `xtask/help`, and [`check`] verifies that they are up to date.
 
 use std::path::Path;
 use std::process::Command;
@@ -50,7 +50,7 @@ pub(crate) fn text_for(command: &str) -> Option<String> {
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     for (name, args, text) in HELP_TEXTS {
         let binary = workspace.binaries().join(args[0]);
-        // Without a terminal, the line width is the same on every machine.
+        // Without a terminal or `COLUMNS`, the line width is the same on every machine.
         let mut help = Command::new(&binary);
         help.args(&args[1..]).arg("--help").env_remove("COLUMNS");
         let file = Path::new("xtask/help").join(name).with_extension("txt");

@@ -7,11 +7,11 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 
-use crate::chaos::commit;
+use crate::chaos::describe_commit;
 use crate::workspace::{Workspace, output, run};
 
-/// Build tools with compatible options, each with a subcommand that succeeds only if the tool can
-/// build.
+/// Build tools with compatible options, each paired with a subcommand that succeeds only if the
+/// tool is able to build images.
 const TOOLS: [(&str, &str); 3] = [("buildah", "info"), ("podman", "info"), ("docker", "info")];
 /// The `--base` value that selects the host's toolchain, and the name of the base image created for
 /// it.
@@ -43,7 +43,7 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
         .args(["--build-arg", &format!("PROFILE={profile}")])
         .args([
             "--build-arg",
-            &format!("COMMIT={}", commit(workspace)?.trim()),
+            &format!("COMMIT={}", describe_commit(workspace)?.trim()),
         ]);
     match base {
         Some(HOST) => use_host_toolchain(workspace, tool, &mut build)?,
@@ -59,7 +59,8 @@ fn find_build_tool() -> Result<&'static str> {
     let is_usable =
         |(tool, probe): &&(&'static str, &str)| output(Command::new(tool).arg(probe)).is_ok();
     let entry = TOOLS.iter().find(is_usable);
-    let (tool, _) = entry.context("no working buildah, podman or docker found")?;
+    let (tool, _) = entry
+        .context("no working container build tool found: install buildah, podman or docker")?;
     Ok(tool)
 }
 
@@ -68,7 +69,8 @@ fn find_build_tool() -> Result<&'static str> {
 fn use_host_toolchain(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()> {
     if tool == "docker" {
         bail!(
-            "docker cannot mount directories into a build: install buildah or podman, or specify a base image"
+            "docker cannot mount directories into a build: install buildah or podman, or specify a \
+             base image"
         );
     }
     let home = env::var("HOME").context("HOME is not set")?;
@@ -79,7 +81,7 @@ fn use_host_toolchain(workspace: &Workspace, tool: &str, build: &mut Command) ->
         env::var("PATH")?
     );
     create_base_context(&root, &variables)
-        .with_context(|| format!("cannot create {}", root.display()))?;
+        .with_context(|| format!("failed to create {}", root.display()))?;
     run(Command::new(tool)
         .args(["build", "--tag", HOST_IMAGE])
         .arg(&root))?;

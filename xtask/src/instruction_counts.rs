@@ -23,13 +23,13 @@ const BASELINE_ARCH: &str = "x86_64";
 /// Substring of every benchmark's name.
 const BENCHMARK_MARKER: &str = "::instruction_counts::";
 /// Allowed deviation from the baseline, in percent.
-const TOLERANCE: f64 = 5.0;
+const TOLERANCE_PERCENT: f64 = 5.0;
 /// Allowed deviation if the baselines come from another compiler, which generates slightly
 /// different code.
-const OTHER_COMPILER_TOLERANCE: f64 = 25.0;
+const OTHER_COMPILER_TOLERANCE_PERCENT: f64 = 25.0;
 
-/// Allocator settings that disable periodic work that would make counts nondeterministic: releasing
-/// pages, and garbage-collecting thread caches after a number of allocated bytes.
+/// Allocator settings that make the counts deterministic by disabling periodic work: releasing
+/// pages, and garbage-collecting thread caches after a certain number of allocated bytes.
 const DETERMINISTIC_MALLOC_CONF: &str =
     "dirty_decay_ms:-1,muzzy_decay_ms:-1,tcache_gc_incr_bytes:1099511627776";
 
@@ -43,20 +43,21 @@ type Counts = BTreeMap<String, u64>;
 /// Fails if a benchmark exceeds its baseline by more than the tolerance, has no baseline, or fails
 /// to run.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    let Some(current) = count_all(workspace)? else {
+    let Some(current) = run_all_benchmarks(workspace)? else {
         return Ok(());
     };
     let path = workspace.root.join(BASELINE_FILE);
     let baselines = fs::read_to_string(path).with_context(|| {
-        format!("cannot read {BASELINE_FILE}; create it with `cargo xtask counts --accept`")
+        format!("failed to read {BASELINE_FILE}; create it with `cargo xtask counts --accept`")
     })?;
-    let (compiler, baselines) = parse(&baselines)?;
+    let (compiler, baselines) = parse_baselines(&baselines)?;
     let current_compiler = compiler_version()?;
-    let mut tolerance = TOLERANCE;
+    let mut tolerance = TOLERANCE_PERCENT;
     if compiler != current_compiler {
-        tolerance = OTHER_COMPILER_TOLERANCE;
+        tolerance = OTHER_COMPILER_TOLERANCE_PERCENT;
         println!(
-            "LOOSE COMPARISON: {BASELINE_FILE} was generated with {compiler}, but this is {current_compiler}. Only increases above {tolerance}% fail."
+            "warning: {BASELINE_FILE} was generated with {compiler}, but the current compiler is \
+             {current_compiler}; only increases above {tolerance}% will fail the check"
         );
     }
     let Comparison { table, failures } = compare(&baselines, &current, tolerance);
@@ -65,7 +66,8 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "{}\nRun `callgrind_annotate {}/BENCHMARK` for details. To accept the change, run `cargo xtask counts --accept` and commit {BASELINE_FILE} with an explanation",
+        "{}\nRun `callgrind_annotate {}/BENCHMARK` for details. To accept the change, run `cargo \
+         xtask counts --accept` and commit {BASELINE_FILE} with an explanation",
         failures.join("\n"),
         profile_dir(workspace).display()
     )
@@ -77,26 +79,26 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 ///
 /// Fails if a benchmark fails or the file cannot be written.
 pub(crate) fn accept(workspace: &Workspace) -> Result<()> {
-    let Some(current) = count_all(workspace)? else {
+    let Some(current) = run_all_benchmarks(workspace)? else {
         return Ok(());
     };
     let path = workspace.root.join(BASELINE_FILE);
     let previous = fs::read_to_string(&path).unwrap_or_default();
-    let previous = parse(&previous).map(|(_, baselines)| baselines);
+    let previous = parse_baselines(&previous).map(|(_, baselines)| baselines);
     print!(
         "{}",
-        compare(&previous.unwrap_or_default(), &current, TOLERANCE).table
+        compare(&previous.unwrap_or_default(), &current, TOLERANCE_PERCENT).table
     );
     fs::write(path, format_baselines(&compiler_version()?, &current))
-        .with_context(|| format!("cannot write {BASELINE_FILE}"))?;
-    println!("wrote {BASELINE_FILE}; commit it");
+        .with_context(|| format!("failed to write {BASELINE_FILE}"))?;
+    println!("wrote {BASELINE_FILE}; remember to commit it");
     Ok(())
 }
 
 /// Runs all benchmarks. On an architecture without baselines, prints a note and returns `None`.
-fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
+fn run_all_benchmarks(workspace: &Workspace) -> Result<Option<Counts>> {
     if ARCH != BASELINE_ARCH {
-        println!("not run: counts, which has baselines only for {BASELINE_ARCH}");
+        println!("skipped: instruction count baselines exist only for {BASELINE_ARCH}");
         return Ok(None);
     }
     let has_valgrind = output(Command::new("valgrind").arg("--version")).is_ok();
@@ -108,7 +110,7 @@ fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
         let tests = output(Command::new(&binary).arg("--list"))?;
         let tests = tests.lines().filter_map(|line| line.strip_suffix(": test"));
         for benchmark in tests.filter(|name| name.contains(BENCHMARK_MARKER)) {
-            let count = count(&binary, benchmark, &profiles.join(benchmark));
+            let count = run_benchmark(&binary, benchmark, &profiles.join(benchmark));
             counts.insert(benchmark.to_owned(), count.context(benchmark.to_owned())?);
         }
     }
@@ -131,7 +133,8 @@ fn test_binaries(workspace: &Workspace) -> Result<Vec<PathBuf>> {
         let (_, rest) = line.split_once(r#""executable":""#)?;
         rest.split('"').next().map(PathBuf::from)
     });
-    // Regular binaries built for the tests are one directory up.
+    // Keep only test binaries, which are in `deps`. Regular binaries built for the tests are one
+    // directory up.
     let tests =
         binaries.filter(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")));
     Ok(tests.collect())
@@ -142,7 +145,7 @@ fn profile_dir(workspace: &Workspace) -> PathBuf {
     workspace.target.join("counts")
 }
 
-fn count(binary: &Path, benchmark: &str, profile: &Path) -> Result<u64> {
+fn run_benchmark(binary: &Path, benchmark: &str, profile: &Path) -> Result<u64> {
     let mut valgrind = Command::new("valgrind");
     valgrind
         .env("MALLOC_CONF", DETERMINISTIC_MALLOC_CONF)
@@ -173,12 +176,13 @@ fn format_baselines(compiler: &str, counts: &Counts) -> String {
         .iter()
         .map(|(benchmark, count)| format!("{count:>12} {benchmark}\n"));
     format!(
-        "# Instruction counts per benchmark; see docs/PERFORMANCE.md. Generated by `cargo xtask counts --accept`.\n{compiler}\n{}",
+        "# Instruction counts per benchmark; see docs/PERFORMANCE.md. Generated by `cargo xtask \
+         counts --accept`.\n{compiler}\n{}",
         lines.collect::<String>()
     )
 }
 
-fn parse(text: &str) -> Result<(&str, Counts)> {
+fn parse_baselines(text: &str) -> Result<(&str, Counts)> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
     let compiler = lines.next().context("the compiler version is missing")?;
     let counts = lines.map(|line| {
@@ -206,7 +210,7 @@ fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
         .unwrap_or(0);
     let mut table = format!(
         "{:width$}  {:>12}  {:>12}\n",
-        "instructions", "figure", "now"
+        "instructions", "baseline", "current"
     );
     let mut failures = Vec::new();
     for benchmark in benchmarks {
@@ -257,11 +261,11 @@ mod tests {
             ("a::instruction_counts::c", 123_456_789_012_345),
         ]);
         assert_eq!(
-            parse(&format_baselines("rustc 1", &baselines))?,
+            parse_baselines(&format_baselines("rustc 1", &baselines))?,
             ("rustc 1", baselines)
         );
-        assert!(parse("").is_err());
-        assert!(parse("rustc 1\n12 a\nb").is_err());
+        assert!(parse_baselines("").is_err());
+        assert!(parse_baselines("rustc 1\n12 a\nb").is_err());
         Ok(())
     }
 

@@ -1,16 +1,16 @@
 //! Developer commands: `cargo xtask up`, `demo`, `test`, `chaos`, `fuzz`, `bench`, `counts`, `web`.
 //!
 //! xtask sets up a machine to build Roost, runs the CI checks, and launches the binaries that other
-//! packages build. It depends on no other workspace package, so it compiles in seconds before
-//! anything is installed. It writes only to the target directory and `.cargo/rocksdb.toml`, apart
-//! from the RocksDB library and system packages, which it reports as it installs them.
+//! packages build. It does not depend on any other workspace package, so it compiles in seconds
+//! before anything is installed. It writes only to the target directory and `.cargo/rocksdb.toml`,
+//! except for the RocksDB library and system packages, which it reports as it installs them.
 //!
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
 //! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
-//! dependencies, [`tools`] installs third-party checkers, [`doc_checks`] checks links and commands in the
-//! documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster, [`fuzz`]
-//! fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts instructions,
-//! [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
+//! dependencies, [`tools`] installs third-party checkers, [`doc_checks`] checks links and commands
+//! in the documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster,
+//! [`fuzz`] fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts
+//! instructions, [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
 
 mod bench;
 mod chaos;
@@ -22,7 +22,7 @@ mod fuzz;
 mod help;
 mod image;
 mod instruction_counts;
-mod next_level;
+mod next_feature_level;
 mod rocksdb;
 mod system_packages;
 mod tools;
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let result = match args.as_slice() {
         [command, options @ ..] if help::is_requested(command, options) => {
-            // A reader such as `head` may close the pipe early.
+            // Ignore write errors: a reader such as `head` may close the pipe early.
             let _ = writeln!(
                 std::io::stdout(),
                 "{}",
@@ -156,7 +156,7 @@ fn kubernetes_test(options: &[&str]) -> Result<()> {
     let workspace = prepare_workspace()?;
     let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
     let mut test = Command::new(binaries.join("kubernetes"));
-    // The manifests are in the checkout.
+    // Run in the checkout, which contains the manifests.
     run(test.args(options).current_dir(&workspace.root))
 }
 

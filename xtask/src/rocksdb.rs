@@ -28,10 +28,10 @@ const PACKAGE: &str = "librocksdb-sys";
 const LIBRARY: &str = "librocksdb.a";
 /// The crate's list of source files to compile, and the one listed file that the build script
 /// replaces with a generated version.
-const SOURCES: &str = "rocksdb_lib_sources.txt";
+const SOURCE_LIST_FILE: &str = "rocksdb_lib_sources.txt";
 const GENERATED_SOURCE: &str = "util/build_version.cc";
-/// Number of unity build files: few enough to save time, but enough to keep all CPUs busy with at
-/// most 1 GiB of memory each.
+/// Number of unity build files: few enough to save time, but enough to keep all CPUs busy while
+/// using at most 1 GiB of memory per file.
 const UNITY_FILES: usize = 20;
 
 /// Ensures that the library exists and that every cargo command in this checkout finds it. Returns
@@ -57,7 +57,9 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         compiler()?
     );
     let config = workspace.machine_rocksdb_config(&version)?;
-    let shared_dir = config.parent().context("a file is in a directory")?;
+    let shared_dir = config
+        .parent()
+        .context("the config file is in a directory, so its path has a parent")?;
     let write_probe =
         fs::create_dir_all(shared_dir).and_then(|()| File::create(shared_dir.join("lock")));
     let is_shared = write_probe.is_ok();
@@ -68,7 +70,7 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     };
     ensure_library(workspace, &version, &flags, &directory).with_context(|| {
         format!(
-            "cannot provide the RocksDB library in {}",
+            "failed to set up the RocksDB library in {}",
             directory.display()
         )
     })?;
@@ -107,19 +109,19 @@ fn ensure_library(
     if library.exists() {
         return Ok(());
     }
-    let scratch = directory.join("build");
+    let scratch_dir = directory.join("build");
     let mut builds = completed_builds(&workspace.target).into_iter();
     let build_dir = match builds.find(|build| build_matches(build, version, flags)) {
         Some(build_dir) => build_dir,
-        None => compile(workspace, version, &scratch)?,
+        None => compile(workspace, version, &scratch_dir)?,
     };
     // Rename the library into place only once it is complete.
-    let partial = directory.join("partial");
-    fs::copy(build_dir.join("out").join(LIBRARY), &partial)?;
-    File::open(&partial)?.sync_all()?;
-    fs::rename(partial, library)?;
-    if scratch.exists() {
-        fs::remove_dir_all(scratch)?;
+    let partial_path = directory.join("partial");
+    fs::copy(build_dir.join("out").join(LIBRARY), &partial_path)?;
+    File::open(&partial_path)?.sync_all()?;
+    fs::rename(partial_path, library)?;
+    if scratch_dir.exists() {
+        fs::remove_dir_all(scratch_dir)?;
     }
     Ok(())
 }
@@ -144,8 +146,10 @@ fn build_matches(build: &Path, version: &str, flags: &str) -> bool {
 
 /// Compiles a copy of the crate with this workspace's features and dependency versions. Returns the
 /// build script's directory.
-fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathBuf> {
-    println!("compiling RocksDB {version} once for this machine: about 5 minutes on two cores");
+fn compile(workspace: &Workspace, version: &str, scratch_dir: &Path) -> Result<PathBuf> {
+    println!(
+        "compiling RocksDB {version} (once per machine); this takes about 5 minutes on two cores"
+    );
     let query = |args: &str| output(workspace.cargo().arg("--locked").args(args.split(' ')));
     let features = query(&format!(
         "tree --package {PACKAGE} --edges normal --depth 0 --format {{f}}"
@@ -156,32 +160,35 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
     let manifest = metadata.split('"').find(|word| word.ends_with(&manifest));
     let source = manifest.and_then(|manifest| Path::new(manifest).parent());
     let source = source.with_context(|| format!("cargo metadata does not list {PACKAGE}"))?;
-    if scratch.exists() {
-        fs::remove_dir_all(scratch)?;
+    if scratch_dir.exists() {
+        fs::remove_dir_all(scratch_dir)?;
     }
-    run(Command::new("cp").arg("-R").args([source, scratch]))?;
+    run(Command::new("cp").arg("-R").args([source, scratch_dir]))?;
     fs::copy(
         workspace.root.join("Cargo.lock"),
-        scratch.join("Cargo.lock"),
+        scratch_dir.join("Cargo.lock"),
     )?;
-    let manifest = fs::read_to_string(scratch.join("Cargo.toml"))?;
-    fs::write(scratch.join("Cargo.toml"), manifest + "\n[workspace]\n")?;
-    let list = scratch.join(SOURCES);
+    let manifest = fs::read_to_string(scratch_dir.join("Cargo.toml"))?;
+    fs::write(scratch_dir.join("Cargo.toml"), manifest + "\n[workspace]\n")?;
+    let list = scratch_dir.join(SOURCE_LIST_FILE);
     let mut names = String::new();
     for (number, group) in unity_sources(&fs::read_to_string(&list)?)
         .iter()
         .enumerate()
     {
         names += &format!("group_{number}.cc\n");
-        fs::write(scratch.join(format!("rocksdb/group_{number}.cc")), group)?;
+        fs::write(
+            scratch_dir.join(format!("rocksdb/group_{number}.cc")),
+            group,
+        )?;
     }
     fs::write(list, names)?;
-    let target = scratch.join("target");
+    let target = scratch_dir.join("target");
     let mut cargo = workspace.cargo();
     cargo
         .args(["build", "--release", "--no-default-features", "--features"])
         .arg(features.trim())
-        .current_dir(scratch)
+        .current_dir(scratch_dir)
         .env("CARGO_TARGET_DIR", &target)
         // Matches RocksDB's makefile. Level 3 compiles more slowly and showed no measurable
         // benefit.
@@ -189,7 +196,7 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
     output(&mut cargo)?;
     completed_builds(&target)
         .pop()
-        .context("cargo succeeded but produced no library")
+        .context("cargo succeeded but did not produce the library")
 }
 
 /// Returns the contents of each unity build file. Adjacent sources go into different files, because
@@ -204,17 +211,18 @@ fn unity_sources(list: &str) -> Vec<String> {
     groups
 }
 
-/// Writes the cargo config file, but only if its contents change, so that cargo does not see a
-/// modification.
+/// Writes the cargo config file, but only if its contents have changed, so that cargo does not see
+/// a spurious modification.
 fn write_config(file: &Path, directory: &Path) -> Result<()> {
     let [library, is_static] = ROCKSDB_VARIABLES;
     let text = format!(
-        "# Generated by `cargo xtask`: this machine's static RocksDB library.\n[env]\n{library} = {directory:?}\n{is_static} = \"1\"\n"
+        "# Generated by `cargo xtask`: this machine's static RocksDB library.\n[env]\n\
+         {library} = {directory:?}\n{is_static} = \"1\"\n"
     );
     if fs::read_to_string(file).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+    fs::write(file, text).with_context(|| format!("failed to write {}", file.display()))
 }
 
 #[cfg(test)]
@@ -227,7 +235,10 @@ mod tests {
         let build = target.join("fast/build/librocksdb-sys-0123abcd");
         fs::create_dir_all(build.join("out"))?;
         fs::write(build.join("out").join(LIBRARY), "!<arch>\n")?;
-        assert!(completed_builds(&target).is_empty(), "still compiling");
+        assert!(
+            completed_builds(&target).is_empty(),
+            "a build in progress should not count as completed"
+        );
         let script_output =
             "CXXFLAGS = Some(-mfast)\ncargo_manifest_dir=/src/librocksdb-sys-0.1.0+2\n";
         fs::write(build.join("output"), script_output)?;
@@ -235,11 +246,11 @@ mod tests {
         assert!(build_matches(&build, "0.1.0+2", "-mfast"));
         assert!(
             !build_matches(&build, "0.1.0+3", "-mfast"),
-            "another version"
+            "a build of a different version should not match"
         );
         assert!(
             !build_matches(&build, "0.1.0+2", "-mslow"),
-            "different flags"
+            "a build with different flags should not match"
         );
         Ok(fs::remove_dir_all(target)?)
     }

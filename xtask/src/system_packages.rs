@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::{output, run};
 
-/// Oldest Node.js that runs the web build and the SDK, which requires `node:sqlite`.
+/// Minimum Node.js version for the web build and the SDK, which requires `node:sqlite`.
 const MIN_NODE_VERSION: [u32; 2] = [22, 13];
 /// Versions installed from the npm registry if the system's Node.js is too old.
 const NODE_VERSION: &str = "22.24.0";
@@ -30,7 +30,8 @@ pub(crate) fn ensure() -> Result<()> {
     match missing_build_packages().as_slice() {
         [] => Ok(()),
         still_missing => bail!(
-            "{} installed but not found; for a nonstandard location, set LIBCLANG_PATH or CXX",
+            "installed {}, but the files were not found; if they are in a nonstandard location, \
+             set LIBCLANG_PATH or CXX",
             still_missing.join(" ")
         ),
     }
@@ -45,8 +46,8 @@ pub(crate) fn ensure_strace() -> Result<()> {
     ensure_command("strace", &["--version"], "strace")
 }
 
-/// Ensures that the example tests can create a Python virtual environment. Debian ships that module
-/// in a separate package.
+/// Ensures that the example tests can create a Python virtual environment. Debian ships the `venv`
+/// module in a separate package.
 ///
 /// # Errors
 ///
@@ -74,7 +75,8 @@ pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
         .iter()
         .all(|name| binaries.join(name).exists())
     {
-        install_node(&prefix).context("cannot install Node.js 22.13 or later; see nodejs.org")?;
+        install_node(&prefix)
+            .context("failed to install Node.js 22.13 or later; see nodejs.org")?;
     }
     let directories = [binaries].into_iter().chain(env::split_paths(&path));
     Ok(env::join_paths(directories)?)
@@ -210,8 +212,8 @@ pub(crate) fn install_without_services(missing: &[&str]) -> Result<()> {
     // Debian runs this script before starting a service. An existing script is left untouched.
     const POLICY: &str = "/usr/sbin/policy-rc.d";
     let mut units = missing.join(" ");
-    // Erlang's port mapper is also a service. If it was already installed, other software may
-    // depend on it.
+    // Erlang's port mapper (epmd) is also a service. Disable it only if it was not already
+    // installed, because other software may depend on it.
     if !Path::new("/usr/bin/epmd").exists() {
         units += " epmd.service epmd.socket";
     }
@@ -263,7 +265,7 @@ fn missing_build_packages() -> Vec<&'static str> {
     packages
 }
 
-/// Returns the C++ compiler's kind and version, such as `gcc-12.2.0`.
+/// Returns the C++ compiler's name and version, such as `gcc-12.2.0`.
 ///
 /// # Errors
 ///

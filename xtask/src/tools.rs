@@ -1,4 +1,5 @@
-//! Third-party checkers, installed on first use into `tools` in the target directory.
+//! Third-party linters, installed on first use into the `tools` subdirectory of the target
+//! directory.
 
 use std::path::Path;
 use std::process::Command;
@@ -44,7 +45,7 @@ impl Tool {
             // A debug build compiles several times faster, and the tools only run for seconds.
             cargo.args(["install", "--locked", "--debug", "--force", "--root"]);
             run(cargo.arg(&root).args([name, "--version", version]))
-                .with_context(|| format!("cannot install {name}"))?;
+                .with_context(|| format!("failed to install {name}"))?;
         }
         Ok(tool_command(workspace, &binary))
     }

@@ -21,13 +21,13 @@ const LOCKFILE: &str = "package-lock.json";
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let web_dir = workspace.root.join(WEB_DIR);
     let output_dir = workspace.binaries().join("web");
-    let installed = web_dir.join("node_modules").join(LOCKFILE);
+    let installed_lockfile = web_dir.join("node_modules").join(LOCKFILE);
     let lockfile = web_dir.join(LOCKFILE);
-    if fs::read(&installed).ok() != fs::read(&lockfile).ok() {
+    if fs::read(&installed_lockfile).ok() != fs::read(&lockfile).ok() {
         let mut npm = command(workspace, "npm")?;
         let args = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
         run(npm.args(args))?;
-        fs::copy(&lockfile, &installed)?;
+        fs::copy(&lockfile, &installed_lockfile)?;
     }
     run(command(workspace, "node")?
         .arg("build.mjs")

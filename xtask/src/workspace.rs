@@ -9,14 +9,14 @@ use anyhow::{Context, Result, bail};
 /// Cargo profile for everything that xtask runs: optimized, fast to link, with assertions.
 pub(crate) const PROFILE: &str = "fast";
 
-/// Features for everything that xtask builds. `failpoints` adds faults that deliberately violate
-/// guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled, because
-/// a second feature set would compile the node twice. The faults are inert unless `ROOST_FAILPOINT`
-/// names one. Only the lints compile the node without it, as in a release. `test-util` adds the
-/// fixtures that crates share between their tests.
+/// Cargo features for everything that xtask builds. `failpoints` adds faults that deliberately
+/// violate guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled,
+/// because a second feature set would compile the node twice. The faults are inert unless
+/// `ROOST_FAILPOINT` selects one. Only the lint checks compile the node without `failpoints`, as a
+/// release build does. `test-util` adds test fixtures that are shared between crates.
 pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
-/// The integration test of `roost-server`, which contains the simulation, the mutation tests and
-/// some instruction count benchmarks.
+/// Name of the integration test target of `roost-server`, which contains the simulation, the
+/// mutation tests and some instruction count benchmarks.
 pub(crate) const NODE_TESTS: &str = "it";
 
 /// Environment variables set by the files that `.cargo/config.toml` includes. `cargo run` passes
@@ -45,9 +45,8 @@ impl Workspace {
             .parent()
             .context("xtask must be in the workspace root")?
             .to_path_buf();
-        // Cargo has just built this binary into the target directory, wherever that is configured
-        // to be.
-        let binary = env::current_exe().context("cannot find the xtask executable")?;
+        // Cargo has just built this binary, so its path reveals the configured target directory.
+        let binary = env::current_exe().context("failed to locate the xtask executable")?;
         let target = binary
             .ancestors()
             .nth(2)
@@ -81,8 +80,9 @@ impl Workspace {
             // `cargo xtask` and plain cargo.
             let is_package_var =
                 text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_");
-            let is_managed = ROCKSDB_VARIABLES.contains(&&*text) && self.custom_rocksdb.is_none();
-            if is_package_var || is_managed {
+            let is_managed_var =
+                ROCKSDB_VARIABLES.contains(&&*text) && self.custom_rocksdb.is_none();
+            if is_package_var || is_managed_var {
                 cargo.env_remove(&name);
             }
         }
@@ -97,15 +97,16 @@ impl Workspace {
         self.root.join(".cargo/rocksdb.toml")
     }
 
-    /// Returns the machine-wide config file for all checkouts that lock the RocksDB package at
-    /// `version`.
+    /// Returns the machine-wide config file shared by all checkouts whose lockfile pins the RocksDB
+    /// package to `version`.
     ///
     /// # Errors
     ///
-    /// Fails if `.cargo/config.toml` includes no such file, or one for another version.
+    /// Fails if `.cargo/config.toml` does not include a machine-wide file, or includes the file for
+    /// a different version.
     pub(crate) fn machine_rocksdb_config(&self, version: &str) -> Result<PathBuf> {
         let config = fs::read_to_string(self.root.join(".cargo/config.toml"))
-            .context("cannot read .cargo/config.toml")?;
+            .context("failed to read .cargo/config.toml")?;
         let path = config.split('"').find(|part| part.starts_with('/'));
         let path = path.context(".cargo/config.toml does not include a machine-wide file")?;
         if Path::new(path)
@@ -113,17 +114,18 @@ impl Workspace {
             .is_none_or(|stem| stem != version)
         {
             bail!(
-                "the lockfile has the RocksDB package at {version}, but .cargo/config.toml includes {path}: update the file name there"
+                "Cargo.lock pins the RocksDB package to {version}, but .cargo/config.toml includes \
+                 {path}; update the file name in .cargo/config.toml"
             );
         }
         Ok(path.into())
     }
 
-    /// Returns the locked version of `package`, which must be unique.
+    /// Returns the locked version of `package`, which must appear exactly once in the lockfile.
     pub(crate) fn locked_version(&self, package: &str) -> Result<String> {
         let path = self.root.join("Cargo.lock");
-        let lock =
-            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let lock = fs::read_to_string(&path)
+            .with_context(|| format!("failed to read {}", path.display()))?;
         locked_version(&lock, package)
     }
 }
@@ -142,7 +144,7 @@ fn locked_version(lock: &str, package: &str) -> Result<String> {
         (Some(version), None) => Ok(version.trim_matches('"').to_owned()),
         (None, _) => bail!("{package} is not in Cargo.lock"),
         (Some(_), Some(_)) => {
-            bail!("{package} appears more than once in Cargo.lock: reduce it to one version")
+            bail!("{package} appears more than once in Cargo.lock; only one version is allowed")
         }
     }
 }
@@ -151,7 +153,7 @@ fn locked_version(lock: &str, package: &str) -> Result<String> {
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
-        .with_context(|| format!("cannot start {}", format_command(command)))?;
+        .with_context(|| format!("failed to start {}", format_command(command)))?;
     if !status.success() {
         bail!("{} failed with {status}", format_command(command));
     }
@@ -162,7 +164,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
-        .with_context(|| format!("cannot start {}", format_command(command)))?;
+        .with_context(|| format!("failed to start {}", format_command(command)))?;
     if !output.status.success() {
         bail!(
             "{} failed with {}: {}",
@@ -191,8 +193,9 @@ mod tests {
     use super::*;
 
     const LOCK: &str = "version = 4\n\n[[package]]\nname = \"a\"\nversion = \"1.0.0\"\n\n\
-                        [[package]]\nname = \"b\"\nversion = \"0.1.0+2\"\ndependencies = [\n \"a\",\n]\n\n\
-                        [[package]]\nname = \"a\"\nversion = \"2.0.0\"\n";
+                        [[package]]\nname = \"b\"\nversion = \"0.1.0+2\"\n\
+                        dependencies = [\n \"a\",\n]\n\n[[package]]\nname = \"a\"\n\
+                        version = \"2.0.0\"\n";
 
     #[test]
     fn reads_version_from_lockfile() {

@@ -18,26 +18,28 @@ const ACCOUNTS_FILE: &str = "accounts";
 
 pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System> {
     let mut system = System::new(directory)?;
-    let base = free_base_port(NODES)?;
-    let erlang = Erlang::start(&mut system, base + 100 + 1)?;
-    for k in 1..=NODES {
-        let name = format!("node-{k}");
+    let base_port = free_base_port(NODES)?;
+    let erlang = Erlang::start(&mut system, base_port + 100 + 1)?;
+    for node_number in 1..=NODES {
+        let name = format!("node-{node_number}");
         let node_dir = system.directory.join(&name);
         fs::create_dir_all(&node_dir)?;
         let config = node_dir.join("ejabberd.yml");
-        fs::write(&config, config_text(base + k))?;
+        fs::write(&config, config_text(base_port + node_number))?;
         let mut command = erlang.command("erl");
         command
             .env("ERL_LIBS", library_dir())
             .env("EJABBERD_CONFIG_PATH", &config)
             .env("EJABBERD_LOG_PATH", node_dir.join("ejabberd.log"))
-            .args(["-sname", &node_name(k), "-s", "ejabberd"])
+            .args(["-sname", &node_name(node_number), "-s", "ejabberd"])
             .args(["-mnesia", "dir", &format!("{node_dir:?}")])
             .args(Erlang::flags())
             // The three nodes share the CPUs, so disable busy waiting.
             .args(["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"]);
         system.spawn(&name, &mut command)?;
-        system.servers.push(format!("127.0.0.1:{}", base + k));
+        system
+            .servers
+            .push(format!("127.0.0.1:{}", base_port + node_number));
     }
     system.wait_listening().await?;
     fs::write(
@@ -49,7 +51,7 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
     Ok(system)
 }
 
-/// Returns the directory in which Debian installs ejabberd's libraries.
+/// Returns the directory where Debian installs ejabberd's libraries.
 fn library_dir() -> String {
     format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH)
 }
@@ -80,7 +82,9 @@ fn account_terms(accounts: &[Users]) -> String {
 /// Returns a script that creates the accounts on the first node while it is still standalone, which
 /// is faster. The other nodes then join and copy them.
 fn join_script() -> String {
-    let other_nodes: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
+    let other_nodes: Vec<String> = (2..=NODES)
+        .map(|node_number| format!("'{}'", node_name(node_number)))
+        .collect();
     format!(
         "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS_FILE:?}), Add = fun({{Name, \
          Password}}) -> ok = ejabberd_auth:try_register(Name, <<{:?}>>, Password) end, ok = \

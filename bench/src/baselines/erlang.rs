@@ -1,5 +1,5 @@
-//! Erlang nodes. They discover each other through a private port mapper, which isolates them from
-//! other nodes on this machine.
+//! Runs Erlang nodes. They discover each other through a private port mapper (`epmd`), which
+//! isolates them from other Erlang nodes on this machine.
 
 use std::path::PathBuf;
 
@@ -64,7 +64,7 @@ impl Erlang {
     pub(super) async fn evaluate(&self, expressions: &str) -> Result<()> {
         let output = self
             .command("erl")
-            .args(["-sname", "asking@localhost", "-hidden"])
+            .args(["-sname", "query@localhost", "-hidden"])
             .args(Self::flags())
             .args(["-eval", &format!("{expressions}, halt(0).")])
             .current_dir(&self.home)
@@ -80,7 +80,7 @@ impl Erlang {
     }
 }
 
-/// Returns the name of the `k`th node.
-pub(super) fn node_name(k: u16) -> String {
-    format!("node{k}@localhost")
+/// Returns the Erlang node name for a node number.
+pub(super) fn node_name(node_number: u16) -> String {
+    format!("node{node_number}@localhost")
 }

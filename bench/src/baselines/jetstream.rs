@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::system::{POLL_INTERVAL, READY_TIMEOUT, System};
 use crate::progress;
-use crate::wire::Nats;
+use crate::wire::NatsClient;
 
 const NODES: u16 = 3;
 /// First 2.x minor version that can sync before acknowledging.
@@ -48,26 +48,31 @@ pub(super) fn is_too_old() -> bool {
 
 pub(super) async fn start(directory: &Path) -> Result<System> {
     let mut system = System::new(directory)?;
-    let base = free_base_port(NODES)?;
+    let base_port = free_base_port(NODES)?;
     let routes: Vec<String> = (1..=NODES)
-        .map(|k| format!("nats-route://127.0.0.1:{}", base + 100 + k))
+        .map(|node_number| format!("nats-route://127.0.0.1:{}", base_port + 100 + node_number))
         .collect();
-    for k in 1..=NODES {
-        let store = system.directory.join(format!("store-{k}"));
-        let config = system.directory.join(format!("node-{k}.conf"));
+    for node_number in 1..=NODES {
+        let store = system.directory.join(format!("store-{node_number}"));
+        let config = system.directory.join(format!("node-{node_number}.conf"));
         let text = format!(
-            "server_name: node-{k}\nlisten: 127.0.0.1:{}\njetstream {{ store_dir: \"{}\", \
-             sync_interval: always }}\ncluster {{ name: bench, listen: 127.0.0.1:{}, routes: [{}] \
-             }}\n",
-            base + k,
+            "server_name: node-{node_number}\nlisten: 127.0.0.1:{}\njetstream {{ store_dir: \
+             \"{}\", sync_interval: always }}\ncluster {{ name: bench, listen: 127.0.0.1:{}, \
+             routes: [{}] }}\n",
+            base_port + node_number,
             store.display(),
-            base + 100 + k,
+            base_port + 100 + node_number,
             routes.join(", ")
         );
         fs::write(&config, text)?;
         let mut command = Command::new("nats-server");
-        system.spawn(&format!("node-{k}"), command.arg("-c").arg(&config))?;
-        system.servers.push(format!("127.0.0.1:{}", base + k));
+        system.spawn(
+            &format!("node-{node_number}"),
+            command.arg("-c").arg(&config),
+        )?;
+        system
+            .servers
+            .push(format!("127.0.0.1:{}", base_port + node_number));
     }
     system.wait_listening().await?;
     create_stream(&system.servers[0]).await?;
@@ -77,12 +82,12 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
 /// Creates the stream, retrying because JetStream rejects the request until its nodes have
 /// discovered each other.
 async fn create_stream(server: &str) -> Result<()> {
-    const STREAM: &[u8] =
-        br#"{"name":"queues","subjects":["q.*"],"retention":"limits","storage":"file","num_replicas":3}"#;
+    const STREAM: &[u8] = b"{\"name\":\"queues\",\"subjects\":[\"q.*\"],\"retention\":\"limits\",\
+        \"storage\":\"file\",\"num_replicas\":3}";
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut last_response = Bytes::new();
     while Instant::now() < deadline {
-        let mut nats = Nats::open(server, 0).await?;
+        let mut nats = NatsClient::open(server, 0).await?;
         let request = nats.request("$JS.API.STREAM.CREATE.queues", STREAM);
         if let Ok(response) = tokio::time::timeout(Duration::from_secs(2), request).await {
             last_response = response?;

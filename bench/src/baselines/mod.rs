@@ -1,5 +1,5 @@
-//! Baseline systems under the same loads. They run on loopback from their Debian packages and are
-//! measured the same way as Roost.
+//! Runs other systems under the same loads as Roost, as baselines. They run on loopback from their
+//! Debian packages and are measured the same way as Roost.
 
 mod ejabberd;
 mod erlang;
@@ -8,7 +8,7 @@ mod nginx;
 mod prosody;
 mod rabbitmq;
 mod roost_xmpp;
-mod strace;
+mod sync_counter;
 mod system;
 
 use std::path::Path;
@@ -20,17 +20,17 @@ use system::System;
 
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
-use crate::measurement_window::Window;
+use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
-use crate::plan::{Plan, Scenario};
 use crate::progress;
+use crate::scenario_options::{Scenario, ScenarioOptions};
 use crate::scenarios::files::FileServers;
 use crate::scenarios::{files, idle_sessions, offline_accept, online_delivery, reconnect_storm};
 use crate::target::Target;
 use crate::users::Users;
 use crate::wire::Protocol;
 
-/// Warm-up before sync calls are counted, and the duration of the count.
+/// Warm-up time before sync calls are counted. They are then counted for `TRACE_DURATION`.
 const TRACE_WARM_UP: Duration = Duration::from_millis(100);
 const TRACE_DURATION: Duration = Duration::from_secs(3);
 /// Sender and recipient used while counting sync calls.
@@ -104,9 +104,11 @@ impl Baseline {
     fn accept_guarantee(self) -> &'static str {
         match self {
             Self::JetStream => "PubAck: synced on a majority",
-            Self::Nginx => "201: in a file, not synced",
-            Self::Ejabberd => "XEP-0198 ack: in the tables of the sender's node, not synced",
-            Self::Prosody => "XEP-0198 ack: in the recipient's file, not synced",
+            Self::Nginx => "201 Created: written to a file, not synced",
+            Self::Ejabberd => {
+                "XEP-0198 ack: written to the tables on the sender's node, not synced"
+            }
+            Self::Prosody => "XEP-0198 ack: written to the recipient's file, not synced",
             Self::RabbitMq(_) => "publisher confirm: synced on a majority",
             Self::RoostXmpp | Self::RoostXmppTls => "XEP-0198 ack: synced on a majority",
         }
@@ -116,7 +118,7 @@ impl Baseline {
     ///
     /// # Errors
     /// Fails if the system does not start or a generator fails.
-    pub(crate) async fn run(self, scenario: Scenario, plan: &Plan) -> Result<Run> {
+    pub(crate) async fn run(self, scenario: Scenario, plan: &ScenarioOptions) -> Result<Run> {
         let system = self.start(scenario, plan).await?;
         let target = Target {
             name: self.name(),
@@ -144,21 +146,21 @@ impl Baseline {
         self,
         scenario: Scenario,
         target: &Target,
-        plan: &Plan,
+        plan: &ScenarioOptions,
     ) -> Result<Run> {
         let log =
             |message: &str| progress::log(scenario.name(), &format!("{}: {message}", self.name()));
         log(match scenario {
-            Scenario::OnlineDelivery => "a message counts once it reaches its receiver",
+            Scenario::OnlineDelivery => "a message is counted when it reaches its receiver",
             _ => self.accept_guarantee(),
         });
-        let syncs = self.count_syncs(target).await?;
+        let syncs = self.measure_syncs_per_message(target).await?;
         let verdict = if syncs < 1.0 {
             "does not sync before responding"
         } else {
             "syncs before responding"
         };
-        log(&format!("{verdict} ({syncs:.1} calls per message)"));
+        log(&format!("{verdict} ({syncs:.1} sync calls per message)"));
         let loads = match scenario {
             Scenario::OnlineDelivery => online_delivery::loads(plan).to_vec(),
             _ => vec![(
@@ -168,12 +170,12 @@ impl Baseline {
         };
         let mut run = Run::default();
         for (prefix, load) in loads {
-            let window = Window::open(scenario.name(), target, load, plan).await?;
+            let window = MeasurementWindow::open(scenario.name(), target, load, plan).await?;
             let mut result = window.measure().await?;
             result.run.add(
                 "written to disk, all nodes",
                 "bytes per message",
-                result.written_bytes as f64 / result.outcome.done as f64,
+                result.written_bytes as f64 / result.outcome.completed as f64,
             );
             run.extend(prefix, result.run);
         }
@@ -182,7 +184,7 @@ impl Baseline {
         Ok(run)
     }
 
-    async fn start(self, scenario: Scenario, plan: &Plan) -> Result<System> {
+    async fn start(self, scenario: Scenario, plan: &ScenarioOptions) -> Result<System> {
         let directory: &Path = &plan.data.join(self.name());
         let receivers = match scenario {
             Scenario::OnlineDelivery => online_delivery::RECEIVERS,
@@ -229,7 +231,7 @@ impl Baseline {
 
     /// Measures sync calls per message, with one sender and one message in flight. A system that
     /// syncs before responding makes at least one call per message.
-    async fn count_syncs(self, target: &Target) -> Result<f64> {
+    async fn measure_syncs_per_message(self, target: &Target) -> Result<f64> {
         let load = Load::Sends(Sends {
             senders: TRACED_SENDER,
             recipients: self.recipients(TRACED_RECIPIENT),
@@ -241,10 +243,10 @@ impl Baseline {
         let mut fleet = Fleet::start(target, load, 1).await?;
         fleet.broadcast(WorkerCommand::Go).await?;
         fleet.run_for(TRACE_WARM_UP, |_, _| ()).await?;
-        let trace = strace::Trace::attach(&target.pids).await?;
+        let trace = sync_counter::Trace::attach(&target.pids).await?;
         fleet.broadcast(WorkerCommand::Measure).await?;
         fleet.run_for(TRACE_DURATION, |_, _| ()).await?;
-        let messages = fleet.stop().await?.done;
+        let messages = fleet.stop().await?.completed;
         Ok(trace.stop().await? as f64 / messages.max(1) as f64)
     }
 }

@@ -8,7 +8,7 @@ use roost_local::free_base_port;
 
 use super::erlang::{Erlang, node_name};
 use super::system::System;
-use crate::wire::Amqp;
+use crate::wire::AmqpClient;
 
 const NODES: u16 = 3;
 /// Server script from the Debian package. It is run directly, because the wrapper in `PATH` would
@@ -17,13 +17,15 @@ const SERVER_SCRIPT: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
     let mut system = System::new(directory)?;
-    let base = free_base_port(NODES)?;
-    let erlang = Erlang::start(&mut system, base + 200 + 1)?;
-    for k in 1..=NODES {
-        spawn(&mut system, &erlang, base, k)?;
-        system.servers.push(format!("127.0.0.1:{}", base + k));
-        // The other nodes join the first node, so it must be running. The second and third nodes
-        // could start concurrently.
+    let base_port = free_base_port(NODES)?;
+    let erlang = Erlang::start(&mut system, base_port + 200 + 1)?;
+    for node_number in 1..=NODES {
+        spawn(&mut system, &erlang, base_port, node_number)?;
+        system
+            .servers
+            .push(format!("127.0.0.1:{}", base_port + node_number));
+        // The other nodes join the first node, so wait until it is running. Only this first wait is
+        // required: the second and third nodes could start concurrently.
         system.wait_listening().await?;
     }
     let nodes = format!(
@@ -35,14 +37,14 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
         .await?;
     // A queue's initial leader is the node that declares it.
     for (queue, server) in (0..queues).zip(system.servers.iter().cycle()) {
-        let mut amqp = Amqp::open(server).await?;
+        let mut amqp = AmqpClient::open(server).await?;
         amqp.declare_quorum_queue(queue).await?;
     }
     Ok(system)
 }
 
-fn spawn(system: &mut System, erlang: &Erlang, base: u16, k: u16) -> Result<()> {
-    let name = format!("node-{k}");
+fn spawn(system: &mut System, erlang: &Erlang, base_port: u16, node_number: u16) -> Result<()> {
+    let name = format!("node-{node_number}");
     let node_dir = system.directory.join(&name);
     fs::create_dir_all(&node_dir)?;
     let config = node_dir.join("rabbitmq.conf");
@@ -50,19 +52,22 @@ fn spawn(system: &mut System, erlang: &Erlang, base: u16, k: u16) -> Result<()> 
         "listeners.tcp.1 = 127.0.0.1:{}\nlog.file = false\nlog.console = true\nlog.console.level \
          = warning\ncluster_formation.peer_discovery_backend = \
          classic_config\ncluster_formation.classic_config.nodes.1 = {}\n",
-        base + k,
+        base_port + node_number,
         node_name(1)
     );
     fs::write(&config, text)?;
     let mut command = erlang.command(SERVER_SCRIPT);
     command
-        .env("RABBITMQ_NODENAME", node_name(k))
+        .env("RABBITMQ_NODENAME", node_name(node_number))
         .env("RABBITMQ_CONFIG_FILE", &config)
         .env("RABBITMQ_CONF_ENV_FILE", "/dev/null")
         .env("RABBITMQ_ENABLED_PLUGINS_FILE", node_dir.join("plugins"))
         .env("RABBITMQ_MNESIA_BASE", &node_dir)
         .env("RABBITMQ_LOG_BASE", &node_dir)
-        .env("RABBITMQ_DIST_PORT", (base + 100 + k).to_string())
+        .env(
+            "RABBITMQ_DIST_PORT",
+            (base_port + 100 + node_number).to_string(),
+        )
         // The three nodes share the CPUs, so disable thread pinning.
         .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
         // Makes the script exec the node instead of spawning it as a child process.

@@ -8,14 +8,19 @@ use bytes::Bytes;
 use ring::{hmac, pbkdf2};
 
 use super::system::System;
-use crate::plan::Plan;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{self, Users};
 use crate::wire::xmpp;
 
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not 0");
+const PBKDF2_ITERATIONS: NonZeroU32 =
+    NonZeroU32::new(4096).expect("the iteration count should be nonzero");
 
-pub(super) async fn start(directory: &Path, plan: &Plan, accounts: &[Users]) -> Result<System> {
+pub(super) async fn start(
+    directory: &Path,
+    plan: &ScenarioOptions,
+    accounts: &[Users],
+) -> Result<System> {
     let mut system = System::new(directory)?;
     let roost = Roost::start(plan, plan.shards).await?;
     let (servers, token) = (roost.admin_urls(), roost.cluster.admin_token()?);
@@ -43,7 +48,7 @@ fn account(user: u32) -> (String, Bytes) {
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(
         algorithm,
-        ITERATIONS,
+        PBKDF2_ITERATIONS,
         name.as_bytes(),
         password.as_bytes(),
         &mut salted_password,

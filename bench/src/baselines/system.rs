@@ -74,7 +74,10 @@ impl System {
             while let Err(error) = TcpStream::connect(server).await {
                 for child in &mut self.children {
                     let exit_status = child.try_wait()?;
-                    ensure!(exit_status.is_none(), "a process exited: {exit_status:?}");
+                    ensure!(
+                        exit_status.is_none(),
+                        "a process exited during startup: {exit_status:?}"
+                    );
                 }
                 if Instant::now() > deadline {
                     bail!("no process is listening on {server}: {error}");

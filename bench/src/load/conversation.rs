@@ -90,7 +90,7 @@ impl Conversation {
         self.in_flight = self
             .in_flight
             .checked_sub(1)
-            .context("received a response with no message in flight")?;
+            .context("received a response while no message was in flight")?;
         if let Some(error) = response.error.as_ref().filter(|error| error.retryable) {
             let needs_new_producer =
                 matches!(error.code(), Code::UnknownProducer | Code::PositionGap);
@@ -100,7 +100,7 @@ impl Conversation {
         let front = self
             .pending
             .front()
-            .context("received a response with no message pending")?;
+            .context("received a response while no message was pending")?;
         ensure!(
             Uuid::parse_str(&response.id).ok() == Some(front.id),
             "responses are out of order"
@@ -112,12 +112,12 @@ impl Conversation {
         }
         let message_ref = response
             .message_ref
-            .context("accepted response has no message ref")?;
+            .context("the response for an accepted message has no `message_ref`")?;
         self.accepted.push_back((message_ref.seq, due));
         Ok(SendOutcome::Accepted(due))
     }
 
-    /// Whether messages need to be resent after a delay and none are in flight.
+    /// Whether messages are waiting to be resent, and nothing is in flight.
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.is_some() && self.in_flight == 0
     }
@@ -136,7 +136,7 @@ impl Conversation {
     }
 
     /// Records that the recipient has acknowledged everything up to `up_to_seq`.
-    pub(crate) fn delivered(&mut self, up_to_seq: u64) {
+    pub(crate) fn mark_delivered_up_to(&mut self, up_to_seq: u64) {
         self.delivered_up_to = self.delivered_up_to.max(up_to_seq);
     }
 
@@ -194,7 +194,7 @@ mod tests {
 
     fn push_message(conversation: &mut Conversation) -> Message {
         let message = conversation.push(Uuid::new_v4(), 1, Instant::now());
-        message.unwrap_or_else(|| panic!("stalled"))
+        message.unwrap_or_else(|| panic!("the conversation should not be stalled"))
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
     fn receipt_may_precede_the_send_response() -> Result<()> {
         let mut conversation = Conversation::new();
         let sent = push_message(&mut conversation);
-        conversation.delivered(7);
+        conversation.mark_delivered_up_to(7);
         assert_eq!(conversation.pop_delivered(), None);
         conversation.handle_response(&response_for(&sent, None, 7))?;
         assert_eq!(conversation.pop_delivered(), Some(sent.due));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 #[derive(Default)]
 pub(super) struct LastMemberTracker {
     /// Number of members that receive each message, or 0 if messages are not sent to a group.
-    members: u32,
+    member_count: u32,
     pending: HashMap<Instant, PendingMessage>,
 }
 
@@ -19,9 +19,9 @@ struct PendingMessage {
 }
 
 impl LastMemberTracker {
-    pub(super) fn new(members: u32) -> Self {
+    pub(super) fn new(member_count: u32) -> Self {
         Self {
-            members,
+            member_count,
             pending: HashMap::new(),
         }
     }
@@ -43,14 +43,14 @@ impl LastMemberTracker {
         due: Instant,
         apply: impl FnOnce(&mut PendingMessage),
     ) -> Option<Duration> {
-        if self.members == 0 {
+        if self.member_count == 0 {
             return None;
         }
         let message = self.pending.entry(due).or_default();
         apply(message);
         let accepted_at = message
             .accepted_at
-            .filter(|_| message.delivery_count == self.members)?;
+            .filter(|_| message.delivery_count == self.member_count)?;
         self.pending.remove(&due);
         Some(accepted_at.elapsed())
     }

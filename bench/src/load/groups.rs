@@ -1,4 +1,5 @@
-//! Users that send to a group whose members are all online, or to each member individually.
+//! Load in which users send to a group whose members are all online, or to each member
+//! individually.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -8,12 +9,12 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use roost_client::{Accounts, Trust};
 
 use super::job::{Groups, OPEN_CONCURRENCY, RecipientChoice, StartFn, Tasks};
-use super::pacer::paces;
+use super::pacer::sender_paces;
 use super::receiver::Receiver;
-use super::recipients::Recipients;
+use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
-use super::session::{Session, endpoint, endpoints};
+use super::session::{Session, endpoints, pick_endpoint};
 use crate::users::{self, Users};
 
 /// The sessions of one group.
@@ -34,19 +35,19 @@ pub(super) async fn open(
     let endpoints = endpoints(servers, certificate.as_deref())?;
     let trust = certificate.map_or(Trust::System, Trust::File);
     let accounts = Accounts::new(servers.to_vec())?.trust(trust);
-    if groups.is_shared {
-        recorder.expect_members(groups.size - 1);
+    if groups.uses_groups {
+        recorder.set_member_count(groups.size - 1);
     }
     let mut open_groups = Vec::new();
     for group_users in groups.members.split(groups.members.count / groups.size) {
         let recipients = Users::new(group_users.first + 1, group_users.count - 1);
-        let address = if groups.is_shared {
+        let address = if groups.uses_groups {
             Some(create_group(&accounts, group_users.first, recipients).await?)
         } else {
             None
         };
         let mut sessions = stream::iter(group_users.iter())
-            .map(|user| Session::open(endpoint(&endpoints, user), user, true))
+            .map(|user| Session::open(pick_endpoint(&endpoints, user), user, true))
             .buffered(OPEN_CONCURRENCY);
         open_groups.push(GroupSessions {
             address,
@@ -56,7 +57,7 @@ pub(super) async fn open(
         });
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
-        let paces = paces(groups.pace, open_groups.len());
+        let paces = sender_paces(groups.pace, open_groups.len());
         for (group, pace) in open_groups.into_iter().zip(paces) {
             for session in group.receivers {
                 tasks.spawn_local(Receiver::new(session, Rc::clone(&recorder)).run());
@@ -64,7 +65,7 @@ pub(super) async fn open(
             let sender = Sender::new(
                 group.sender,
                 Rc::clone(&recorder),
-                Recipients::new(group.recipients, RecipientChoice::RoundRobin, 0, 1),
+                RecipientSelector::new(group.recipients, RecipientChoice::RoundRobin, 0, 1),
                 groups.body_bytes,
                 CompleteOn::Delivered,
                 None,

@@ -5,12 +5,12 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
 use super::job::{OPEN_CONCURRENCY, StartFn, Tasks};
-use super::session::{Session, endpoint};
+use super::session::{Session, pick_endpoint};
 use crate::users::Users;
 
 pub(super) async fn open(servers: &[Endpoint], users: Users) -> Result<StartFn> {
     let sessions: Vec<Session> = stream::iter(users.iter())
-        .map(|user| Session::open(endpoint(servers, user), user, true))
+        .map(|user| Session::open(pick_endpoint(servers, user), user, true))
         .buffer_unordered(OPEN_CONCURRENCY)
         .try_collect()
         .await?;

@@ -70,10 +70,11 @@ pub(crate) struct Pairs {
 pub(crate) struct Groups {
     /// The members of all groups combined.
     pub(crate) members: Users,
-    /// Members per group, one of whom sends.
+    /// Number of members per group, one of whom is the sender.
     pub(crate) size: u32,
-    /// Whether to create groups. Otherwise, the sender messages each other member individually.
-    pub(crate) is_shared: bool,
+    /// Whether to create actual groups. If false, the sender messages each of the other members
+    /// individually.
+    pub(crate) uses_groups: bool,
     pub(crate) body_bytes: usize,
     pub(crate) pace: Pace,
 }
@@ -123,7 +124,7 @@ impl Load {
                 let count = senders.len() as u64;
                 let part = |senders| Sends {
                     senders,
-                    pace: sends.pace.share(count),
+                    pace: sends.pace.split(count),
                     messages: sends.messages.map(|messages| messages / count),
                     ..sends
                 };
@@ -131,7 +132,7 @@ impl Load {
             }
             Self::Pairs(pairs) => {
                 let senders = pairs.senders.split(parts);
-                let pace = pairs.pace.share(senders.len() as u64);
+                let pace = pairs.pace.split(senders.len() as u64);
                 let user_pairs = senders.into_iter().zip(pairs.receivers.split(parts));
                 let part = |(senders, receivers)| Pairs {
                     senders,
@@ -154,14 +155,14 @@ impl Load {
 
 impl Sends {
     /// Returns the message count for the `n`th of `senders` senders.
-    pub(super) fn share(&self, n: u64, senders: u64) -> Option<u64> {
+    pub(super) fn messages_for_sender(&self, n: u64, senders: u64) -> Option<u64> {
         let share = |total| total / senders + u64::from(n < total % senders);
         self.messages.map(share)
     }
 }
 
 impl Pace {
-    fn share(self, parts: u64) -> Self {
+    fn split(self, parts: u64) -> Self {
         match self {
             Self::Window(window) => Self::Window(window),
             Self::PerSecond(rate) => Self::PerSecond(rate / parts as f64),
@@ -170,6 +171,6 @@ impl Pace {
 }
 
 /// Returns the server for the `n`th session.
-pub(super) fn server(servers: &[String], n: u32) -> &str {
+pub(super) fn pick_server(servers: &[String], n: u32) -> &str {
     &servers[n as usize % servers.len()]
 }

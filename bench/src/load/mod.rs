@@ -8,6 +8,7 @@
 
 mod baselines;
 mod bodies;
+mod client_library_pairs;
 mod conversation;
 mod fan_out_latency;
 mod groups;
@@ -17,10 +18,9 @@ mod offline_sends;
 mod online_pairs;
 mod pacer;
 mod receiver;
-mod recipients;
+mod recipient_selection;
 mod reconnect_storm;
 mod recorder;
-mod reliable_pairs;
 mod sender;
 mod session;
 
@@ -66,11 +66,12 @@ pub(crate) enum Event {
 }
 
 /// Runs the job read from standard input. A broken session or an invalid server response is
-/// reported on standard output, because this process cannot exit while it is waiting for commands.
+/// reported as an event on standard output rather than by exiting, because this process cannot exit
+/// while it is blocked reading commands.
 ///
 /// # Errors
-/// Fails if the report cannot be written.
-pub(crate) async fn worker() -> Result<()> {
+/// Fails if the event cannot be written.
+pub(crate) async fn run_worker() -> Result<()> {
     match LocalSet::new().run_until(run_job()).await {
         Ok(()) => Ok(()),
         Err(error) => emit(&Event::Failed(format!("{error:#}"))),
@@ -88,9 +89,13 @@ async fn run_job() -> Result<()> {
     loop {
         tokio::select! {
             command = next_line(&mut commands) => match command? {
-                Some(WorkerCommand::Go) => start.take().context("received the go order twice")?(&mut tasks),
+                Some(WorkerCommand::Go) => {
+                    start.take().context("received the Go command twice")?(&mut tasks);
+                }
                 Some(WorkerCommand::Measure) => recorder.clear(),
-                Some(WorkerCommand::Stop) => return emit(&Event::Outcome(Box::new(recorder.outcome()))),
+                Some(WorkerCommand::Stop) => {
+                    return emit(&Event::Outcome(Box::new(recorder.take_outcome())));
+                }
                 // The coordinator has exited, so the results are not needed.
                 None => bail!("the coordinator exited"),
             },
@@ -100,7 +105,7 @@ async fn run_job() -> Result<()> {
                     emit(&Event::Finished)?;
                 }
             }
-            _ = progress.tick() => emit(&Event::Progress(recorder.done()))?,
+            _ = progress.tick() => emit(&Event::Progress(recorder.completed_count()))?,
         }
     }
 }
@@ -131,7 +136,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<StartFn> {
             Ok(reconnect_storm::open(endpoints, users, messages, recorder))
         }
         Load::ReliablePairs(pairs, messages) => {
-            reliable_pairs::open(&servers, certificate, pairs, messages, recorder).await
+            client_library_pairs::open(&servers, certificate, pairs, messages, recorder).await
         }
         Load::Groups(groups) => groups::open(&servers, certificate, groups, recorder).await,
     }

@@ -7,11 +7,11 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
 use super::job::{OPEN_CONCURRENCY, Sends, StartFn, Tasks};
-use super::pacer::paces;
-use super::recipients::Recipients;
+use super::pacer::sender_paces;
+use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
-use super::session::{Session, endpoint};
+use super::session::{Session, pick_endpoint};
 
 /// Opens the senders' sessions. `session_user` maps each sender to the user that its session logs
 /// in as.
@@ -22,21 +22,21 @@ pub(super) async fn open(
     recorder: Rc<Recorder>,
 ) -> Result<StartFn> {
     let sessions: Vec<Session> = stream::iter(sends.senders.iter())
-        .map(|sender| Session::open(endpoint(servers, sender), session_user(sender), false))
+        .map(|sender| Session::open(pick_endpoint(servers, sender), session_user(sender), false))
         .buffered(OPEN_CONCURRENCY)
         .try_collect()
         .await?;
     Ok(Box::new(move |tasks: &mut Tasks| {
         let count = sessions.len() as u64;
-        let paces = paces(sends.pace, sessions.len());
-        for (n, (session, pace)) in (0..).zip(sessions.into_iter().zip(paces)) {
+        let paces = sender_paces(sends.pace, sessions.len());
+        for (index, (session, pace)) in (0..).zip(sessions.into_iter().zip(paces)) {
             let sender = Sender::new(
                 session,
                 Rc::clone(&recorder),
-                Recipients::new(sends.recipients, sends.choice, n, count),
+                RecipientSelector::new(sends.recipients, sends.choice, index, count),
                 sends.body_bytes,
                 CompleteOn::Accepted,
-                sends.share(n, count),
+                sends.messages_for_sender(index, count),
             );
             tasks.spawn_local(sender.run(pace));
         }

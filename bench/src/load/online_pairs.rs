@@ -1,5 +1,5 @@
-//! Pairs with both sender and receiver online. Each message makes the full round trip: to the
-//! receiver, and back to the sender as *delivered*.
+//! Load in which both sender and receiver are online. Each message makes the full round trip: to
+//! the receiver, and back to the sender as a *delivered* receipt.
 
 use std::rc::Rc;
 
@@ -8,12 +8,12 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
 use super::job::{OPEN_CONCURRENCY, Pairs, RecipientChoice, StartFn, Tasks};
-use super::pacer::paces;
+use super::pacer::sender_paces;
 use super::receiver::Receiver;
-use super::recipients::Recipients;
+use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
-use super::session::{Session, endpoint};
+use super::session::{Session, pick_endpoint};
 use crate::users::Users;
 
 pub(super) async fn open(
@@ -28,13 +28,13 @@ pub(super) async fn open(
         for session in receivers {
             tasks.spawn_local(Receiver::new(session, Rc::clone(&recorder)).run());
         }
-        let paces = paces(pairs.pace, senders.len());
+        let paces = sender_paces(pairs.pace, senders.len());
         let senders = senders.into_iter().zip(pairs.receivers.iter());
         for ((session, to), pace) in senders.zip(paces) {
             let sender = Sender::new(
                 session,
                 Rc::clone(&recorder),
-                Recipients::new(Users::new(to, 1), RecipientChoice::RoundRobin, 0, 1),
+                RecipientSelector::new(Users::new(to, 1), RecipientChoice::RoundRobin, 0, 1),
                 pairs.body_bytes,
                 CompleteOn::Delivered,
                 None,
@@ -50,7 +50,9 @@ async fn attach_all(
     server_offset: u32,
 ) -> Result<Vec<Session>> {
     stream::iter((0u32..).zip(users.iter()))
-        .map(|(n, user)| Session::open(endpoint(servers, n + server_offset), user, true))
+        .map(|(index, user)| {
+            Session::open(pick_endpoint(servers, index + server_offset), user, true)
+        })
         .buffered(OPEN_CONCURRENCY)
         .try_collect()
         .await

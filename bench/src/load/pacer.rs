@@ -12,18 +12,18 @@ pub(super) enum SenderPace {
     /// As soon as fewer than this many messages are in flight.
     Window(usize),
     /// At the times scheduled by the pacer.
-    Due(mpsc::UnboundedReceiver<Instant>),
+    Scheduled(mpsc::UnboundedReceiver<Instant>),
 }
 
 /// Returns one pace per sender. In open loop, senders are scheduled round-robin.
-pub(super) fn paces(pace: Pace, senders: usize) -> Vec<SenderPace> {
+pub(super) fn sender_paces(pace: Pace, senders: usize) -> Vec<SenderPace> {
     match pace {
         Pace::Window(window) => (0..senders).map(|_| SenderPace::Window(window)).collect(),
         Pace::PerSecond(rate) => {
             let (due_txs, due_rxs): (Vec<_>, Vec<_>) =
                 (0..senders).map(|_| mpsc::unbounded_channel()).unzip();
             start(rate, due_txs);
-            due_rxs.into_iter().map(SenderPace::Due).collect()
+            due_rxs.into_iter().map(SenderPace::Scheduled).collect()
         }
     }
 }

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use roost_client::wire::v1::client_frame::Frame as Out;
-use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::client_frame::Frame as ClientFrameKind;
+use roost_client::wire::v1::server_frame::Frame as ServerFrameKind;
 use roost_client::wire::v1::{Ack, Cursor, Entries, Kind};
 
 use super::recorder::Recorder;
@@ -62,23 +62,26 @@ impl Receiver {
 
     async fn handle_next_frame(&mut self) -> Result<()> {
         match self.session.next().await? {
-            In::Entries(entries) => self.on_entries(&entries),
-            In::Ack(ack) => {
+            ServerFrameKind::Entries(entries) => self.on_entries(&entries),
+            ServerFrameKind::Ack(ack) => {
                 ensure!(ack.error.is_none(), "an ack was rejected: {:?}", ack.error);
-                self.acked_seq = ack.cursor.context("ack has no cursor")?.seq;
+                self.acked_seq = ack.cursor.context("the ack response has no cursor")?.seq;
                 Ok(())
             }
-            In::Receipts(_) => Ok(()),
+            ServerFrameKind::Receipts(_) => Ok(()),
             other => bail!("receiver got an unexpected frame: {other:?}"),
         }
     }
 
     fn on_entries(&mut self, entries: &Entries) -> Result<()> {
-        ensure!(entries.skipped.is_empty(), "entries expired");
+        ensure!(
+            entries.skipped.is_empty(),
+            "entries were skipped because they expired"
+        );
         for entry in &entries.entries {
             ensure!(
                 entry.seq == self.last_seq + 1,
-                "entry {} arrived after {}",
+                "entry {} arrived after entry {}",
                 entry.seq,
                 self.last_seq
             );
@@ -88,12 +91,12 @@ impl Receiver {
                 .as_ref()
                 .context("an entry has no envelope")?;
             if envelope.kind() == Kind::Notice {
-                // The group creation notice.
+                // Skip the notice that the group was created.
                 continue;
             }
             self.recorder.record_delivered(&envelope.body)?;
         }
-        self.session.send(Out::Ack(Ack {
+        self.session.send(ClientFrameKind::Ack(Ack {
             cursor: Some(Cursor {
                 incarnation: entries.incarnation,
                 seq: self.last_seq,

@@ -10,11 +10,11 @@ use tonic::transport::Endpoint;
 use super::job::{StartFn, Tasks};
 use super::receiver::Receiver;
 use super::recorder::Recorder;
-use super::session::{Redirect, Session, endpoint};
+use super::session::{Redirect, Session, pick_endpoint};
 use crate::users::Users;
 
-/// Maximum number of concurrent connection attempts. A listener's backlog is 1,024.
-const CONNECTING_MAX: usize = 900;
+/// Maximum number of concurrent connection attempts, kept below the listener's backlog of 1,024.
+const CONCURRENT_CONNECTS_MAX: usize = 900;
 
 /// State shared by all users.
 struct Storm {
@@ -50,13 +50,13 @@ where
     F: Future<Output = Result<S>> + 'static,
 {
     Box::new(move |tasks: &mut Tasks| {
-        let connect_permits = Rc::new(Semaphore::new(CONNECTING_MAX));
+        let connect_permits = Rc::new(Semaphore::new(CONCURRENT_CONNECTS_MAX));
         let (pending, all_done) = watch::channel(());
         for user in users.iter() {
-            let receiving = receive(user, Rc::clone(&connect_permits));
+            let receive_future = receive(user, Rc::clone(&connect_permits));
             let (done, mut all_done) = (pending.clone(), all_done.clone());
             tasks.spawn_local(async move {
-                let _session = receiving.await?;
+                let _session = receive_future.await?;
                 drop(done);
                 while all_done.changed().await.is_ok() {}
                 Ok(())
@@ -70,13 +70,14 @@ impl Storm {
     async fn receive_all(&self, user: u32, connect_permits: &Semaphore) -> Result<Session> {
         let mut server_index = user;
         loop {
-            let server = endpoint(&self.servers, server_index);
+            let server = pick_endpoint(&self.servers, server_index);
             let error = match self.receive_from(server, user, connect_permits).await {
                 Ok(session) => return Ok(session),
                 Err(error) => error,
             };
             let Some(Redirect(goodbye)) = error.downcast_ref() else {
-                return Err(error).with_context(|| format!("user {user} at {}", server.uri()));
+                return Err(error)
+                    .with_context(|| format!("session of user {user} on {} failed", server.uri()));
             };
             self.recorder.record_rejection();
             server_index += 1;

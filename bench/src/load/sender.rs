@@ -5,27 +5,27 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use roost_client::wire::v1::client_frame::Frame as Out;
-use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::client_frame::Frame as ClientFrameKind;
+use roost_client::wire::v1::server_frame::Frame as ServerFrameKind;
 use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendResponse, Status};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::conversation::{Conversation, Message, SendOutcome};
 use super::pacer::SenderPace;
-use super::recipients::Recipients;
+use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::session::Session;
 use crate::users;
 
 /// Delay before resending a message after a retryable rejection.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of messages in flight in open loop. Additional due messages wait here, and the
-/// wait counts toward their latency.
+/// Maximum number of messages in flight in open loop. Further messages wait in the sender even if
+/// they are due, and the wait counts toward their latency.
 const OPEN_LOOP_WINDOW: usize = 1000;
 
 /// Recipient number that represents the group.
-const GROUP: u32 = 0;
+const GROUP_RECIPIENT: u32 = 0;
 
 /// The status at which a message counts as complete.
 #[derive(Clone, Copy, PartialEq)]
@@ -40,7 +40,7 @@ pub(super) enum CompleteOn {
 pub(super) struct Sender {
     session: Session,
     recorder: Rc<Recorder>,
-    recipients: Recipients,
+    recipients: RecipientSelector,
     /// If set, all messages go to this group instead of to `recipients`.
     group: Option<String>,
     body_bytes: usize,
@@ -49,7 +49,7 @@ pub(super) struct Sender {
     remaining: Option<u64>,
     conversations: BTreeMap<u32, Conversation>,
     stalled_recipients: Vec<u32>,
-    /// Time at which stalled conversations resume.
+    /// Time when stalled conversations resume.
     resume_at: Instant,
     in_flight: usize,
 }
@@ -58,7 +58,7 @@ impl Sender {
     pub(super) fn new(
         session: Session,
         recorder: Rc<Recorder>,
-        recipients: Recipients,
+        recipients: RecipientSelector,
         body_bytes: usize,
         complete_on: CompleteOn,
         remaining: Option<u64>,
@@ -91,7 +91,7 @@ impl Sender {
     pub(super) async fn run(mut self, pace: SenderPace) -> Result<()> {
         let (window, mut due) = match pace {
             SenderPace::Window(window) => (window, None),
-            SenderPace::Due(due) => (OPEN_LOOP_WINDOW, Some(due)),
+            SenderPace::Scheduled(due) => (OPEN_LOOP_WINDOW, Some(due)),
         };
         loop {
             if due.is_none() {
@@ -105,14 +105,15 @@ impl Sender {
             tokio::select! {
                 frame = self.session.next() => self.on_frame(frame?)?,
                 next = next_due(&mut due), if self.in_flight < window => self.send(next?),
-                () = tokio::time::sleep_until(self.resume_at.into()), if !self.stalled_recipients.is_empty() => self.resend()?,
+                () = tokio::time::sleep_until(self.resume_at.into()),
+                    if !self.stalled_recipients.is_empty() => self.resend()?,
             }
         }
     }
 
     fn send(&mut self, due: Instant) {
         let to = match self.group {
-            Some(_) => GROUP,
+            Some(_) => GROUP_RECIPIENT,
             None => self.recipients.next(),
         };
         let sent_at_ms = self.session.now_ms();
@@ -133,7 +134,7 @@ impl Sender {
             .recorder
             .bodies
             .generate(message.due, seed, self.body_bytes);
-        self.session.send(Out::Send(Send {
+        self.session.send(ClientFrameKind::Send(Send {
             id: message.id.to_string(),
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
             producer_id: message.producer_id,
@@ -163,34 +164,37 @@ impl Sender {
         Ok(())
     }
 
-    fn on_frame(&mut self, frame: In) -> Result<()> {
+    fn on_frame(&mut self, frame: ServerFrameKind) -> Result<()> {
         match frame {
-            In::Send(response) => self.on_response(&response),
-            In::Receipts(receipts) => self.on_receipts(&receipts),
-            In::Ack(_) | In::Watching(_) => Ok(()),
-            // The group creation notice.
-            In::Entries(_) if self.group.is_some() => Ok(()),
+            ServerFrameKind::Send(response) => self.on_response(&response),
+            ServerFrameKind::Receipts(receipts) => self.on_receipts(&receipts),
+            ServerFrameKind::Ack(_) | ServerFrameKind::Watching(_) => Ok(()),
+            // Ignore the notice that the group was created.
+            ServerFrameKind::Entries(_) if self.group.is_some() => Ok(()),
             other => bail!("sender got an unexpected frame: {other:?}"),
         }
     }
 
     fn on_response(&mut self, response: &SendResponse) -> Result<()> {
         let to = self.recipient_number(&response.to);
-        let to = to.context("response for an unknown user")?;
+        let to = to.context("received a response for an unknown user")?;
         let conversation = self.conversations.get_mut(&to);
-        let conversation = conversation.context("response for a user with no pending messages")?;
+        let conversation =
+            conversation.context("received a response for a user with no pending messages")?;
         match conversation.handle_response(response)? {
             SendOutcome::Accepted(due) => {
                 self.recorder.record_accepted(due);
                 match self.complete_on {
                     CompleteOn::Accepted => {
                         conversation.clear_accepted();
-                        self.finish(1);
+                        self.record_completed(1);
                     }
                     CompleteOn::Delivered => self.complete_delivered(to)?,
                 }
             }
-            SendOutcome::Rejected => bail!("rejected permanently: {:?}", response.error),
+            SendOutcome::Rejected => {
+                bail!("a message was rejected permanently: {:?}", response.error)
+            }
             SendOutcome::RetryLater => self.recorder.record_rejection(),
         }
         let conversation = self.conversations.get(&to);
@@ -209,12 +213,12 @@ impl Sender {
                 bail!("unexpected receipt: {receipt:?}");
             }
             let from = self.recipient_number(&receipt.peer);
-            let from = from.context("receipt from an unknown user")?;
+            let from = from.context("received a receipt from an unknown user")?;
             let conversation = self
                 .conversations
                 .entry(from)
                 .or_insert_with(Conversation::new);
-            conversation.delivered(receipt.up_to_seq);
+            conversation.mark_delivered_up_to(receipt.up_to_seq);
             for range in &receipt.ranges {
                 conversation.mark_range_delivered(range.first..=range.last);
             }
@@ -226,7 +230,8 @@ impl Sender {
             .map(|receipt| receipt.revision)
             .max();
         if let Some(revision) = latest_revision {
-            self.session.send(Out::ReceiptAck(ReceiptAck { revision }));
+            self.session
+                .send(ClientFrameKind::ReceiptAck(ReceiptAck { revision }));
         }
         Ok(())
     }
@@ -234,7 +239,7 @@ impl Sender {
     /// Returns the number of the recipient with this address.
     fn recipient_number(&self, address: &str) -> Option<u32> {
         match &self.group {
-            Some(group) => (group == address).then_some(GROUP),
+            Some(group) => (group == address).then_some(GROUP_RECIPIENT),
             None => users::number(address),
         }
     }
@@ -249,11 +254,11 @@ impl Sender {
             self.recorder.record_receipt(due);
             completed += 1;
         }
-        self.finish(completed);
+        self.record_completed(completed);
         Ok(())
     }
 
-    fn finish(&mut self, messages: usize) {
+    fn record_completed(&mut self, messages: usize) {
         self.in_flight -= messages;
         self.recorder.record_completed(messages as u64);
     }

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use roost_client::wire::v1::client_frame::Frame as Out;
+use roost_client::wire::v1::client_frame::Frame as ClientFrameKind;
 use roost_client::wire::v1::messaging_client::MessagingClient;
-use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::server_frame::Frame as ServerFrameKind;
 use roost_client::wire::v1::{Attach, ClientFrame, Goodbye, Hello, ServerFrame};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -33,7 +33,7 @@ pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Resul
     let endpoint = |server: &String| -> Result<Endpoint> {
         let endpoint = Endpoint::from_shared(server.clone())?
             .tcp_nodelay(true)
-            // Match the client library.
+            // Use the same setting as the client library.
             .http2_header_table_size(0);
         Ok(match &pem {
             Some(pem) => {
@@ -47,13 +47,14 @@ pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Resul
 }
 
 /// Returns the server for the `n`th session.
-pub(super) fn endpoint(servers: &[Endpoint], n: u32) -> &Endpoint {
+pub(super) fn pick_endpoint(servers: &[Endpoint], n: u32) -> &Endpoint {
     &servers[n as usize % servers.len()]
 }
 
 /// A session that has completed the handshake.
 pub(crate) struct Session {
-    /// Unbounded, because each sender and receiver limits its own in-flight messages.
+    /// Outgoing frames. The channel is unbounded, because each sender and receiver limits its own
+    /// in-flight messages.
     outbound: mpsc::UnboundedSender<ClientFrame>,
     inbound: Streaming<ServerFrame>,
     /// The device's previously acknowledged cursor.
@@ -61,8 +62,8 @@ pub(crate) struct Session {
     clock: ServerClock,
 }
 
-/// The server has no capacity or no leader for this session, so the user must connect to another
-/// server.
+/// Error indicating that the server lacks the capacity or a shard leader for this session, so the
+/// user must connect to another server.
 #[derive(Debug, thiserror::Error)]
 #[error("the server sent a goodbye: {0:?}")]
 pub(super) struct Redirect(pub(super) Goodbye);
@@ -80,8 +81,8 @@ impl Session {
     /// # Errors
     /// Fails if the server does not accept the session.
     pub(crate) async fn open(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
-        let opening = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
-        let result = opening.await.context("timed out waiting for the server");
+        let handshake = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
+        let result = handshake.await.context("timed out waiting for the server");
         result
             .flatten()
             .with_context(|| format!("failed to open a session on {}", server.uri()))
@@ -90,7 +91,7 @@ impl Session {
     async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
         let channel = server.connect().await?;
         let (outbound, frames) = mpsc::unbounded_channel();
-        outbound.send(frame(Out::Hello(Hello {
+        outbound.send(frame(ClientFrameKind::Hello(Hello {
             user: users::name(user),
             device: users::DEVICE,
             key: users::key(user),
@@ -104,7 +105,7 @@ impl Session {
             .await?
             .into_inner();
         match inbound.message().await?.and_then(|frame| frame.frame) {
-            Some(In::Welcome(welcome)) => Ok(Self {
+            Some(ServerFrameKind::Welcome(welcome)) => Ok(Self {
                 outbound,
                 inbound,
                 acked_seq: welcome.cursor.unwrap_or_default().seq,
@@ -113,8 +114,8 @@ impl Session {
                     time_ms: welcome.server_time_ms,
                 },
             }),
-            Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
-            other => bail!("expected a welcome, got {other:?}"),
+            Some(ServerFrameKind::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
+            other => bail!("expected a welcome frame, got {other:?}"),
         }
     }
 
@@ -126,17 +127,17 @@ impl Session {
 
     /// Queues a frame. If the session has ended, the frame is dropped, and [`Session::next`] fails
     /// with the server's reason.
-    pub(crate) fn send(&self, out: Out) {
-        let _ = self.outbound.send(frame(out));
+    pub(crate) fn send(&self, kind: ClientFrameKind) {
+        let _ = self.outbound.send(frame(kind));
     }
 
     /// Receives the next frame. Cancel-safe.
     ///
     /// # Errors
     /// Fails if the session has ended.
-    pub(crate) async fn next(&mut self) -> Result<In> {
+    pub(crate) async fn next(&mut self) -> Result<ServerFrameKind> {
         match self.inbound.message().await?.and_then(|frame| frame.frame) {
-            Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
+            Some(ServerFrameKind::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
             Some(frame) => Ok(frame),
             None => bail!("the server closed the session"),
         }
@@ -151,6 +152,6 @@ fn goodbye_error(goodbye: Goodbye) -> anyhow::Error {
     }
 }
 
-fn frame(out: Out) -> ClientFrame {
-    ClientFrame { frame: Some(out) }
+fn frame(kind: ClientFrameKind) -> ClientFrame {
+    ClientFrame { frame: Some(kind) }
 }

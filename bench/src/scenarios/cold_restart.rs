@@ -8,9 +8,9 @@ use anyhow::Result;
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 10);
@@ -22,14 +22,14 @@ const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
 const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let mut roost = Roost::start(plan, plan.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(RECIPIENTS).await?;
     let mut run = Run::default();
     let mut filled_bytes = 0;
     for size in plan.recover_gib() {
-        fill(&roost, (size * GIB).saturating_sub(filled_bytes)).await?;
+        fill_queues(&roost, (size * GIB).saturating_sub(filled_bytes)).await?;
         filled_bytes = size * GIB;
         let stored_gib = roost.disk_bytes()? as f64 / roost.replication_factor() / GIB as f64;
         roost.cluster.kill_all().await?;
@@ -57,7 +57,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 }
 
 /// Queues `bytes` of message bodies for offline users.
-pub(super) async fn fill(roost: &Roost, bytes: u64) -> Result<()> {
+pub(super) async fn fill_queues(roost: &Roost, bytes: u64) -> Result<()> {
     let load = Load::Sends(Sends {
         senders: SENDERS,
         recipients: RECIPIENTS,

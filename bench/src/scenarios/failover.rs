@@ -8,9 +8,9 @@ use anyhow::Result;
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, Pairs, WorkerCommand};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const PAIRS: u32 = 50;
@@ -22,7 +22,7 @@ const AFTER_KILL: Duration = Duration::from_secs(8);
 const VICTIM: u16 = 2;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let mut roost = Roost::start(plan, plan.shards).await?;
     let (senders, receivers) = (Users::new(FIRST_SENDER, PAIRS), Users::new(0, PAIRS));
     roost.add_users(senders).await?;
@@ -53,9 +53,9 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     run.add("accepted and lost", "messages", total.lost as f64);
     run.add("duplicates", "messages", total.duplicates as f64);
-    run.add("delivered", "messages", total.done as f64);
+    run.add("delivered", "messages", total.completed as f64);
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99)] {
-        let gap = total.worst.quantile_ms(quantile) / 1000.0;
+        let gap = total.max_latency_per_pair.quantile_ms(quantile) / 1000.0;
         run.add(format!("longest wait per pair {name}"), "s", gap);
     }
     run.add("delivered p50", "ms", total.delivered.quantile_ms(0.5));

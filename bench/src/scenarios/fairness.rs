@@ -9,28 +9,30 @@ use anyhow::Result;
 use crate::generator_fleet::Fleet;
 use crate::latency::Latencies;
 use crate::load::{Load, Outcome, Pace, Pairs, RecipientChoice, Sends, WorkerCommand};
-use crate::measurement_window::Window;
+use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const PAIRS: u32 = 50;
-/// Message rate. It is well below saturation, because that is when users notice any added latency.
+/// Message rate. It is well below saturation, because added latency is most noticeable on a lightly
+/// loaded cluster.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 /// Users for both measurements.
 pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(super) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
-/// One sender number per flood connection. All connections log in as the first of these users.
+/// Sender numbers for the flood, one per connection. All connections log in as the first of these
+/// users.
 const FLOODERS: Users = Users::new(SENDERS.first + SENDERS.count, 30);
 const FLOOD_RECIPIENTS: Users = Users::new(RECEIVERS.count, 1_000);
 /// Messages in flight per flood connection, just under the server's limit.
 const FLOOD_WINDOW: usize = 1_000;
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start_with(plan, plan.shards, "").await?;
     let flooder = Users::new(FLOODERS.first, 1);
     for users in [SENDERS, RECEIVERS, flooder, FLOOD_RECIPIENTS] {
@@ -38,7 +40,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     }
     let quiet_outcome = measure(&roost, 0, plan).await?;
     progress::log("fairness", "starting the flood");
-    let mut flood = Fleet::start(&roost.target(), flood(), 1).await?;
+    let mut flood = Fleet::start(&roost.target(), flood_load(), 1).await?;
     flood.broadcast(WorkerCommand::Go).await?;
     let flooded_outcome = measure(&roost, 1, plan).await?;
     let flood = flood.stop().await?;
@@ -57,24 +59,29 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         "times",
         flooded_ms / quiet_ms,
     );
-    run.add("accepted from the flood", "messages", flood.done as f64);
+    run.add(
+        "accepted from the flood",
+        "messages",
+        flood.completed as f64,
+    );
     Ok(run)
 }
 
-/// Measures with the `n`th half of the users, so that every receiver's queue starts empty.
-pub(super) async fn measure(roost: &Roost, n: u32, plan: &Plan) -> Result<Outcome> {
+/// Measures with the first (`phase` 0) or second (`phase` 1) half of the users, so that every
+/// receiver's queue starts empty.
+pub(super) async fn measure(roost: &Roost, phase: u32, plan: &ScenarioOptions) -> Result<Outcome> {
     let pairs = Load::Pairs(Pairs {
-        senders: Users::new(SENDERS.first + n * PAIRS, PAIRS),
-        receivers: Users::new(RECEIVERS.first + n * PAIRS, PAIRS),
+        senders: Users::new(SENDERS.first + phase * PAIRS, PAIRS),
+        receivers: Users::new(RECEIVERS.first + phase * PAIRS, PAIRS),
         body_bytes: BODY_BYTES,
         pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     });
     let target = roost.target();
-    let window = Window::open("fairness", &target, pairs, plan).await?;
+    let window = MeasurementWindow::open("fairness", &target, pairs, plan).await?;
     Ok(window.measure().await?.outcome)
 }
 
-fn flood() -> Load {
+fn flood_load() -> Load {
     Load::Flood(Sends {
         senders: FLOODERS,
         recipients: FLOOD_RECIPIENTS,

@@ -1,6 +1,6 @@
-//! The files scenario: the cost of uploads and downloads compared with nginx, which stores one copy
-//! and does not sync it; the memory used by slow uploads; and the effect of fast uploads on other
-//! users' messages.
+//! The files scenario. It measures the cost of uploads and downloads compared with nginx (which
+//! stores one copy and does not sync it), the memory used by slow uploads, and the effect of fast
+//! uploads on other users' messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::fairness;
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{self, Users};
-use crate::wire::http::Http;
+use crate::wire::http::HttpClient;
 use crate::{procfs, progress};
 
 const FILE_BYTES: usize = 4 << 20;
@@ -34,15 +34,15 @@ pub(crate) struct FileServers {
     /// Server addresses as `host:port`.
     pub(crate) servers: Vec<String>,
     pub(crate) pids: Vec<u32>,
-    /// Whether clients must log in. With nginx they do not, and they can write to any path.
+    /// Whether clients must log in. With nginx, they can write to any path without logging in.
     pub(crate) requires_login: bool,
 }
 
 /// Lifts the upload rate limit for the throughput measurements.
-const UNLIMITED: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
+const NO_UPLOAD_RATE_LIMIT: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
 
 /// Starts a cluster with the given settings.
-async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
+async fn start(plan: &ScenarioOptions, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
     let roost = Roost::start_with(plan, plan.shards, toml).await?;
     roost.add_users(TRANSFER_USERS).await?;
     let address = |url: String| url.trim_start_matches("http://").to_owned();
@@ -55,13 +55,13 @@ async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
     Ok((roost, Arc::new(file_servers)))
 }
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
-    let (roost, file_servers) = start(plan, UNLIMITED).await?;
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
+    let (roost, file_servers) = start(plan, NO_UPLOAD_RATE_LIMIT).await?;
     let mut run = measure(&file_servers, plan).await?;
     roost.stop().await?;
 
     let (roost, file_servers) = start(plan, "").await?;
-    progress::log("files", "slow uploads");
+    progress::log("files", "starting the slow uploads");
     let before = procfs::usage(&file_servers.pids)?.memory_bytes;
     let mut slow_uploads = JoinSet::new();
     for number in 0..SLOW_UPLOADS {
@@ -89,7 +89,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let quiet_outcome = fairness::measure(&roost, 0, plan).await?;
     progress::log("files", "starting the uploads");
     let (transfers, start) = (
-        Transfers::start(&file_servers, Kind::Upload),
+        Transfers::start(&file_servers, TransferKind::Upload),
         Instant::now(),
     );
     let loaded_outcome = fairness::measure(&roost, 1, plan).await?;
@@ -98,16 +98,26 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.stop().await?;
     let [quiet_ms, loaded_ms] =
         [quiet_outcome, loaded_outcome].map(|outcome| outcome.delivered.quantile_ms(0.99));
-    run.add("others' delivered p99", "ms", quiet_ms);
-    run.add("others' delivered p99 during uploads", "ms", loaded_ms);
+    run.add("p99 delivery latency of other users", "ms", quiet_ms);
+    run.add(
+        "p99 delivery latency of other users during uploads",
+        "ms",
+        loaded_ms,
+    );
     run.add("rate of concurrent uploads", "MB/s", rate);
     Ok(run)
 }
 
 /// Measures the cost of uploads and downloads.
-pub(crate) async fn measure(file_servers: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
+pub(crate) async fn measure(
+    file_servers: &Arc<FileServers>,
+    plan: &ScenarioOptions,
+) -> Result<Run> {
     let mut run = Run::default();
-    for (kind, name) in [(Kind::Upload, "upload"), (Kind::Download, "download")] {
+    for (kind, name) in [
+        (TransferKind::Upload, "upload"),
+        (TransferKind::Download, "download"),
+    ] {
         progress::log("files", name);
         let transfers = Transfers::start(file_servers, kind);
         sleep(plan.warm_up()).await;
@@ -134,7 +144,7 @@ pub(crate) async fn measure(file_servers: &Arc<FileServers>, plan: &Plan) -> Res
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum TransferKind {
     Upload,
     Download,
 }
@@ -146,7 +156,7 @@ struct Transfers {
 }
 
 impl Transfers {
-    fn start(file_servers: &Arc<FileServers>, kind: Kind) -> Self {
+    fn start(file_servers: &Arc<FileServers>, kind: TransferKind) -> Self {
         let (mut tasks, bytes) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for user in TRANSFER_USERS.iter() {
             tasks.spawn(Arc::clone(file_servers).transfer(kind, user, Arc::clone(&bytes)));
@@ -169,18 +179,23 @@ impl Transfers {
 }
 
 impl FileServers {
-    async fn open(&self, number: usize) -> Result<Http> {
-        Http::open(&self.servers[number % self.servers.len()]).await
+    async fn open(&self, number: usize) -> Result<HttpClient> {
+        HttpClient::open(&self.servers[number % self.servers.len()]).await
     }
 
-    async fn transfer(self: Arc<Self>, kind: Kind, user: u32, bytes: Arc<AtomicU64>) -> Result<()> {
+    async fn transfer(
+        self: Arc<Self>,
+        kind: TransferKind,
+        user: u32,
+        bytes: Arc<AtomicU64>,
+    ) -> Result<()> {
         let mut http = self.open(user as usize).await?;
         let content = vec![0x5a; FILE_BYTES];
         let record_bytes = |count| bytes.fetch_add(count, Ordering::Relaxed);
         let (mut path, mut number) = (self.upload(&mut http, user, 0, &content).await?, 0);
         loop {
             match kind {
-                Kind::Upload => {
+                TransferKind::Upload => {
                     number += 1;
                     // Keep only one file per user.
                     let next = self.upload(&mut http, user, number, &content).await?;
@@ -189,7 +204,7 @@ impl FileServers {
                         .await?;
                     record_bytes(FILE_BYTES as u64);
                 }
-                Kind::Download => {
+                TransferKind::Download => {
                     let response = http
                         .request(&self.request_head("GET", &path, user), &[])
                         .await?;
@@ -202,7 +217,7 @@ impl FileServers {
     /// Uploads a file and returns its path.
     async fn upload(
         &self,
-        http: &mut Http,
+        http: &mut HttpClient,
         user: u32,
         number: u32,
         content: &[u8],
@@ -214,18 +229,18 @@ impl FileServers {
             return Ok(path);
         }
         let path = self.create_upload(http, user).await?;
-        http.request(&self.append_head(&path, user), content)
+        http.request(&self.patch_request_head(&path, user), content)
             .await?;
         Ok(path)
     }
 
-    async fn create_upload(&self, http: &mut Http, user: u32) -> Result<String> {
+    async fn create_upload(&self, http: &mut HttpClient, user: u32) -> Result<String> {
         let head = self.request_head("POST", "/media", user);
         let head = format!("{head}\r\nUpload-Length: {FILE_BYTES}");
         Ok(http.request(&head, &[]).await?.location)
     }
 
-    fn append_head(&self, path: &str, user: u32) -> String {
+    fn patch_request_head(&self, path: &str, user: u32) -> String {
         let append = self.request_head("PATCH", path, user);
         format!("{append}\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream")
     }
@@ -244,7 +259,7 @@ impl FileServers {
         let mut http = self.open(number).await?;
         let user = TRANSFER_USERS.first + number as u32 % TRANSFER_USERS.count;
         let path = self.create_upload(&mut http, user).await?;
-        http.begin_request(&self.append_head(&path, user), FILE_BYTES)
+        http.begin_request(&self.patch_request_head(&path, user), FILE_BYTES)
             .await?;
         loop {
             http.write(&[0x5a; SLOW_CHUNK_BYTES]).await?;

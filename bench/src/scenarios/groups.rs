@@ -7,17 +7,17 @@ use anyhow::{Context as _, Result};
 use super::fairness;
 use crate::generator_fleet::Fleet;
 use crate::load::{Groups, Load, Outcome, Pace, WorkerCommand};
-use crate::measurement_window::Window;
+use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::Users;
 
 /// Total group members per measurement. Each measurement uses new users, so that their queues start
 /// empty.
 const MEMBERS: u32 = 1_000;
-const SIZES: [u32; 3] = [10, 100, 1_000];
+const GROUP_SIZES: [u32; 3] = [10, 100, 1_000];
 const BODY_BYTES: usize = 256;
 /// Messages in flight per group at saturation: about 5,000 deliveries in total, regardless of group
 /// size.
@@ -25,11 +25,11 @@ const WINDOW: usize = 5;
 /// Deliveries per second across all groups, well below saturation.
 const DELIVERIES_PER_SECOND: f64 = 1_000.0;
 /// Messages per second in the busy group, each to 999 recipients.
-const BUSY_PER_SECOND: f64 = 2.0;
+const BUSY_GROUP_MESSAGES_PER_SECOND: f64 = 2.0;
 /// Base user number for group members.
 const FIRST_USER: u32 = 10_000;
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     let mut measurement_count = 0;
     let mut next_members = || {
@@ -39,13 +39,13 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
 
     let individual_load = Groups {
-        is_shared: false,
-        ..group_load(next_members(), SIZES[0], Pace::Window(WINDOW * 9))
+        uses_groups: false,
+        ..group_load(next_members(), GROUP_SIZES[0], Pace::Window(WINDOW * 9))
     };
     let (one_to_one, _) = measure(&roost, individual_load, 1, plan).await?;
     let deliveries = "deliveries per server CPU-second";
     run.add(format!("one-to-one: {deliveries}"), "1/CPU-s", one_to_one);
-    for size in SIZES {
+    for size in GROUP_SIZES {
         let recipients = size - 1;
         let busy_load = group_load(next_members(), size, Pace::Window(WINDOW));
         let (per_cpu, _) = measure(&roost, busy_load, recipients, plan).await?;
@@ -77,7 +77,11 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 }
 
 /// Measures other users' latency, first on a quiet cluster and then with a busy group of `members`.
-async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> Result<Run> {
+async fn measure_with_busy_group(
+    roost: &Roost,
+    members: Users,
+    plan: &ScenarioOptions,
+) -> Result<Run> {
     roost.add_users(fairness::SENDERS).await?;
     roost.add_users(fairness::RECEIVERS).await?;
     roost.add_users(members).await?;
@@ -86,7 +90,7 @@ async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> 
     let busy_load = Load::Groups(group_load(
         members,
         members.count,
-        Pace::PerSecond(BUSY_PER_SECOND),
+        Pace::PerSecond(BUSY_GROUP_MESSAGES_PER_SECOND),
     ));
     let mut busy_load = Fleet::start(&roost.target(), busy_load, 1).await?;
     busy_load.broadcast(WorkerCommand::Go).await?;
@@ -95,8 +99,12 @@ async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> 
     let [quiet_ms, loaded_ms] =
         [quiet_outcome, loaded_outcome].map(|outcome| outcome.delivered.quantile_ms(0.99));
     let mut run = Run::default();
-    run.add("others' delivered p99", "ms", quiet_ms);
-    run.add("others' delivered p99 with a busy group", "ms", loaded_ms);
+    run.add("p99 delivery latency of other users", "ms", quiet_ms);
+    run.add(
+        "p99 delivery latency of other users with a busy group",
+        "ms",
+        loaded_ms,
+    );
     Ok(run)
 }
 
@@ -104,7 +112,7 @@ fn group_load(members: Users, size: u32, pace: Pace) -> Groups {
     Groups {
         members,
         size,
-        is_shared: true,
+        uses_groups: true,
         body_bytes: BODY_BYTES,
         pace,
     }
@@ -115,13 +123,13 @@ async fn measure(
     roost: &Roost,
     groups: Groups,
     recipients: u32,
-    plan: &Plan,
+    plan: &ScenarioOptions,
 ) -> Result<(f64, Outcome)> {
     roost.add_users(groups.members).await?;
     let target = roost.target();
-    let window = Window::open("groups", &target, Load::Groups(groups), plan).await?;
+    let window = MeasurementWindow::open("groups", &target, Load::Groups(groups), plan).await?;
     let result = window.measure().await?;
     let messages = result.run.get("per server CPU-second");
-    let messages = messages.context("every window reports this metric")?;
+    let messages = messages.context("the measurement is missing the rate per server CPU-second")?;
     Ok((messages * f64::from(recipients), result.outcome))
 }

@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::procfs::{loopback_bytes, mib, usage};
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 
 /// Time allowed for bootstrap, elections, and leader transfers to the preferred nodes to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
-const SHARDS: [u32; 2] = [32, 256];
+const SHARD_COUNTS: [u32; 2] = [32, 256];
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let mut run = Run::default();
-    let [few_shards, many_shards] = SHARDS;
+    let [few_shards, many_shards] = SHARD_COUNTS;
     let (usage_with_few, usage_with_many) = (
         measure(plan, few_shards).await?,
         measure(plan, many_shards).await?,
@@ -28,7 +28,11 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         let mut add =
             |metric: &str, unit, value| run.add(format!("{shards} shards: {metric}"), unit, value);
         add("CPU per node", "% of a core", 100.0 * node.cores);
-        add("network traffic per node", "bytes/s", node.wire_bytes_per_s);
+        add(
+            "network traffic per node",
+            "bytes/s",
+            node.network_bytes_per_second,
+        );
         add("memory per node", "MiB", mib(node.memory_bytes as u64));
     }
     // Every node has a replica of every shard.
@@ -40,7 +44,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     run.add(
         "network traffic per replica",
         "bytes/s",
-        per_replica(|node| node.wire_bytes_per_s),
+        per_replica(|node| node.network_bytes_per_second),
     );
     run.add(
         "memory per replica",
@@ -53,11 +57,11 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 /// Average resource usage per node.
 struct NodeUsage {
     cores: f64,
-    wire_bytes_per_s: f64,
+    network_bytes_per_second: f64,
     memory_bytes: f64,
 }
 
-async fn measure(plan: &Plan, shards: u32) -> Result<NodeUsage> {
+async fn measure(plan: &ScenarioOptions, shards: u32) -> Result<NodeUsage> {
     progress::log(
         "idle-cluster",
         &format!("{shards} shards, no users connected"),
@@ -65,16 +69,16 @@ async fn measure(plan: &Plan, shards: u32) -> Result<NodeUsage> {
     let roost = Roost::start(plan, shards).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let pids = roost.target().pids;
-    let (before, wire_before, start) = (usage(&pids)?, loopback_bytes()?, Instant::now());
+    let (before, network_bytes_before, start) = (usage(&pids)?, loopback_bytes()?, Instant::now());
     tokio::time::sleep(plan.measurement_duration()).await;
-    let (after, wire) = (usage(&pids)?, loopback_bytes()? - wire_before);
+    let (after, network_bytes) = (usage(&pids)?, loopback_bytes()? - network_bytes_before);
     let (elapsed, nodes) = (start.elapsed().as_secs_f64(), pids.len() as f64);
     roost.stop().await?;
 
     let cpu = (after.cpu - before.cpu).as_secs_f64();
     Ok(NodeUsage {
         cores: cpu / elapsed / nodes,
-        wire_bytes_per_s: wire as f64 / elapsed / nodes,
+        network_bytes_per_second: network_bytes as f64 / elapsed / nodes,
         memory_bytes: after.memory_bytes as f64 / nodes,
     })
 }

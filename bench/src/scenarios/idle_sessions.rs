@@ -7,17 +7,17 @@ use anyhow::Result;
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, WorkerCommand};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::procfs::usage;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
 use crate::users::Users;
 
-/// Time for the servers to finish leftover work.
+/// Time allowed for the servers to finish background work before a measurement.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     roost.add_users(users(plan)).await?;
     let run = measure(&roost.target(), plan).await?;
@@ -26,7 +26,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 }
 
 /// Returns the users that connect.
-pub(crate) fn users(plan: &Plan) -> Users {
+pub(crate) fn users(plan: &ScenarioOptions) -> Users {
     Users::new(0, if plan.quick { 2_000 } else { 10_000 })
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn users(plan: &Plan) -> Users {
 ///
 /// # Errors
 /// Fails if a server or generator fails.
-pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
+pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<Run> {
     let (users, pids) = (users(plan), &target.pids);
     let sessions = users.count;
     tokio::time::sleep(SETTLE_TIME).await;

@@ -2,7 +2,7 @@
 //! measurements.
 
 mod cold_restart;
-mod cost;
+mod cost_per_message;
 mod failover;
 mod fairness;
 pub(crate) mod files;
@@ -18,13 +18,13 @@ mod scaling;
 use anyhow::Result;
 
 use crate::measurements::Run;
-use crate::plan::{Plan, Scenario};
+use crate::scenario_options::{Scenario, ScenarioOptions};
 
 /// Runs a scenario once.
 ///
 /// # Errors
 /// Fails if the cluster or a generator fails, in which case the scenario has no results.
-pub(crate) async fn run(scenario: Scenario, plan: &Plan) -> Result<Run> {
+pub(crate) async fn run(scenario: Scenario, plan: &ScenarioOptions) -> Result<Run> {
     match scenario {
         Scenario::OfflineAccept => offline_accept::run(plan).await,
         Scenario::OnlineDelivery => online_delivery::run(plan).await,

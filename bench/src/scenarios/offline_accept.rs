@@ -2,18 +2,18 @@
 
 use anyhow::Result;
 
-use super::cost;
+use super::cost_per_message;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const SENDERS: Users = Users::new(FIRST_SENDER, 50);
 pub(crate) const RECIPIENTS: Users = Users::new(0, 20_000);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     progress::log(
         "offline-accept",
@@ -22,14 +22,14 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.add_users(SENDERS).await?;
     roost.add_users(RECIPIENTS).await?;
     let (mut run, _) =
-        cost::measure("offline-accept", &roost, load(RECIPIENTS, plan), plan).await?;
+        cost_per_message::measure("offline-accept", &roost, load(RECIPIENTS, plan), plan).await?;
     run.add("in flight per sender", "messages", plan.window as f64);
     roost.stop().await?;
     Ok(run)
 }
 
 /// Returns this scenario's load, for any system.
-pub(crate) fn load(recipients: Users, plan: &Plan) -> Load {
+pub(crate) fn load(recipients: Users, plan: &ScenarioOptions) -> Load {
     Load::Sends(Sends {
         senders: SENDERS,
         recipients,

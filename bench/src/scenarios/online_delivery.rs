@@ -1,17 +1,17 @@
 //! The online-delivery scenario: messages between online users on different nodes, at saturation
 //! and at 1,000 per second.
 //!
-//! A message counts once its sender has received *delivered*. By then the message has been
-//! accepted, delivered, acknowledged and deleted, and its receipt is on disk on a majority of the
-//! replicas of the sender's shard.
+//! A message counts as complete once its sender has received the *delivered* receipt. By then the
+//! message has been accepted, delivered, acknowledged and deleted, and its receipt is on disk on a
+//! majority of the replicas of the sender's shard.
 
 use anyhow::Result;
 
-use super::cost;
+use super::cost_per_message;
 use crate::load::{Load, Pace, Pairs};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const PAIRS: u32 = 50;
@@ -21,13 +21,14 @@ const MESSAGES_PER_SECOND: f64 = 1000.0;
 pub(crate) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(crate) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(RECEIVERS).await?;
     let mut run = Run::default();
     for (prefix, load) in loads(plan) {
-        let (load_results, _) = cost::measure("online-delivery", &roost, load, plan).await?;
+        let (load_results, _) =
+            cost_per_message::measure("online-delivery", &roost, load, plan).await?;
         run.extend(prefix, load_results);
     }
     run.add("in flight per sender", "messages", plan.window as f64);
@@ -37,11 +38,11 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 
 /// Returns this scenario's loads for any system, each with its metric name prefix. Each load has
 /// its own users, so that receivers' queues start empty.
-pub(crate) fn loads(plan: &Plan) -> [(&'static str, Load); 2] {
-    let pairs = |n: u32, pace| {
+pub(crate) fn loads(plan: &ScenarioOptions) -> [(&'static str, Load); 2] {
+    let pairs = |index: u32, pace| {
         Load::Pairs(Pairs {
-            senders: Users::new(SENDERS.first + n * PAIRS, PAIRS),
-            receivers: Users::new(RECEIVERS.first + n * PAIRS, PAIRS),
+            senders: Users::new(SENDERS.first + index * PAIRS, PAIRS),
+            receivers: Users::new(RECEIVERS.first + index * PAIRS, PAIRS),
             body_bytes: BODY_BYTES,
             pace,
         })

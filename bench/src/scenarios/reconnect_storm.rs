@@ -10,10 +10,10 @@ use super::idle_sessions;
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::procfs::{mib, usage};
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
 use crate::users::{FIRST_SENDER, Users};
 
@@ -24,10 +24,10 @@ const BODY_BYTES: usize = 256;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between memory samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for the servers to finish leftover work from filling the queues.
+/// Time allowed for the servers to finish background work after the queues are filled.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(idle_sessions::users(plan)).await?;
@@ -40,7 +40,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 ///
 /// # Errors
 /// Fails if a server or generator fails, or a load times out.
-pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
+pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<Run> {
     let (users, pids) = (idle_sessions::users(plan), &target.pids);
     let fill = Load::Sends(Sends {
         senders: SENDERS,
@@ -51,7 +51,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
         messages: Some(MESSAGES_PER_USER * u64::from(users.count)),
     });
     Fleet::run_to_completion(target, fill, LOAD_TIMEOUT, |time, done| {
-        log_progress(time, done, "waiting")
+        log_progress(time, done, "queued")
     })
     .await?;
     tokio::time::sleep(SETTLE_TIME).await;
@@ -110,10 +110,10 @@ impl PeakMemory {
         let bytes = Arc::new(AtomicU64::new(0));
         let peak = Arc::clone(&bytes);
         let task = tokio::spawn(async move {
-            let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
+            let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
             while let Ok(usage) = usage(&pids) {
                 peak.fetch_max(usage.memory_bytes, Ordering::Relaxed);
-                tick.tick().await;
+                ticker.tick().await;
             }
         });
         Self { bytes, task }

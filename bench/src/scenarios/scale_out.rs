@@ -11,23 +11,24 @@ use tokio::time::sleep;
 use super::cold_restart;
 use super::cold_restart::GIB;
 use crate::load::{Load, Pace, Pairs};
-use crate::measurement_window::Window;
+use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::{NODES, Roost};
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const FINAL_NODES: u16 = 2 * NODES;
 const PAIRS: u32 = 50;
-/// Message rate. It is well below saturation, because that is when users notice any added latency.
+/// Message rate. It is well below saturation, because added latency is most noticeable on a lightly
+/// loaded cluster.
 const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Metric that counts the replica snapshot bytes that a node has received.
 const RECEIVED_BYTES_METRIC: &str = "roost_raft_received_snapshot_bytes_total";
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let gib = if plan.quick { 1 } else { 5 };
     let mut roost = Roost::start_with_spare_nodes(plan, plan.shards, FINAL_NODES).await?;
     for users in [cold_restart::SENDERS, cold_restart::RECIPIENTS] {
@@ -38,13 +39,13 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         roost.add_users(senders).await?;
         roost.add_users(receivers).await?;
     }
-    cold_restart::fill(&roost, gib * GIB).await?;
+    cold_restart::fill_queues(&roost, gib * GIB).await?;
     let before_ms = measure_p99_ms(&roost, 0, plan).await?;
 
     progress::log("scale-out", "adding three nodes");
     let start = Instant::now();
-    for k in NODES + 1..=FINAL_NODES {
-        roost.cluster.node_mut(k).start()?;
+    for node_number in NODES + 1..=FINAL_NODES {
+        roost.cluster.node_mut(node_number).start()?;
     }
     let during_ms = measure_p99_ms(&roost, 1, plan).await?;
     wait_balanced(&roost).await?;
@@ -55,7 +56,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 
     let mut run = Run::default();
     run.add(
-        format!("6 nodes in use with {gib} GiB of bodies"),
+        format!("time to rebalance onto 6 nodes with {gib} GiB of bodies"),
         "s",
         elapsed,
     );
@@ -80,7 +81,7 @@ fn pairs(phase: u32) -> (Users, Users) {
 }
 
 /// Measures p99 delivery latency, with clients connected to the first three nodes.
-async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
+async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &ScenarioOptions) -> Result<f64> {
     let (senders, receivers) = pairs(phase);
     let load = Load::Pairs(Pairs {
         senders,
@@ -90,7 +91,7 @@ async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
     });
     let mut target = roost.target();
     target.servers.truncate(NODES.into());
-    let window = Window::open("scale-out", &target, load, plan).await?;
+    let window = MeasurementWindow::open("scale-out", &target, load, plan).await?;
     let outcome = window.measure().await?.outcome;
     Ok(outcome.delivered.quantile_ms(0.99))
 }

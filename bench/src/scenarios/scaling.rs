@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::cost;
+use super::cost_per_message;
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
-use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 const SENDERS: Users = Users::new(FIRST_SENDER, 50);
@@ -21,30 +21,30 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Sizes to measure: small ones for a smoke test with `--quick`, or the full set.
 struct Steps {
-    /// Numbers of queues, each with the queue depths to measure.
+    /// Queue counts, each with the queue depths to measure.
     queues: &'static [(u32, &'static [u64])],
     users: &'static [u32],
     shards: &'static [u32],
-    bodies: &'static [usize],
+    body_sizes: &'static [usize],
 }
 
-const QUICK: Steps = Steps {
+const QUICK_STEPS: Steps = Steps {
     queues: &[(1_000, &[50, 200])],
     users: &[1_000, 10_000],
     shards: &[16],
-    bodies: &[16, 4_096],
+    body_sizes: &[16, 4_096],
 };
-const FULL: Steps = Steps {
+const FULL_STEPS: Steps = Steps {
     // Depths range from the point where every sender has written to every user to just under the
     // queue limit, `queue.entries_max`. The measurement adds its own messages on top.
     queues: &[(1_000, &[50, 1_000]), (16, &[50, 70_000])],
     users: &[1_000, 100_000, 1_000_000],
     shards: &[1, 16, 128],
-    bodies: &[16, 256, 4_096, 65_536],
+    body_sizes: &[16, 256, 4_096, 65_536],
 };
 
-pub(super) async fn run(plan: &Plan) -> Result<Run> {
-    let steps = if plan.quick { QUICK } else { FULL };
+pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
+    let steps = if plan.quick { QUICK_STEPS } else { FULL_STEPS };
     let mut run = Run::default();
     for (users, depths) in steps.queues {
         measure_queue_depths(plan, *users, depths, &mut run).await?;
@@ -62,7 +62,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
         roost.stop().await?;
     }
     let roost = start(plan, plan.shards, USERS).await?;
-    for &bytes in steps.bodies {
+    for &bytes in steps.body_sizes {
         // At most 64 KiB of bodies in flight per sender, but at least two messages.
         let window = plan.window.min((64 << 10) / bytes.max(64)).max(2);
         let label = format!("bodies of {bytes} bytes");
@@ -74,7 +74,7 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
 
 /// Fills the same users' queues to increasing depths, and measures at each depth.
 async fn measure_queue_depths(
-    plan: &Plan,
+    plan: &ScenarioOptions,
     users: u32,
     depths: &[u64],
     run: &mut Run,
@@ -101,7 +101,7 @@ async fn measure_queue_depths(
     roost.stop().await
 }
 
-async fn start(plan: &Plan, shards: u32, users: u32) -> Result<Roost> {
+async fn start(plan: &ScenarioOptions, shards: u32, users: u32) -> Result<Roost> {
     progress::log("scaling", &format!("{shards} shards, {users} users"));
     let roost = Roost::start(plan, shards).await?;
     roost.add_users(SENDERS).await?;
@@ -126,13 +126,14 @@ async fn measure_step(
     label: String,
     roost: &Roost,
     load: Sends,
-    plan: &Plan,
+    plan: &ScenarioOptions,
 ) -> Result<u64> {
-    let (step_results, outcome) = cost::measure("scaling", roost, Load::Sends(load), plan).await?;
+    let (step_results, outcome) =
+        cost_per_message::measure("scaling", roost, Load::Sends(load), plan).await?;
     let per_cpu = step_results
         .get("per server CPU-second")
         .unwrap_or_default();
     run.add(label, "msg/CPU-s", per_cpu);
     let warm_up_ratio = plan.warm_up().as_secs_f64() / plan.measurement_duration().as_secs_f64();
-    Ok((outcome.done as f64 * (1.0 + warm_up_ratio)) as u64)
+    Ok((outcome.completed as f64 * (1.0 + warm_up_ratio)) as u64)
 }

@@ -1,6 +1,6 @@
 //! Generates the tables and charts in docs/PERFORMANCE.md from `measured.json`.
 
-mod document;
+mod markdown_insertion;
 mod performance;
 mod table;
 
@@ -8,11 +8,11 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use document::Block;
+use markdown_insertion::Block;
 
 use crate::measurements::Measurement;
 
-const MEASURED: &str = include_str!("../../measured.json");
+const MEASUREMENTS_JSON: &str = include_str!("../../measured.json");
 
 /// Writes the tables into a document, between their markers.
 ///
@@ -21,14 +21,14 @@ const MEASURED: &str = include_str!("../../measured.json");
 pub(crate) fn write(document: &Path) -> Result<()> {
     let path = document.display();
     let text = fs::read_to_string(document).with_context(|| format!("failed to read {path}"))?;
-    let updated_text = document::fill(&text, &blocks()?)?;
+    let updated_text = markdown_insertion::fill(&text, &blocks()?)?;
     fs::write(document, updated_text).with_context(|| format!("failed to write {path}"))
 }
 
 /// Returns all tables in document order.
 fn blocks() -> Result<[Block; 5]> {
     let measurements: Vec<Measurement> =
-        serde_json::from_str(MEASURED).context("bench/measured.json")?;
+        serde_json::from_str(MEASUREMENTS_JSON).context("bench/measured.json")?;
     Ok([
         Block::new("goals-reached", performance::goals(&measurements)?),
         Block::new("growth", performance::growth(&measurements)),
@@ -51,13 +51,13 @@ mod tests {
         let text = fs::read_to_string(document)?;
         let blocks = blocks()?;
         ensure!(
-            document::fill(&text, &blocks)? == text,
+            markdown_insertion::fill(&text, &blocks)? == text,
             "the document's tables are out of date: run `cargo xtask bench --table`"
         );
         for Block { name, .. } in blocks {
             ensure!(
-                text.contains(&document::begin_marker(name)),
-                "{name} is not shown"
+                text.contains(&markdown_insertion::begin_marker(name)),
+                "the document has no marker for table {name}"
             );
         }
         Ok(())

@@ -10,14 +10,14 @@ use super::table::{Table, format_number};
 use crate::measurements::{Measurement, ROOST, find, median};
 
 /// The metric by which systems are compared.
-const RATE: &str = "per server CPU-second";
+const RATE_METRIC: &str = "per server CPU-second";
 
-const GOALS: &str = include_str!("../../goals.toml");
+const GOALS_TOML: &str = include_str!("../../goals.toml");
 
 /// A metric shown in the document.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Figure {
+struct ReportedMetric {
     scenario: String,
     metric: String,
     description: String,
@@ -29,7 +29,7 @@ struct Figure {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GoalsFile {
-    figure: Vec<Figure>,
+    metric: Vec<ReportedMetric>,
 }
 
 fn no_goals() -> [String; 2] {
@@ -54,7 +54,7 @@ const GROWTH_AXES: [(&str, &str, &str); 5] = [
 /// # Errors
 /// Fails if `goals.toml` is malformed.
 pub(super) fn goals(measurements: &[Measurement]) -> Result<String> {
-    let file: GoalsFile = toml::from_str(GOALS).context("bench/goals.toml")?;
+    let file: GoalsFile = toml::from_str(GOALS_TOML).context("bench/goals.toml")?;
     let headings = [
         "scenario",
         "metric",
@@ -64,15 +64,12 @@ pub(super) fn goals(measurements: &[Measurement]) -> Result<String> {
         "next goal",
     ];
     let mut table = Table::new(&headings);
-    for figure in file.figure {
-        let measurement = find(measurements, &figure.scenario, ROOST, &figure.metric);
+    for row in file.metric {
+        let measurement = find(measurements, &row.scenario, ROOST, &row.metric);
         let median = measurement.map_or_else(|| "not measured".to_owned(), format_value);
         let runs = measurement.map(format_runs).unwrap_or_default();
-        let [first, next] = figure.goals;
-        table.add_row(
-            &figure.scenario,
-            [figure.description, median, runs, first, next],
-        );
+        let [first, next] = row.goals;
+        table.add_row(&row.scenario, [row.description, median, runs, first, next]);
     }
     Ok(table.finish())
 }
@@ -119,8 +116,8 @@ pub(super) fn growth_plots(measurements: &[Measurement]) -> String {
 fn growth_series(measurements: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
     let is_scaling = |result: &&Measurement| result.scenario == "scaling" && result.system == ROOST;
     let steps = |prefix: &str, suffix: &str| {
-        let figures = measurements.iter().filter(is_scaling);
-        let steps = figures.filter_map(|result| {
+        let results = measurements.iter().filter(is_scaling);
+        let steps = results.filter_map(|result| {
             let step = result.metric.strip_prefix(prefix)?.strip_suffix(suffix)?;
             let is_number = step.chars().all(|c| c.is_ascii_digit());
             is_number.then_some((step, result.value))
@@ -153,13 +150,14 @@ pub(super) fn systems(measurements: &[Measurement]) -> String {
             lookup(scenario, metric).map_or("-".to_owned(), format_value)
         };
         let rate = |scenario: &str| {
-            let measurement = lookup(scenario, RATE);
+            let measurement = lookup(scenario, RATE_METRIC);
             measurement.map_or("-".to_owned(), |result| {
                 format!("{} ({})", format_number(result.value), format_runs(result))
             })
         };
         let ratio = |scenario: &str| {
-            let pair = lookup(scenario, RATE).zip(find(measurements, scenario, ROOST, RATE));
+            let pair =
+                lookup(scenario, RATE_METRIC).zip(find(measurements, scenario, ROOST, RATE_METRIC));
             pair.map_or("-".to_owned(), |(other, roost)| {
                 format!("{:.2}", median_ratio(&other.runs, &roost.runs))
             })
@@ -192,7 +190,12 @@ pub(super) fn systems_plots(measurements: &[Measurement]) -> String {
     let plots = ["offline-accept", "online-delivery"]
         .into_iter()
         .filter_map(|scenario| {
-            let rate = |system| Some((system, find(measurements, scenario, system, RATE)?.value));
+            let rate = |system| {
+                Some((
+                    system,
+                    find(measurements, scenario, system, RATE_METRIC)?.value,
+                ))
+            };
             let rates: Vec<(&str, f64)> = system_names(measurements)
                 .into_iter()
                 .filter_map(rate)
@@ -278,8 +281,8 @@ mod tests {
     #[test]
     fn compares_systems_with_roost() {
         let all = [
-            measurement("offline-accept", "other", RATE, 2_500.0),
-            measurement("offline-accept", ROOST, RATE, 5_000.0),
+            measurement("offline-accept", "other", RATE_METRIC, 2_500.0),
+            measurement("offline-accept", ROOST, RATE_METRIC, 5_000.0),
         ];
         let table = systems(&all);
         let lines: Vec<&str> = table.lines().skip(2).collect();

@@ -5,7 +5,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::connection::{Connection, InFlight, ServerEvent};
 
-const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
+const PROTOCOL_HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 const FRAME_END: u8 = 0xce;
 /// Size of a frame's type, channel, size and end fields.
 const FRAME_OVERHEAD_BYTES: usize = 8;
@@ -14,7 +14,7 @@ const CONTENT_HEADER: u8 = 2;
 const CONTENT_BODY: u8 = 3;
 /// The channel that this client opens, and the connection's control channel.
 const CHANNEL: u16 = 1;
-const CONNECTION: u16 = 0;
+const CONTROL_CHANNEL: u16 = 0;
 const BASIC: u16 = 60;
 /// Property flag for the delivery mode, and the mode for persistent messages.
 const HAS_DELIVERY_MODE: u16 = 1 << 12;
@@ -42,19 +42,19 @@ const CONFIRM: Method = (85, 10);
 const CONFIRM_OK: Method = (85, 11);
 
 /// A connection with a single channel in confirm mode.
-pub(crate) struct Amqp {
+pub(crate) struct AmqpClient {
     connection: Connection,
     in_flight: InFlight,
 }
 
-impl Amqp {
+impl AmqpClient {
     /// Connects as RabbitMQ's default user, which is restricted to localhost.
     pub(crate) async fn open(server: &str) -> Result<Self> {
         let mut amqp = Self {
             connection: Connection::open(server).await?,
             in_flight: InFlight::default(),
         };
-        amqp.connection.output.extend_from_slice(HEADER);
+        amqp.connection.output.extend_from_slice(PROTOCOL_HEADER);
         amqp.expect(START).await?;
         let login = [
             &long_string(b"")[..],
@@ -62,12 +62,14 @@ impl Amqp {
             &long_string(b"\0guest\0guest"),
             &short_string("en_US"),
         ];
-        amqp.write_method(CONNECTION, START_OK, &login);
+        amqp.write_method(CONTROL_CHANNEL, START_OK, &login);
         let tune = amqp.expect(TUNE).await?;
         // Accept the server's channel and frame size limits, and disable heartbeats.
-        let limits = tune.get(..6).context("truncated tune arguments")?;
-        amqp.write_method(CONNECTION, TUNE_OK, &[limits, &[0, 0]]);
-        amqp.write_method(CONNECTION, OPEN, &[&short_string("/"), &[0, 0]]);
+        let limits = tune
+            .get(..6)
+            .context("the connection.tune arguments are truncated")?;
+        amqp.write_method(CONTROL_CHANNEL, TUNE_OK, &[limits, &[0, 0]]);
+        amqp.write_method(CONTROL_CHANNEL, OPEN, &[&short_string("/"), &[0, 0]]);
         amqp.expect(OPEN_OK).await?;
         amqp.write_method(CHANNEL, CHANNEL_OPEN, &[&[0]]);
         amqp.expect(CHANNEL_OPEN_OK).await?;
@@ -116,7 +118,7 @@ impl Amqp {
             ensure!(method == ACK, "{}", describe_unexpected(method, &arguments));
             let number = arguments
                 .try_get_u64()
-                .context("confirm has no delivery tag")?;
+                .context("the publisher confirm has no delivery tag")?;
             match arguments.first() {
                 Some(0) => self.in_flight.ack(number),
                 _ => self.in_flight.ack_up_to(number),
@@ -142,7 +144,8 @@ impl Amqp {
                     let class = payload.try_get_u16()?;
                     return Ok(((class, payload.try_get_u16()?), payload));
                 }
-                // Content of a returned message, whose method frame has already caused an error.
+                // This can only be the content of a returned message, whose method frame has
+                // already caused an error.
                 Some((kind, _)) => bail!("unexpected frame of type {kind}"),
             }
         }
@@ -159,7 +162,7 @@ impl Amqp {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         output.put_u8(kind);
         output.put_u16(channel);
-        output.put_u32(u32::try_from(bytes).expect("frame size fits in u32"));
+        output.put_u32(u32::try_from(bytes).expect("the frame size should fit in u32"));
         parts.iter().for_each(|part| output.extend_from_slice(part));
         output.put_u8(FRAME_END);
     }
@@ -193,12 +196,12 @@ fn queue_name(number: u32) -> String {
 }
 
 fn short_string(text: &str) -> Vec<u8> {
-    let length = u8::try_from(text.len()).expect("short string length fits in u8");
+    let length = u8::try_from(text.len()).expect("the short string length should fit in u8");
     [&[length], text.as_bytes()].concat()
 }
 
 fn long_string(bytes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(bytes.len()).expect("long string length fits in u32");
+    let length = u32::try_from(bytes.len()).expect("the long string length should fit in u32");
     [&length.to_be_bytes(), bytes].concat()
 }
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// Buffer space for one read.
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
 enum Stream {
     Plain(TcpStream),
@@ -66,7 +66,7 @@ impl Connection {
     /// Sends the contents of `output`, then waits for more input. Cancel-safe.
     pub(super) async fn flush_and_read(&mut self) -> Result<()> {
         self.flush().await?;
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_BUFFER_BYTES);
         let bytes = match &mut self.stream {
             Stream::Plain(stream) => stream.read_buf(&mut self.input).await?,
             Stream::Encrypted(stream) => stream.read_buf(&mut self.input).await?,
@@ -94,12 +94,12 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
 
 /// An event from the server.
 pub(crate) enum ServerEvent {
-    /// The server has accepted the message in this slot.
+    /// The server has accepted the message in this slot of the in-flight window.
     Accepted(usize),
     /// A message for this connection's user. It has already been acknowledged, if the protocol has
     /// acknowledgments.
     Delivered(Vec<u8>),
-    /// An irrelevant event.
+    /// An event that the benchmark does not need.
     Ignored,
 }
 
@@ -131,7 +131,7 @@ impl InFlight {
         self.acked.extend(acked.into_values());
     }
 
-    /// Returns a freed slot.
+    /// Removes and returns the window slot of an acknowledged message, if any.
     pub(super) fn pop_acked(&mut self) -> Option<usize> {
         self.acked.pop()
     }

@@ -5,9 +5,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 /// Read buffer size.
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
-pub(crate) struct Http {
+pub(crate) struct HttpClient {
     stream: BufStream<TcpStream>,
     buffer: Vec<u8>,
 }
@@ -18,14 +18,14 @@ pub(crate) struct HttpResponse {
     pub(crate) body_bytes: u64,
 }
 
-impl Http {
+impl HttpClient {
     /// Connects to the given `host:port`.
     pub(crate) async fn open(server: &str) -> Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
         Ok(Self {
-            stream: BufStream::with_capacity(READ_BYTES, READ_BYTES, stream),
-            buffer: vec![0; READ_BYTES],
+            stream: BufStream::with_capacity(READ_BUFFER_BYTES, READ_BUFFER_BYTES, stream),
+            buffer: vec![0; READ_BUFFER_BYTES],
         })
     }
 
@@ -57,7 +57,7 @@ impl Http {
             .split(' ')
             .nth(1)
             .is_some_and(|status| status.starts_with('2'));
-        ensure!(is_success, "the server answers {line:?}");
+        ensure!(is_success, "unexpected HTTP status line: {line:?}");
         loop {
             line.clear();
             self.stream.read_line(&mut line).await?;

@@ -7,12 +7,12 @@ pub(crate) mod http;
 mod nats;
 pub(crate) mod xmpp;
 
-pub(crate) use amqp::Amqp;
+pub(crate) use amqp::AmqpClient;
 use anyhow::{Result, bail};
 pub(crate) use connection::ServerEvent;
-pub(crate) use nats::Nats;
+pub(crate) use nats::NatsClient;
 use serde::{Deserialize, Serialize};
-use xmpp::Xmpp;
+use xmpp::XmppClient;
 
 /// The protocol of a baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,10 +26,10 @@ pub(crate) enum Protocol {
 }
 
 /// A connection that publishes, receives, or both.
-pub(crate) enum Wire {
-    Nats(Nats),
-    Amqp(Amqp),
-    Xmpp(Box<Xmpp>),
+pub(crate) enum BaselineClient {
+    Nats(NatsClient),
+    Amqp(AmqpClient),
+    Xmpp(Box<XmppClient>),
 }
 
 impl Protocol {
@@ -43,35 +43,35 @@ impl Protocol {
     }
 }
 
-impl Wire {
+impl BaselineClient {
     /// Connects a user that does not receive messages.
     pub(crate) async fn open(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         Ok(match protocol {
-            Protocol::Nats => Self::Nats(Nats::open(server, user).await?),
-            Protocol::Amqp => Self::Amqp(Amqp::open(server).await?),
-            Protocol::Xmpp => Self::Xmpp(Box::new(Xmpp::open(server, user).await?)),
+            Protocol::Nats => Self::Nats(NatsClient::open(server, user).await?),
+            Protocol::Amqp => Self::Amqp(AmqpClient::open(server).await?),
+            Protocol::Xmpp => Self::Xmpp(Box::new(XmppClient::open(server, user).await?)),
         })
     }
 
     /// Connects a user whose messages the server acknowledges.
     pub(crate) async fn open_sender(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
-        let mut wire = Self::open(protocol, server, user).await?;
-        if let Self::Xmpp(xmpp) = &mut wire {
+        let mut client = Self::open(protocol, server, user).await?;
+        if let Self::Xmpp(xmpp) = &mut client {
             xmpp.enable_acks().await?;
         }
-        Ok(wire)
+        Ok(client)
     }
 
     /// Connects a user that receives messages and has none queued yet.
     pub(crate) async fn open_receiver(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
-        let mut wire = Self::open(protocol, server, user).await?;
-        match &mut wire {
+        let mut client = Self::open(protocol, server, user).await?;
+        match &mut client {
             Self::Xmpp(xmpp) => xmpp.send_presence_and_wait().await?,
             Self::Nats(_) | Self::Amqp(_) => {
                 bail!("message brokers do not support online receivers")
             }
         }
-        Ok(wire)
+        Ok(client)
     }
 
     /// Connects a user that receives previously queued messages.
@@ -80,12 +80,12 @@ impl Wire {
         server: &str,
         user: u32,
     ) -> Result<Self> {
-        let mut wire = Self::open(protocol, server, user).await?;
-        match &mut wire {
+        let mut client = Self::open(protocol, server, user).await?;
+        match &mut client {
             Self::Xmpp(xmpp) => xmpp.send_presence(),
             _ => bail!("this protocol does not deliver queued messages on connect"),
         }
-        Ok(wire)
+        Ok(client)
     }
 
     /// Buffers a message. `slot` is its index in the sender's in-flight window, which the response

@@ -6,19 +6,22 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use super::connection::{Connection, ServerEvent};
 
 /// A NATS connection.
-pub(crate) struct Nats {
+pub(crate) struct NatsClient {
     connection: Connection,
     inbox: String,
 }
 
-impl Nats {
+impl NatsClient {
     pub(crate) async fn open(server: &str, user: u32) -> Result<Self> {
         let mut nats = Self {
             connection: Connection::open(server).await?,
             inbox: format!("_INBOX.{user}"),
         };
         let (line, _) = nats.read_operation().await?;
-        ensure!(line.starts_with("INFO "), "this is not a NATS server");
+        ensure!(
+            line.starts_with("INFO "),
+            "expected an INFO message from the NATS server"
+        );
         let subscribe = format!("SUB {}.* 1\r\n", nats.inbox);
         nats.write(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n");
         nats.write(subscribe.as_bytes());
@@ -74,7 +77,9 @@ impl Nats {
         }
         let subject = tokens.next().context("message has no subject")?;
         let slot = subject.rsplit('.').next();
-        let slot = slot.context("subject does not end with a slot")?.parse()?;
+        let slot = slot
+            .context("the subject does not end with a window slot index")?
+            .parse()?;
         Ok(Some((slot, payload)))
     }
 
@@ -130,12 +135,12 @@ mod tests {
             );
         }
         let mut input = BytesMut::from(&complete[..]);
-        let (line, payload) = parse_operation(&mut input)?.context("a message")?;
+        let (line, payload) = parse_operation(&mut input)?.context("expected a message")?;
         assert_eq!(
             (&line[..], &payload[..]),
             ("MSG _INBOX.1.7 1 4", &b"a\r\nb"[..])
         );
-        let (line, _) = parse_operation(&mut input)?.context("a ping")?;
+        let (line, _) = parse_operation(&mut input)?.context("expected a ping")?;
         assert!(line == "PING" && input.is_empty());
         Ok(())
     }

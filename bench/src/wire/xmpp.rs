@@ -15,20 +15,20 @@ const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
 const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
 /// An XMPP connection.
-pub(crate) struct Xmpp {
+pub(crate) struct XmppClient {
     connection: Connection,
-    reader: Reader,
+    reader: StanzaReader,
     in_flight: InFlight,
     /// Whether the server acknowledges messages.
     acks_enabled: bool,
 }
 
-impl Xmpp {
+impl XmppClient {
     /// Connects and logs in. No messages are delivered until presence is sent.
     pub(super) async fn open(server: &str, user: u32) -> Result<Self> {
         let mut xmpp = Self {
             connection: Connection::open(server).await?,
-            reader: Reader::default(),
+            reader: StanzaReader::default(),
             in_flight: InFlight::default(),
             acks_enabled: false,
         };
@@ -61,8 +61,8 @@ impl Xmpp {
         self.write("<presence/>");
     }
 
-    /// Like [`Xmpp::send_presence`], for a user without queued messages. Waits until the server has
-    /// processed the presence.
+    /// Like [`XmppClient::send_presence`], but also waits until the server has processed the
+    /// presence. Only for users without queued messages.
     pub(super) async fn send_presence_and_wait(&mut self) -> Result<()> {
         self.send_presence();
         self.expect("presence").await
@@ -93,7 +93,9 @@ impl Xmpp {
             };
             match stanza.name.as_str() {
                 "a" => {
-                    let handled_count = stanza.handled_count.context("ack has no count")?;
+                    let handled_count = stanza
+                        .handled_count
+                        .context("the ack has no `h` attribute")?;
                     self.in_flight.ack_up_to(handled_count);
                 }
                 "message" => return Ok(ServerEvent::Delivered(BASE64.decode(&stanza.body)?)),
@@ -106,9 +108,9 @@ impl Xmpp {
         }
     }
 
-    /// Opens a stream, which is required after each login step.
+    /// Opens a new stream, which is required after connecting and again after authentication.
     async fn open_stream(&mut self) -> Result<()> {
-        self.reader = Reader::default();
+        self.reader = StanzaReader::default();
         self.write(&format!(
             "<?xml version='1.0'?><stream:stream to='{DOMAIN}' version='1.0' xmlns='jabber:client' \
              xmlns:stream='http://etherx.jabber.org/streams'>"
@@ -122,7 +124,7 @@ impl Xmpp {
                 let actual = &stanza.name;
                 ensure!(
                     actual == name,
-                    "got <{actual}> from the server, expected <{name}>"
+                    "received <{actual}> from the server, expected <{name}>"
                 );
                 return Ok(());
             }
@@ -135,7 +137,7 @@ impl Xmpp {
     }
 }
 
-/// Returns the account name.
+/// Returns the user's account name.
 pub(crate) fn name(user: u32) -> String {
     format!("u{user}")
 }
@@ -148,7 +150,7 @@ pub(crate) fn password(user: u32) -> String {
 
 /// Splits a stream into stanzas.
 #[derive(Default)]
-struct Reader {
+struct StanzaReader {
     parser: RawParser,
     /// Number of open elements. Stanzas are direct children of the stream element.
     depth: usize,
@@ -168,7 +170,7 @@ struct Stanza {
     body: String,
 }
 
-impl Reader {
+impl StanzaReader {
     /// Returns the next stanza, if it is complete.
     fn next(&mut self, input: &mut BytesMut) -> Result<Option<Stanza>> {
         loop {
@@ -229,7 +231,7 @@ mod tests {
                          xmlns:stream='http://etherx.jabber.org/streams'>";
 
     fn read(text: &str) -> Result<Vec<Stanza>> {
-        let (mut reader, mut stanzas) = (Reader::default(), Vec::new());
+        let (mut reader, mut stanzas) = (StanzaReader::default(), Vec::new());
         // Feed one byte at a time, the worst-case fragmentation.
         for byte in format!("{STREAM_HEADER}{text}").bytes() {
             let mut input = BytesMut::from(&[byte][..]);

@@ -121,7 +121,8 @@ fn run_all(args: &Args) -> Result<bool> {
     for name in scenarios {
         passed &= run_in_sandbox(args, name)?;
     }
-    // Repeat the failures at the end, so that they are not buried in the output of other scenarios.
+    // Print the failures again at the end, so that they are not buried in the output of other
+    // scenarios.
     if let Ok(reasons) = fs::read_to_string(&failures_file) {
         eprint!("failed scenarios:\n{reasons}");
     }
@@ -129,9 +130,9 @@ fn run_all(args: &Args) -> Result<bool> {
 }
 
 /// Records why a scenario failed. Uses a file because each scenario runs in its own process.
-fn record_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result<()> {
-    fs::create_dir_all(out)?;
-    let path = out.join(FAILURES_FILE);
+fn record_failure(report_dir: &Path, name: &str, seed: u64, reasons: &[String]) -> Result<()> {
+    fs::create_dir_all(report_dir)?;
+    let path = report_dir.join(FAILURES_FILE);
     let mut file = fs::OpenOptions::new()
         .create(true)
         .append(true)
@@ -143,11 +144,11 @@ fn record_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Resu
 }
 
 fn run_in_sandbox(args: &Args, name: &str) -> Result<bool> {
-    let needs_root = find_scenario(name)?.faults_requiring_root();
+    let root_only_faults = find_scenario(name)?.faults_requiring_root();
     ensure!(
-        needs_root.is_empty() || sandbox::is_root(),
-        "{name} requires root for {}; `rootless` contains the faults that do not",
-        needs_root.join(", ")
+        root_only_faults.is_empty() || sandbox::is_root(),
+        "{name} requires root for {}; use the `rootless` scenario to run without root",
+        root_only_faults.join(", ")
     );
     sandbox::enter(&child_args(args, name))
 }
@@ -195,7 +196,7 @@ fn run(args: &Args, name: &str) -> Result<bool> {
         seed: args.seed.unwrap_or_else(rand::random),
         nodes: args.nodes,
         rate: (args.rate > 0.0).then_some(args.rate),
-        out: args.out.clone(),
+        report_dir: args.out.clone(),
     };
     eprintln!("== {name}, seed {}", options.seed);
     let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
@@ -208,7 +209,8 @@ fn run(args: &Args, name: &str) -> Result<bool> {
     let verdict = verdict.inspect_err(|error| {
         // There is no history to check. The last line of output must still report the failure.
         let failure_verdict = serde_json::json!({
-            "scenario": name, "seed": options.seed, "accepted": 0, "lost": 0, "duplicated": 0, "reordered": 0,
+            "scenario": name, "seed": options.seed,
+            "accepted": 0, "lost": 0, "duplicated": 0, "reordered": 0,
             "longest_unavailable_ms": null, "failures": [format!("{error:#}")],
         });
         println!("{failure_verdict}");

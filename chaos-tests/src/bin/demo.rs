@@ -17,10 +17,10 @@ use roost_client::{Credentials, Delivery, SendResult, Status};
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
 const MESSAGES: usize = 1_000;
-/// Number of messages accepted before the kill.
+/// Number of messages that are accepted before the leader is killed.
 const KILL_AFTER: usize = MESSAGES / 2;
-/// Maximum number of messages in flight. Pipelining ensures that some are in flight during the
-/// kill.
+/// Maximum number of messages in flight. Pipelining ensures that some are in flight when the leader
+/// is killed.
 const PIPELINE: usize = 64;
 /// Timeout for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let outcome = with_timeout(DEMO_TIMEOUT, "the demo", run_demo()).await;
+    let outcome = with_timeout(DEMO_TIMEOUT, "the demo to finish", run_demo()).await;
     match outcome.and_then(|result| result) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -54,7 +54,7 @@ async fn run_demo() -> Result<()> {
     ));
 
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann).watch())?;
-    let responses = send_across_kill(&mut cluster, &narrator, &sender, leader).await?;
+    let responses = send_during_failover(&mut cluster, &narrator, &sender, leader).await?;
     let surviving_node = 1 + leader % 3;
     let listener = RecordingClient::listen(
         &cluster.history,
@@ -83,7 +83,7 @@ async fn run_demo() -> Result<()> {
 }
 
 /// Sends Ann's messages and kills the leader of Bob's shard halfway through.
-async fn send_across_kill(
+async fn send_during_failover(
     cluster: &mut TestCluster,
     narrator: &Narrator,
     sender: &RecordingClient,
@@ -93,21 +93,21 @@ async fn send_across_kill(
     let mut in_flight = FuturesUnordered::new();
     let mut killed_at = None;
     let mut longest_wait = Duration::ZERO;
-    let mut sent = 0;
+    let mut sent_count = 0;
     let mut last_response_at = Instant::now();
     while responses.len() < MESSAGES {
-        while sent < MESSAGES && in_flight.len() < PIPELINE {
-            sent += 1;
-            let body = format!("message {sent} of {MESSAGES}");
+        while sent_count < MESSAGES && in_flight.len() < PIPELINE {
+            sent_count += 1;
+            let body = format!("message {sent_count} of {MESSAGES}");
             let pending = sender
-                .send(BOB, &format!("demo-{sent}"), body, None)
+                .send(BOB, &format!("demo-{sent_count}"), body, None)
                 .await?;
-            in_flight.push(sender.wait_response(pending, STEP_TIMEOUT));
+            in_flight.push(sender.wait_for_response(pending, STEP_TIMEOUT));
         }
         let response = in_flight
             .next()
             .await
-            .context("no message is in flight")??;
+            .context("no messages are in flight")??;
         ensure!(
             response.is_accepted(),
             "{} was rejected: {:?}",
@@ -123,7 +123,7 @@ async fn send_across_kill(
             killed_at = Some(Instant::now());
             cluster.kill(leader).await?;
             narrator.print(format_args!(
-                "{KILL_AFTER} messages accepted, {} in flight: kill -9 of node-{leader}",
+                "{KILL_AFTER} messages accepted, {} in flight: killing node-{leader} with SIGKILL",
                 in_flight.len()
             ));
         }
@@ -160,11 +160,11 @@ async fn check_receipts(
     deliveries: &[Delivery],
     bob: &Credentials,
 ) -> Result<()> {
-    let last = deliveries.last().context("no message arrived")?.cursor();
-    listener.ack(last, STEP_TIMEOUT).await?;
+    let last_cursor = deliveries.last().context("no messages arrived")?.cursor();
+    listener.ack(last_cursor, STEP_TIMEOUT).await?;
     for response in responses {
         let response = sender
-            .wait_status(response, Status::Delivered, STEP_TIMEOUT)
+            .wait_for_status(response, Status::Delivered, STEP_TIMEOUT)
             .await?;
         ensure!(
             response.status != Status::Expired,
@@ -175,10 +175,10 @@ async fn check_receipts(
     narrator.print(format_args!(
         "Ann sees two ticks on all {MESSAGES}: delivered"
     ));
-    listener.mark_read(ANN, last, STEP_TIMEOUT).await?;
+    listener.mark_read(ANN, last_cursor, STEP_TIMEOUT).await?;
     for response in responses {
         let response = sender
-            .wait_status(response, Status::Read, STEP_TIMEOUT)
+            .wait_for_status(response, Status::Read, STEP_TIMEOUT)
             .await?;
         ensure!(
             response.status == Status::Read,
@@ -190,7 +190,7 @@ async fn check_receipts(
     narrator.print(format_args!("Ann sees that Bob has read them"));
     sender.record_settled();
     record_drained(&cluster.history, bob);
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     narrator.print(format_args!("Bob's queue is empty again"));
     Ok(())
 }

@@ -42,28 +42,28 @@ fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation
     None
 }
 
-/// Checks that each message has a single ref on each device, and that a client that retains its
-/// cursor receives it only once.
+/// Checks that each message has a single ref on each device, and that a client that keeps its
+/// cursor receives each message only once.
 fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
     let mut refs: BTreeMap<(&Device, &MessageKey), MessageRef> = BTreeMap::new();
     let mut seen: BTreeSet<(ClientId, MessageRef)> = BTreeSet::new();
     let mut violations = Vec::new();
     for delivery in &index.deliveries {
         let message_ref = delivery.message_ref;
-        let first = *refs
+        let first_ref = *refs
             .entry((&delivery.device, &delivery.message))
             .or_insert(message_ref);
         let is_repeat = !seen.insert((delivery.client, message_ref));
         let cursor = index.clients[&delivery.client].cursor;
-        let behind_cursor = cursor.is_some_and(|cursor| {
+        let is_behind_cursor = cursor.is_some_and(|cursor| {
             cursor.incarnation == message_ref.incarnation && message_ref.seq <= cursor.seq
         });
-        if first != message_ref || is_repeat || behind_cursor {
+        if first_ref != message_ref || is_repeat || is_behind_cursor {
             violations.push(Violation::Duplicated {
                 message: delivery.message.clone(),
                 device: delivery.device.clone(),
-                first,
-                again: message_ref,
+                first: first_ref,
+                second: message_ref,
             });
         }
     }
@@ -93,9 +93,9 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
     let mut reported: BTreeSet<(&str, MessageRef)> = BTreeSet::new();
     let mut violations = Vec::new();
     for (_, message_ref, message) in observations {
-        let slot = (message.to.as_str(), message_ref);
-        let first = *owners.entry(slot).or_insert(message);
-        if first != message && reported.insert(slot) {
+        let queue_position = (message.to.as_str(), message_ref);
+        let first = *owners.entry(queue_position).or_insert(message);
+        if first != message && reported.insert(queue_position) {
             violations.push(Violation::SeqReused {
                 message: message.clone(),
                 first: first.clone(),
@@ -109,8 +109,8 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
 /// Finds entries that were redelivered after their ack was committed.
 fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
     let redelivered = |delivery: &&Delivery| {
-        let started_at = index.clients[&delivery.client].started;
-        index.is_committed(&delivery.device, delivery.message_ref, started_at)
+        let started_at = index.clients[&delivery.client].started_at;
+        index.is_ack_committed(&delivery.device, delivery.message_ref, started_at)
     };
     let redelivered = index.deliveries.iter().filter(redelivered);
     redelivered.map(|delivery| Violation::Redelivered {
@@ -147,24 +147,24 @@ fn check_no_loss(index: &HistoryIndex) -> Vec<Violation> {
 
 fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
     let (Some((accepted_at, _)), Some(sent_at), Some(added_at), Some(drained_at)) = (
-        message.accepted(),
-        message.first_sent(),
-        lifecycle.added,
-        lifecycle.drained,
+        message.first_acceptance(),
+        message.first_sent_at(),
+        lifecycle.added_at,
+        lifecycle.drained_at,
     ) else {
         return false;
     };
     let drained_after = |accepted_at: EventTime| accepted_at < drained_at;
-    lifecycle.removed.is_none()
+    lifecycle.removed_at.is_none()
         && added_at < sent_at
         && drained_after(accepted_at)
         && !message.may_have_expired(drained_at.at_us)
 }
 
-/// Whether a full queue evicted the message after another device received it, and this device was
-/// notified.
+/// Whether the message was evicted from a full queue after another device received it, and `device`
+/// was notified of the skip.
 pub(super) fn was_evicted(index: &HistoryIndex, message: &Message, device: &Device) -> bool {
-    let acceptance = message.accepted();
+    let acceptance = message.first_acceptance();
     acceptance.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))
 }
 

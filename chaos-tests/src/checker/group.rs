@@ -36,10 +36,12 @@ pub struct Group {
 pub struct Log(BTreeMap<u64, LogEntry>);
 
 impl Group {
-    /// Appends an entry from a member's queue to their log, if it belongs to this group.
+    /// Appends an entry from a member's queue to that member's log, if the entry belongs to this
+    /// group.
     ///
     /// # Errors
-    /// Fails if the entry is duplicated, out of order, or not something that a group forwards.
+    /// Fails if the entry is a duplicate, is out of order, or is of a kind that groups never
+    /// forward.
     pub fn record(&self, log: &mut Log, envelope: Envelope) -> Result<()> {
         if envelope.group != self.address {
             return Ok(());
@@ -49,7 +51,7 @@ impl Group {
             .context("group entry has no message ref")?
             .seq;
         let last = log.0.last_key_value().map_or(0, |(last, _)| *last);
-        ensure!(seq > last, "seq {seq} arrived after {last}");
+        ensure!(seq > last, "seq {seq} arrived after seq {last}");
         log.0.insert(seq, self.parse_entry(envelope)?);
         Ok(())
     }
@@ -61,7 +63,7 @@ impl Group {
         }
         let Some(notice::Notice::GroupChanged(change)) = Notice::decode(envelope.body)?.notice
         else {
-            bail!("the group forwarded an unrelated notice");
+            bail!("the group forwarded an unexpected kind of notice");
         };
         let contains_guest = |users: &[String]| users.contains(&self.guest);
         Ok(
@@ -77,58 +79,67 @@ impl Group {
     }
 
     /// Compares the logs of the writers (in the order of `writers`) and the guest, and returns how
-    /// many times the guest joined or left. `sent` maps seqs to the ids of all accepted messages.
-    /// The guest counts as a member between the join and leave notices in its own log; the other
-    /// members are notified of a join later.
+    /// many times the guest joined or left. `accepted_ids` maps the seq of each accepted message to
+    /// its id. The guest counts as a member between the join and leave notices in the guest's own
+    /// log, because the other members are notified of a join later.
     ///
     /// # Errors
     /// Fails if a member misses a message, a non-member receives one, or members disagree on the
     /// order.
-    pub fn check(&self, sent: &BTreeMap<u64, String>, logs: &[Log], guest: &Log) -> Result<usize> {
-        // Each log lacks only its owner's messages.
+    pub fn check(
+        &self,
+        accepted_ids: &BTreeMap<u64, String>,
+        logs: &[Log],
+        guest: &Log,
+    ) -> Result<usize> {
+        // Each writer's log contains everything except that writer's own messages.
         let mut merged_log = BTreeMap::new();
         for (seq, entry) in logs.iter().flat_map(|log| &log.0) {
             let existing = *merged_log.entry(*seq).or_insert(entry);
             ensure!(
                 existing == entry,
-                "seq {seq} is both {existing:?} and {entry:?}"
+                "members disagree about seq {seq}: {existing:?} vs. {entry:?}"
             );
         }
-        for (seq, id) in sent {
-            let is_delivered = matches!(merged_log.get(seq), Some(LogEntry::Message { id: entry, .. }) if entry == id);
+        for (seq, id) in accepted_ids {
+            let is_delivered = matches!(
+                merged_log.get(seq),
+                Some(LogEntry::Message { id: entry, .. }) if entry == id
+            );
             ensure!(is_delivered, "the message at seq {seq} was lost: {id}");
         }
         let seqs: BTreeSet<u64> = merged_log.keys().chain(guest.0.keys()).copied().collect();
-        let (mut is_member, mut changes) = (false, 0);
+        let (mut is_member, mut membership_changes) = (false, 0);
         for seq in seqs {
             let guest_entry = guest.0.get(&seq);
             if let Some(LogEntry::GuestMembership(joined)) = guest_entry {
-                (is_member, changes) = (*joined, changes + 1);
+                (is_member, membership_changes) = (*joined, membership_changes + 1);
             }
             match merged_log.get(&seq) {
                 Some(LogEntry::GuestMembership(joined)) => ensure!(
                     is_member == *joined,
-                    "seq {seq}: the others were notified that the guest's membership is \
-                     {joined}, but the guest's log disagrees"
+                    "seq {seq}: the guest's log contradicts the notice sent to the other members \
+                     (joined: {joined})"
                 ),
                 Some(LogEntry::Message { from, id }) => {
                     for (log, writer) in logs.iter().zip(&self.writers) {
                         let received = log.0.contains_key(&seq);
                         ensure!(
                             received != (writer == from),
-                            "{id} from {from} at seq {seq}: received by {writer}: {received}"
+                            "{id} from {from} at seq {seq}: incorrect delivery to {writer} \
+                             (received: {received})"
                         );
                     }
                     ensure!(
                         guest_entry.is_some() == is_member,
-                        "{id} from {from} at seq {seq}: delivery to the guest contradicts its \
-                         membership ({is_member})"
+                        "{id} from {from} at seq {seq}: incorrect delivery to the guest (is a \
+                         member: {is_member})"
                     );
                 }
                 Some(LogEntry::Other) | None => {}
             }
         }
-        Ok(changes)
+        Ok(membership_changes)
     }
 }
 
@@ -159,7 +170,7 @@ mod tests {
         }
     }
 
-    fn change(seq: u64, added: &[&str], removed: &[&str]) -> Envelope {
+    fn membership_notice(seq: u64, added: &[&str], removed: &[&str]) -> Envelope {
         let users = |users: &[&str]| users.iter().map(|user| (*user).to_owned()).collect();
         let notice = Notice {
             notice: Some(notice::Notice::GroupChanged(GroupNotice {
@@ -177,7 +188,9 @@ mod tests {
     fn log(entries: Vec<Envelope>) -> Log {
         let mut log = Log::default();
         for envelope in entries {
-            group().record(&mut log, envelope).expect("in order");
+            group()
+                .record(&mut log, envelope)
+                .expect("entries should be in order");
         }
         log
     }
@@ -186,9 +199,9 @@ mod tests {
     /// other members are notified of the join at seq 3.
     fn check_with_guest_messages(guest_seqs: &[u64]) -> Result<usize> {
         let [own_notice, join_notice, leave_notice] = [
-            change(2, &["eve"], &[]),
-            change(3, &["eve"], &[]),
-            change(5, &[], &["eve"]),
+            membership_notice(2, &["eve"], &[]),
+            membership_notice(3, &["eve"], &[]),
+            membership_notice(5, &[], &["eve"]),
         ];
         let sent = BTreeMap::from([1, 4, 6].map(|seq| (seq, format!("m{seq}"))));
         let ann_log = log(vec![join_notice.clone(), leave_notice.clone()]);

@@ -30,7 +30,7 @@ pub(super) struct HistoryIndex {
     read_marks: BTreeMap<(String, String), Vec<CursorUpdate>>,
     /// The time from which clock skew is allowed, and the maximum skew in milliseconds.
     clock_skew: Option<(EventTime, u64)>,
-    /// Queue limit, if the run may reach it.
+    /// Maximum number of entries per queue, if the run may reach that limit.
     queue_entries_max: Option<u64>,
 }
 
@@ -56,22 +56,21 @@ pub(super) enum SendOutcome {
 
 #[derive(Debug, Default)]
 pub(super) struct DeviceLifecycle {
-    pub(super) added: Option<EventTime>,
-    pub(super) removed: Option<EventTime>,
-    pub(super) drained: Option<EventTime>,
+    pub(super) added_at: Option<EventTime>,
+    pub(super) removed_at: Option<EventTime>,
+    pub(super) drained_at: Option<EventTime>,
 }
 
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) device: Device,
-    pub(super) started: EventTime,
+    pub(super) started_at: EventTime,
     pub(super) cursor: Option<MessageRef>,
-    /// Messages in the order in which they were submitted. A resent message keeps its original
-    /// position.
+    /// Messages in submission order. A resent message keeps its original position.
     pub(super) sent: Vec<MessageKey>,
     pub(super) incoming: Vec<(EventTime, Incoming)>,
     pub(super) receipts: Vec<(EventTime, MessageKey, DeliveryStatus)>,
-    pub(super) settled: Option<EventTime>,
+    pub(super) settled_at: Option<EventTime>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -111,11 +110,11 @@ impl HistoryIndex {
 
     fn add_event(&mut self, time: EventTime, event: &Event) {
         match event {
-            Event::DeviceAdded { device } => self.lifecycle_mut(device).added = Some(time),
-            Event::DeviceRemoved { device } => self.lifecycle_mut(device).removed = Some(time),
-            Event::Drained { device } => self.lifecycle_mut(device).drained = Some(time),
-            Event::ClockSkew { up_to_ms } => {
-                self.clock_skew.get_or_insert((time, *up_to_ms));
+            Event::DeviceAdded { device } => self.lifecycle_mut(device).added_at = Some(time),
+            Event::DeviceRemoved { device } => self.lifecycle_mut(device).removed_at = Some(time),
+            Event::Drained { device } => self.lifecycle_mut(device).drained_at = Some(time),
+            Event::ClockSkew { max_skew_ms } => {
+                self.clock_skew.get_or_insert((time, *max_skew_ms));
             }
             Event::QueueLimit { entries } => self.queue_entries_max = Some(*entries),
             Event::Fault { .. }
@@ -210,7 +209,7 @@ impl HistoryIndex {
                 let key = self.key(*client, to, id);
                 self.client_mut(*client).receipts.push((time, key, *status));
             }
-            Event::Settled { client } => self.client_mut(*client).settled = Some(time),
+            Event::Settled { client } => self.client_mut(*client).settled_at = Some(time),
         }
     }
 
@@ -237,8 +236,8 @@ impl HistoryIndex {
         self.devices.entry(device.clone()).or_default()
     }
 
-    /// Panics if the client has not started, which is a bug in the test, not in the system under
-    /// test.
+    /// Returns a client's state. Panics if the client has not started, which indicates a bug in the
+    /// test rather than in the system under test.
     fn client_mut(&mut self, client: ClientId) -> &mut Client {
         self.clients
             .get_mut(&client)
@@ -299,17 +298,17 @@ impl HistoryIndex {
 
     fn add_ack(&mut self, time: EventTime, client: ClientId, cursor: MessageRef, committed: bool) {
         let device = self.client_mut(client).device.clone();
-        let mark = CursorUpdate {
+        let ack = CursorUpdate {
             time,
             cursor,
             committed,
         };
         let user_acks = self.acks.entry(device.user.clone());
-        user_acks.or_default().push(mark);
+        user_acks.or_default().push(ack);
         let requests = self.ack_requests.entry(device.clone()).or_default();
-        requests.push((client, mark));
+        requests.push((client, ack));
         if committed {
-            self.committed_acks.entry(device).or_default().push(mark);
+            self.committed_acks.entry(device).or_default().push(ack);
         }
     }
 
@@ -347,8 +346,8 @@ impl HistoryIndex {
         before: EventTime,
     ) -> bool {
         let mut requests = self.ack_requests.get(device).into_iter().flatten();
-        requests.any(|(requester, mark)| {
-            *requester != client && mark.time < before && mark.covers(message_ref)
+        requests.any(|(requester, ack)| {
+            *requester != client && ack.time < before && ack.covers(message_ref)
         })
     }
 
@@ -362,7 +361,7 @@ impl HistoryIndex {
     ) -> Option<MessageRef> {
         let requests = self.ack_requests.get(device).into_iter().flatten();
         let requests =
-            requests.filter(|(requester, mark)| *requester != client && mark.time < before);
+            requests.filter(|(requester, ack)| *requester != client && ack.time < before);
         let first = || {
             let first_delivery = self.first_delivery.get(device);
             let (_, message_ref) = first_delivery.filter(|(time, _)| *time < before)?;
@@ -372,22 +371,23 @@ impl HistoryIndex {
                 ..*message_ref
             })
         };
-        requests.map(|(_, mark)| mark.cursor).max().or_else(first)
+        requests.map(|(_, ack)| ack.cursor).max().or_else(first)
     }
 
     /// Whether the device's ack of the entry was committed before `before`.
-    pub(super) fn is_committed(
+    pub(super) fn is_ack_committed(
         &self,
         device: &Device,
         message_ref: MessageRef,
         before: EventTime,
     ) -> bool {
-        let mut marks = self.committed_acks.get(device).into_iter().flatten();
-        marks.any(|mark| mark.time < before && mark.covers(message_ref))
+        let mut acks = self.committed_acks.get(device).into_iter().flatten();
+        acks.any(|ack| ack.time < before && ack.covers(message_ref))
     }
 
-    /// Whether a device may miss an entry because of eviction: the device was notified, another
-    /// device had already acked the entry, and enough messages were sent to fill the queue.
+    /// Whether a device is allowed to miss an entry because it was evicted. This requires that the
+    /// device was notified, another device had already acked the entry, and enough messages were
+    /// sent to fill the queue.
     pub(super) fn was_evicted(&self, device: &Device, message_ref: MessageRef) -> bool {
         let Some(max) = self.queue_entries_max else {
             return false;
@@ -399,12 +399,12 @@ impl HistoryIndex {
             let same_user = other.user == device.user;
             same_user && *other != device
         });
-        let acked_elsewhere = other_devices.any(|(_, marks)| {
-            let mut marks = marks.iter();
-            marks.any(|(_, mark)| mark.time < reported_at && mark.covers(message_ref))
+        let acked_elsewhere = other_devices.any(|(_, acks)| {
+            let mut acks = acks.iter();
+            acks.any(|(_, ack)| ack.time < reported_at && ack.covers(message_ref))
         });
-        // A sender's share is exhausted when the queue is half full.
-        acked_elsewhere && self.messages_before(&device.user, reported_at) >= max / 2
+        // A sender reaches its quota when the queue is half full.
+        acked_elsewhere && self.count_messages_before(&device.user, reported_at) >= max / 2
     }
 
     fn skip_reported_at(&self, device: &Device, message_ref: MessageRef) -> Option<EventTime> {
@@ -421,9 +421,10 @@ impl HistoryIndex {
     }
 
     /// Upper bound on the number of messages to a user that were accepted before `before`.
-    fn messages_before(&self, user: &str, before: EventTime) -> u64 {
+    fn count_messages_before(&self, user: &str, before: EventTime) -> u64 {
         let to_user = self.messages.iter().filter(|(key, _)| key.to == user);
-        let sent = to_user.filter(|(_, message)| message.first_sent().is_some_and(|s| s < before));
+        let sent =
+            to_user.filter(|(_, message)| message.first_sent_at().is_some_and(|s| s < before));
         sent.count() as u64
     }
 
@@ -439,22 +440,22 @@ impl HistoryIndex {
 }
 
 impl Client {
-    fn new(device: Device, started: EventTime, cursor: Option<MessageRef>) -> Self {
+    fn new(device: Device, started_at: EventTime, cursor: Option<MessageRef>) -> Self {
         Self {
             device,
-            started,
+            started_at,
             cursor,
             sent: Vec::new(),
             incoming: Vec::new(),
             receipts: Vec::new(),
-            settled: None,
+            settled_at: None,
         }
     }
 }
 
 impl Message {
     /// Returns the time and message ref of the first acceptance.
-    pub(super) fn accepted(&self) -> Option<(EventTime, MessageRef)> {
+    pub(super) fn first_acceptance(&self) -> Option<(EventTime, MessageRef)> {
         self.responses
             .iter()
             .find_map(|(time, response)| match response {
@@ -464,9 +465,9 @@ impl Message {
     }
 
     /// Whether the message received a final rejection. `NOT_FOUND` does not count if the message
-    /// was also accepted, which can happen once the recipient has an account.
+    /// was also accepted, which can happen if the recipient signs up in the meantime.
     pub(super) fn is_permanently_rejected(&self) -> bool {
-        let is_accepted = self.accepted().is_some();
+        let is_accepted = self.first_acceptance().is_some();
         let mut responses = self.responses.iter();
         responses.any(|(_, response)| match response {
             SendOutcome::Rejected { code, retryable } => {
@@ -476,11 +477,12 @@ impl Message {
         })
     }
 
-    pub(super) fn first_sent(&self) -> Option<EventTime> {
+    pub(super) fn first_sent_at(&self) -> Option<EventTime> {
         self.sends.first().map(|send| send.time)
     }
 
-    /// Whether the TTL may have elapsed by `at_us`. A message without a TTL outlives any history.
+    /// Whether the TTL may have elapsed by `at_us`. A message without a TTL never expires during a
+    /// run.
     pub(super) fn may_have_expired(&self, at_us: u64) -> bool {
         self.sends.iter().any(|send| {
             send.ttl_ms

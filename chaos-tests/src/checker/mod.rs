@@ -1,13 +1,13 @@
 //! Checks a history against the contract and returns every violation with its evidence.
 //!
 //! The checker is a pure function of the history, and it never guesses. Indeterminate outcomes (a
-//! response that never arrived, a device that was not drained) are not violations. It assumes that
-//! no client is dropped while a final rejection is in transit to it, because no event would explain
-//! the resulting gap in the conversation.
+//! response that never arrived, a device that was not drained) are not violations. The checker
+//! assumes that a client is never dropped while a final rejection is on its way to that client,
+//! because no event would explain the resulting gap in the conversation.
 //!
 //! `history_index` groups the events by message, device and client. `delivery` (C2, C3, C5),
-//! `order` (C4), `receipts` (C6) and `responses` (stable codes) each check one aspect. [`group`] is
-//! independent: it compares what the members of a group received.
+//! `order` (C4), `receipts` (C6) and `responses` (stable error codes) each check one aspect of the
+//! contract. [`group`] is independent of these: it compares what the members of a group received.
 
 mod delivery;
 pub mod group;
@@ -55,9 +55,10 @@ pub enum Violation {
         /// The device that missed the message.
         device: Device,
     },
-    /// Two messages had the same ref in a queue, which means that the first one was rolled back.
+    /// Two messages were assigned the same ref in a queue, which means that the first message was
+    /// rolled back.
     #[error(
-        "message ref reused: {message} is at {message_ref}, which was already assigned to {first}"
+        "message ref reused: {message} was assigned {message_ref}, which already belongs to {first}"
     )]
     SeqReused {
         /// The later message.
@@ -91,8 +92,8 @@ pub enum Violation {
         /// The device that received it.
         device: Device,
     },
-    /// A client that retains its cursor received the message twice.
-    #[error("duplicated: {device} received {message} at {first} and again at {again}")]
+    /// A client received the message twice even though it kept its cursor.
+    #[error("duplicated: {device} received {message} at {first} and again at {second}")]
     Duplicated {
         /// The message.
         message: MessageKey,
@@ -101,7 +102,7 @@ pub enum Violation {
         /// Message ref of the first delivery.
         first: MessageRef,
         /// Message ref of the second delivery.
-        again: MessageRef,
+        second: MessageRef,
     },
     /// An entry was redelivered even though the device's ack for it was committed before the client
     /// started.
@@ -112,26 +113,26 @@ pub enum Violation {
         /// The device that received it.
         device: Device,
     },
-    /// A client received entries with descending sequence numbers.
-    #[error("out of order: {device} received the entry at {then} after the entry at {first}")]
+    /// A client received entries whose sequence numbers go backward.
+    #[error("out of order: {device} received the entry at {second} after the entry at {first}")]
     QueueOutOfOrder {
         /// The device that received them.
         device: Device,
         /// The entry that arrived first.
         first: MessageRef,
         /// The entry that arrived next.
-        then: MessageRef,
+        second: MessageRef,
     },
     /// Sequence numbers are missing between two entries, and the client was not notified that they
     /// were skipped.
-    #[error("gap: {device} received the entry at {then} right after the entry at {first}")]
+    #[error("gap: {device} received the entry at {second} right after the entry at {first}")]
     QueueGap {
         /// The device that received them.
         device: Device,
         /// The last entry before the gap.
         first: MessageRef,
         /// The first entry after the gap.
-        then: MessageRef,
+        second: MessageRef,
     },
     /// Messages from one client in one conversation were reordered.
     #[error(
@@ -157,26 +158,26 @@ pub enum Violation {
         device: Device,
     },
     /// The same message id received two different final responses.
-    #[error("conflicting responses: {message} got {first}, then {then}")]
+    #[error("conflicting responses: {message} got {first}, then {second}")]
     ConflictingResponses {
         /// The message.
         message: MessageKey,
         /// The first response.
         first: String,
         /// The second response.
-        then: String,
+        second: String,
     },
     /// An error code is inconsistent with the history or has the wrong retryable flag.
-    #[error("wrong error: {message} was rejected with {code}, but {why}")]
+    #[error("wrong error: {message} was rejected with {code}, but {reason}")]
     WrongError {
         /// The message.
         message: MessageKey,
         /// The stable name of the code.
         code: String,
         /// Why the code is wrong.
-        why: &'static str,
+        reason: &'static str,
     },
-    /// A receipt that no earlier event justifies.
+    /// A client received a receipt that no earlier event accounts for.
     #[error("unexpected receipt: {client:?} was notified that {message} is {status:?}")]
     ReceiptWithoutCause {
         /// The message.
@@ -197,20 +198,22 @@ pub enum Violation {
         client: ClientId,
     },
     /// A receipt reported an earlier status than a previous receipt.
-    #[error("status regressed: {client:?} was notified that {message} is {first:?}, then {then:?}")]
+    #[error(
+        "status regressed: {client:?} was notified that {message} is {first:?}, then {second:?}"
+    )]
     StatusRegressed {
         /// The message.
         message: MessageKey,
         /// The status reported first.
         first: DeliveryStatus,
         /// The status reported later.
-        then: DeliveryStatus,
+        second: DeliveryStatus,
         /// The client that received the receipts.
         client: ClientId,
     },
 }
 
-/// The subject of a violation.
+/// The message or queue entry that a violation concerns.
 #[derive(Clone, Copy, Debug)]
 pub enum Subject<'a> {
     /// A message.
@@ -239,9 +242,8 @@ impl Violation {
             | Self::ReceiptWithoutCause { message, .. }
             | Self::ReceiptMissing { message, .. }
             | Self::StatusRegressed { message, .. } => Subject::Message(message),
-            Self::QueueOutOfOrder { device, then, .. } | Self::QueueGap { device, then, .. } => {
-                Subject::Entry(device, *then)
-            }
+            Self::QueueOutOfOrder { device, second, .. }
+            | Self::QueueGap { device, second, .. } => Subject::Entry(device, *second),
         }
     }
 }
@@ -259,7 +261,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 
 impl fmt::Display for MessageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "message {} of {} to {}", self.id, self.from, self.to)
+        write!(f, "message {} from {} to {}", self.id, self.from, self.to)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks for reordering and gaps, both among the entries of a queue and among one client's
-//! messages in a conversation.
+//! Checks for reordering and gaps, both among the entries of a queue and among the messages that
+//! one client sends in a conversation.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,9 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
 /// Checks that a client receives consecutive sequence numbers.
 ///
 /// Two kinds of gap are allowed: ranges reported to the client as skipped, and entries acked by an
-/// earlier client of the device, even if the ack is not yet committed. A client without a cursor
-/// must start no later than one entry past the device's highest requested ack, because all other
-/// entries must be redelivered.
+/// earlier client of the same device, even if the ack is not yet committed. A client without a
+/// cursor must start no later than one entry past the device's highest requested ack, because all
+/// unacked entries must be redelivered.
 fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut last = client.cursor;
@@ -72,21 +72,21 @@ fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Ve
     violations
 }
 
-fn check_successor(device: &Device, first: MessageRef, then: MessageRef) -> Option<Violation> {
+fn check_successor(device: &Device, first: MessageRef, second: MessageRef) -> Option<Violation> {
     let device = device.clone();
-    // Equal refs are a duplicate, which `delivery` reports.
-    if then < first {
+    // Equal refs indicate a duplicate, which the `delivery` module reports.
+    if second < first {
         return Some(Violation::QueueOutOfOrder {
             device,
             first,
-            then,
+            second,
         });
     }
-    let same_queue = then.incarnation == first.incarnation;
-    (same_queue && then.seq > first.seq + 1).then_some(Violation::QueueGap {
+    let same_queue = second.incarnation == first.incarnation;
+    (same_queue && second.seq > first.seq + 1).then_some(Violation::QueueGap {
         device,
         first,
-        then,
+        second,
     })
 }
 
@@ -124,7 +124,7 @@ fn has_single_sender(message: &Message) -> bool {
 
 fn check_accept_order(index: &HistoryIndex, conversation: &[&MessageKey]) -> Vec<Violation> {
     let with_refs = conversation.iter().filter_map(|&key| {
-        let (_, message_ref) = index.messages[key].accepted()?;
+        let (_, message_ref) = index.messages[key].first_acceptance()?;
         Some((key, message_ref))
     });
     find_inversions(with_refs)

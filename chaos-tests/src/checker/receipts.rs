@@ -39,7 +39,7 @@ fn has_cause(
     let Some(message) = index.messages.get(key) else {
         return false;
     };
-    let Some((_, message_ref)) = message.accepted() else {
+    let Some((_, message_ref)) = message.first_acceptance() else {
         return false;
     };
     let is_earlier_cause = |mark: CursorUpdate| mark.time < time && mark.covers(message_ref);
@@ -85,7 +85,7 @@ fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
             violations.push(Violation::StatusRegressed {
                 message: key.clone(),
                 first,
-                then: *status,
+                second: *status,
                 client: client_id,
             });
         }
@@ -97,7 +97,7 @@ fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
 /// Checks that a client that waited for its receipts was notified of every status change committed
 /// before it stopped waiting.
 fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
-    let Some(settled_at) = client.settled else {
+    let Some(settled_at) = client.settled_at else {
         return Vec::new();
     };
     let mut highest_status: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
@@ -107,7 +107,7 @@ fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) ->
     }
     let mut violations = Vec::new();
     for key in &client.sent {
-        let Some((_, message_ref)) = index.messages[key].accepted() else {
+        let Some((_, message_ref)) = index.messages[key].first_acceptance() else {
             continue;
         };
         let reported_status = highest_status

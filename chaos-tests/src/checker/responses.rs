@@ -1,5 +1,5 @@
-//! Checks responses: a repeated id gets the same response, and each rejection has an appropriate
-//! code.
+//! Checks that a resent message id gets the same response, and that each rejection has an
+//! appropriate error code.
 
 use super::history_index::{HistoryIndex, Message, SendOutcome};
 use super::{MessageKey, Violation};
@@ -46,17 +46,17 @@ fn check_idempotent(key: &MessageKey, message: &Message) -> Option<Violation> {
         .map(|(_, response)| response)
         .filter(|response| is_final(response));
     let first = final_responses.next()?;
-    let then = final_responses.find(|response| *response != first)?;
+    let second = final_responses.find(|response| *response != first)?;
     Some(Violation::ConflictingResponses {
         message: key.clone(),
         first: format_response(first),
-        then: format_response(then),
+        second: format_response(second),
     })
 }
 
 /// Whether the response is final. `POSITION_TAKEN` is not, because it stands in for an earlier
 /// final response that the server no longer has. Neither is `NOT_FOUND`, which applies only until
-/// the recipient has an account.
+/// the recipient signs up.
 fn is_final(response: &SendOutcome) -> bool {
     match response {
         SendOutcome::Accepted(_) => true,
@@ -86,7 +86,7 @@ fn check_error_codes<'a>(
         Some(Violation::WrongError {
             message: key.clone(),
             code: code.clone(),
-            why: reason,
+            reason,
         })
     })
 }
@@ -100,18 +100,18 @@ fn wrong_code_reason(
 ) -> Option<&'static str> {
     if FINAL_CODES.contains(&code) {
         if retryable {
-            return Some("this code is final and was flagged as retryable");
+            return Some("this code is final, yet it was flagged as retryable");
         }
     } else if RETRYABLE_CODES.contains(&code) {
         if !retryable {
-            return Some("this code is retryable and was flagged as final");
+            return Some("this code is retryable, yet it was flagged as final");
         }
     } else {
         return Some("a correct server never rejects a send with this code");
     }
     match code {
         "NOT_FOUND" if recipient_existed(index, key, message) => Some("the recipient existed"),
-        // The server retains dedup entries for longer than any history lasts.
+        // The server retains dedup entries for longer than any run lasts.
         "ID_TOO_OLD" | "POSITION_TAKEN" => {
             Some("the server must retain ids and responses for days")
         }
@@ -119,15 +119,15 @@ fn wrong_code_reason(
     }
 }
 
-/// Whether the recipient had a device before the first send, and no device was removed.
+/// Whether the recipient had a device before the first send, and none of their devices was removed.
 fn recipient_existed(index: &HistoryIndex, key: &MessageKey, message: &Message) -> bool {
     let devices = index.devices.iter();
     let mut devices = devices.filter(|(device, _)| device.user == key.to);
     let none_removed = devices
         .clone()
-        .all(|(_, lifecycle)| lifecycle.removed.is_none());
+        .all(|(_, lifecycle)| lifecycle.removed_at.is_none());
     none_removed
         && devices.any(|(_, lifecycle)| {
-            lifecycle.added.is_some() && lifecycle.added < message.first_sent()
+            lifecycle.added_at.is_some() && lifecycle.added_at < message.first_sent_at()
         })
 }

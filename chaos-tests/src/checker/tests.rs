@@ -1,5 +1,5 @@
-//! Handwritten histories: a valid one, and one per kind of violation that contains no other
-//! violation.
+//! Tests with handwritten histories: a valid history, and for each kind of violation, a history
+//! that contains only that violation.
 
 use super::*;
 use crate::history::{Digest, Event};
@@ -7,7 +7,8 @@ use crate::history::{Digest, Event};
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
 
-/// Ann sends to Bob as client 1. Bob's devices 1 and 2 receive as clients 2 and 3.
+/// Builds a history in which Ann sends to Bob as client 1. Bob's devices 1 and 2 receive as clients
+/// 2 and 3.
 #[derive(Clone)]
 struct HistoryBuilder {
     events: Vec<(u64, Event)>,
@@ -196,7 +197,7 @@ fn one_delivered_message() -> HistoryBuilder {
     history
 }
 
-/// The checker reports no false positives. The history contains everything that can occur in a
+/// The checker does not report false positives. The history contains everything that can occur in a
 /// correct run: retries, a rejection and an expiry within a conversation, a client that restarts
 /// without a cursor, and every kind of receipt.
 #[test]
@@ -239,7 +240,8 @@ fn valid_history_passes() {
     assert_eq!(history.check(), []);
 }
 
-/// Starting with a cursor acks everything up to it. Only that cursor can justify the receipt here.
+/// Starting with a cursor acks everything up to it. In this history, that implicit ack is the only
+/// possible cause of the receipt.
 #[test]
 fn initial_cursor_justifies_receipts() {
     let mut history = one_delivered_message();
@@ -352,11 +354,11 @@ fn detects_delivery_after_rejection() {
 /// delivered twice to one client, and an entry at or below a client's initial cursor.
 #[test]
 fn detects_duplicates() {
-    let duplicated = |first, again| Violation::Duplicated {
+    let duplicated = |first, second| Violation::Duplicated {
         message: key("a"),
         device: device(BOB, 1),
         first: entry_ref(first),
-        again: entry_ref(again),
+        second: entry_ref(second),
     };
     let mut second_entry = one_delivered_message();
     second_entry.delivered(FIRST_RECEIVER, "a", 2).finish();
@@ -367,9 +369,9 @@ fn detects_duplicates() {
     assert_eq!(same_entry.check(), [duplicated(1, 1)]);
 
     let mut behind_cursor = one_delivered_message();
-    let again = ClientId(9);
-    behind_cursor.start_client(again, device(BOB, 1), Some(entry_ref(1)));
-    behind_cursor.delivered(again, "a", 1).finish();
+    let restarted_client = ClientId(9);
+    behind_cursor.start_client(restarted_client, device(BOB, 1), Some(entry_ref(1)));
+    behind_cursor.delivered(restarted_client, "a", 1).finish();
     assert!(behind_cursor.check().contains(&duplicated(1, 1)));
 }
 
@@ -439,7 +441,7 @@ fn detects_reordered_messages() {
     assert_eq!(deliveries.check(), swapped);
 }
 
-/// Sequence numbers descend, or are missing without explanation.
+/// Sequence numbers go backward, or are skipped without notice.
 #[test]
 fn detects_descending_or_missing_seqs() {
     let mut descending_history = HistoryBuilder::new();
@@ -448,33 +450,33 @@ fn detects_descending_or_missing_seqs() {
         .skipped(FIRST_RECEIVER, 1, 3)
         .delivered(FIRST_RECEIVER, "a", 2);
     let first = entry_ref(3);
-    let then = entry_ref(2);
+    let second = entry_ref(2);
     assert_eq!(
         descending_history.check(),
         [Violation::QueueOutOfOrder {
             device: device(BOB, 1),
             first,
-            then
+            second
         }]
     );
 
     let mut gap_history = HistoryBuilder::new();
     gap_history.send(&["a"]).delivered(FIRST_RECEIVER, "a", 3);
     let first = entry_ref(0);
-    let then = entry_ref(3);
+    let second = entry_ref(3);
     assert_eq!(
         gap_history.check(),
         [Violation::QueueGap {
             device: device(BOB, 1),
             first,
-            then
+            second
         }]
     );
 }
 
-/// A device that lost its cursor may miss only entries that it has already acked. An earlier
-/// client's ack of two entries commits while the next client is receiving. Found by the simulation,
-/// where a partition delayed that ack.
+/// A device that lost its cursor may miss only entries that it has already acked. Here, an earlier
+/// client's ack of two entries commits while the next client is already receiving. The simulation
+/// found this case when a partition delayed the ack.
 #[test]
 fn entries_acked_by_earlier_client_are_not_a_gap() {
     const RESTARTED_CLIENT: ClientId = ClientId(4);
@@ -498,7 +500,7 @@ fn entries_acked_by_earlier_client_are_not_a_gap() {
     let gap = Violation::QueueGap {
         device: device(BOB, 1),
         first: entry_ref(1),
-        then: entry_ref(3),
+        second: entry_ref(3),
     };
     assert_eq!(history(1), [gap]);
 }
@@ -523,7 +525,7 @@ fn entry_removed_without_ack_is_a_gap() {
         let gap = Violation::QueueGap {
             device: device(BOB, 1),
             first: entry_ref(acked_seq.unwrap_or(0)),
-            then: entry_ref(3),
+            second: entry_ref(3),
         };
         assert_eq!(history.check(), [gap]);
     }
@@ -548,11 +550,11 @@ fn detects_gap_in_conversation() {
 /// One id gets two message refs, or is both accepted and permanently rejected.
 #[test]
 fn detects_conflicting_responses() {
-    let conflict = |then: &str| {
+    let conflict = |second: &str| {
         [Violation::ConflictingResponses {
             message: key("a"),
             first: "accepted at 1:1".to_owned(),
-            then: then.to_owned(),
+            second: second.to_owned(),
         }]
     };
     let mut two_refs = one_delivered_message();
@@ -565,8 +567,8 @@ fn detects_conflicting_responses() {
     assert_eq!(rejected.check(), conflict("QUEUE_FULL"));
 }
 
-/// Every kind of wrong error is detected: a final code flagged as retryable and vice versa, a code
-/// that no send may receive, and `NOT_FOUND` for an existing user.
+/// Every kind of incorrect error is detected: a final code flagged as retryable and vice versa, a
+/// code that is never valid for a send, and `NOT_FOUND` for an existing user.
 #[test]
 fn detects_wrong_error_codes() {
     let cases = [
@@ -583,14 +585,17 @@ fn detects_wrong_error_codes() {
         history.send(&["a"]).rejected("a", code, retryable);
         let violations = history.check();
         assert!(
-            matches!(&violations[..], [Violation::WrongError { code: actual, .. }] if actual == code),
+            matches!(
+                &violations[..],
+                [Violation::WrongError { code: actual, .. }] if actual == code
+            ),
             "{code}: {violations:?}"
         );
     }
 }
 
-/// Every receipt needs an earlier cause. Covers each status without a cause, and a cause that
-/// follows its receipt.
+/// Every receipt needs an earlier cause. Covers each status without a cause, and a cause that is
+/// recorded after its receipt.
 #[test]
 fn detects_unexpected_receipt() {
     let unexpected = |status| {
@@ -637,7 +642,7 @@ fn ttl_check_allows_for_clock_skew() {
     let expires_early = |has_skew| {
         let mut history = HistoryBuilder::new();
         if has_skew {
-            history.add(Event::ClockSkew { up_to_ms: 30 });
+            history.add(Event::ClockSkew { max_skew_ms: 30 });
         }
         history
             .send_with_ttl("a", Some(50))
@@ -745,10 +750,10 @@ fn detects_status_regression() {
         .receipt("a", DeliveryStatus::Read)
         .receipt("a", DeliveryStatus::Delivered);
     history.receipt("a", DeliveryStatus::Expired);
-    let regression = |then| Violation::StatusRegressed {
+    let regression = |second| Violation::StatusRegressed {
         message: key("a"),
         first: DeliveryStatus::Read,
-        then,
+        second,
         client: SENDER,
     };
     assert_eq!(

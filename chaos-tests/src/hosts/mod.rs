@@ -1,11 +1,11 @@
 //! Simulated hosts for the nodes, and network faults between them.
 //!
 //! Hosts are numbered from 1, one per node. Host 0 runs the clients. Each host is a network
-//! namespace with its own address on a shared bridge. All of them live in a [`sandbox`], so a run
+//! namespace with its own address on a shared bridge. All hosts live in a [`sandbox`], so a run
 //! leaves nothing behind.
 //!
-//! One `nft` table per host holds the faults for its incoming packets, and is always replaced as a
-//! whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
+//! Each host has one `nft` table with the rules for its incoming packets, which is always replaced
+//! as a whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
 
 mod namespace;
 mod nfqueue;
@@ -26,7 +26,7 @@ use anyhow::Result;
 use namespace::{address, command, command_prefix, run_with_input};
 use nfqueue::{CopyMode, Worker};
 pub use packet_delay::Delay;
-pub use probe::{PACKET_BYTES, ProbeResult};
+pub use probe::{PACKET_BYTES_MIN, ProbeResult};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use roost_local::{Cluster, Config, Overrides};
@@ -34,7 +34,7 @@ pub use snapshot_corruption::{CorruptionKind, Corruptor};
 use tokio::net::UdpSocket;
 
 /// The host that runs the clients.
-pub const CLIENTS: u16 = 0;
+pub const CLIENT_HOST: u16 = 0;
 /// Name of each host's `nft` table.
 const TABLE: &str = "chaos";
 
@@ -44,7 +44,7 @@ pub struct Hosts {
     nodes: u16,
     ingress_faults: BTreeMap<u16, IngressFaults>,
     workers: BTreeMap<u16, Worker>,
-    throttled: BTreeSet<u16>,
+    throttled_hosts: BTreeSet<u16>,
     sockets: Vec<UdpSocket>,
 }
 
@@ -69,7 +69,7 @@ impl Hosts {
             nodes,
             ingress_faults: BTreeMap::new(),
             workers: BTreeMap::new(),
-            throttled: BTreeSet::new(),
+            throttled_hosts: BTreeSet::new(),
             sockets,
         })
     }
@@ -77,13 +77,13 @@ impl Hosts {
     /// Configures a cluster to run its nodes on these hosts.
     #[must_use]
     pub fn configure(&self, config: Config) -> Config {
-        (1..=self.nodes).fold(config, |config, k| {
+        (1..=self.nodes).fold(config, |config, host| {
             let overrides = Overrides {
-                host: Some(IpAddr::V4(address(k))),
-                prefix: command_prefix(k),
+                host: Some(IpAddr::V4(address(host))),
+                prefix: command_prefix(host),
                 ..Overrides::default()
             };
-            config.node(k, overrides)
+            config.node(host, overrides)
         })
     }
 
@@ -94,15 +94,18 @@ impl Hosts {
     /// Fails if a port is in use.
     pub fn expose_admin_ports(&self, cluster: &Cluster) -> Result<()> {
         let mut nodes = cluster.nodes().iter();
-        nodes.try_for_each(|node| port_forward::open(CLIENTS, node.number(), node.admin_address()))
+        nodes.try_for_each(|node| {
+            port_forward::open(CLIENT_HOST, node.number(), node.admin_address())
+        })
     }
 
-    /// Exposes a port of the client host on every node's host, also unaffected by network faults.
+    /// Exposes a port of the client host on every node's host. These connections are not affected
+    /// by network faults.
     ///
     /// # Errors
     /// Fails if the port is in use on any host.
     pub fn expose_to_nodes(&self, port: SocketAddr) -> Result<()> {
-        (1..=self.nodes).try_for_each(|k| port_forward::open(k, CLIENTS, port))
+        (1..=self.nodes).try_for_each(|host| port_forward::open(host, CLIENT_HOST, port))
     }
 
     /// Returns a source address for clients that are not part of the workload.
@@ -134,7 +137,7 @@ impl Hosts {
             .or_default()
             .blocked_from
             .insert(from);
-        self.apply(to).await
+        self.apply_rules(to).await
     }
 
     /// Partitions two groups of hosts from each other, in both directions.
@@ -151,73 +154,77 @@ impl Hosts {
         Ok(())
     }
 
-    /// Randomly drops a percentage of the packets to host `k`.
+    /// Randomly drops a percentage of the packets sent to `host`.
     ///
     /// # Errors
     /// Fails if `nft` fails.
-    pub async fn set_packet_loss(&mut self, k: u16, percent: u8) -> Result<()> {
-        self.ingress_faults.entry(k).or_default().loss_percent = percent;
-        self.apply(k).await
+    pub async fn set_packet_loss(&mut self, host: u16, percent: u8) -> Result<()> {
+        self.ingress_faults.entry(host).or_default().loss_percent = percent;
+        self.apply_rules(host).await
     }
 
-    /// Replaces the packet rules of host `k` to match its current faults.
-    async fn apply(&self, k: u16) -> Result<()> {
+    /// Replaces the packet filter rules of `host` to match its current faults.
+    async fn apply_rules(&self, host: u16) -> Result<()> {
         let no_faults = IngressFaults::default();
-        let rules = format_rules(self.ingress_faults.get(&k).unwrap_or(&no_faults));
-        run_with_input(&mut command(k, &["nft", "-f", "-"]), &rules)
+        let rules = format_rules(self.ingress_faults.get(&host).unwrap_or(&no_faults));
+        run_with_input(&mut command(host, &["nft", "-f", "-"]), &rules)
             .await
             .map(drop)
     }
 
-    /// Adds a random delay, generated from `seed`, to every packet to host `k`.
+    /// Adds a random delay, generated from `seed`, to every packet sent to `host`.
     ///
     /// # Errors
     /// Fails if the packet queue cannot be set up.
-    pub async fn delay(&mut self, k: u16, delay: Delay, seed: u64) -> Result<()> {
+    pub async fn delay(&mut self, host: u16, delay: Delay, seed: u64) -> Result<()> {
         let start = move || {
-            Worker::start(k, CopyMode::Header, move |queue, stop| {
+            Worker::start(host, CopyMode::Header, move |queue, stop| {
                 packet_delay::delay_packets(queue, delay, StdRng::seed_from_u64(seed), stop);
             })
         };
-        self.attach_worker(k, start).await
+        self.attach_worker(host, start).await
     }
 
-    /// Corrupts snapshots in transit to host `k`.
+    /// Corrupts snapshots in transit to `host`.
     ///
     /// # Errors
     /// Fails if the packet queue cannot be set up.
-    pub async fn corrupt_snapshots(&mut self, k: u16, corruptor: Arc<Corruptor>) -> Result<()> {
+    pub async fn corrupt_snapshots(&mut self, host: u16, corruptor: Arc<Corruptor>) -> Result<()> {
         let start = move || {
-            Worker::start(k, CopyMode::Full, move |queue, stop| {
+            Worker::start(host, CopyMode::Full, move |queue, stop| {
                 packet_corruption::corrupt_snapshots(queue, corruptor, stop);
             })
         };
-        self.attach_worker(k, start).await
+        self.attach_worker(host, start).await
     }
 
-    /// Starts a worker thread and routes all inbound packets of host `k` through it.
+    /// Starts a worker thread and routes all inbound packets of `host` through it.
     async fn attach_worker(
         &mut self,
-        k: u16,
+        host: u16,
         start: impl FnOnce() -> Result<Worker> + Send + 'static,
     ) -> Result<()> {
         let worker = tokio::task::spawn_blocking(start).await??;
         let rule = format!(
             "iptables-nft -A INPUT -i e0 -j NFQUEUE --queue-num {}",
-            worker.number()
+            worker.queue_number()
         );
-        self.workers.insert(k, worker);
-        run(k, &rule).await.map(drop)
+        self.workers.insert(host, worker);
+        run(host, &rule).await.map(drop)
     }
 
-    /// Limits the inbound bandwidth of host `k`.
+    /// Limits the inbound bandwidth of `host`.
     ///
     /// # Errors
     /// Fails if `tc` fails.
-    pub async fn limit_bandwidth(&mut self, k: u16, bits_per_second: u64) -> Result<()> {
+    pub async fn limit_bandwidth(&mut self, host: u16, bits_per_second: u64) -> Result<()> {
         let limit = format!("tbf rate {bits_per_second}bit burst 16kb latency 100ms");
-        run(CLIENTS, &format!("tc qdisc add dev v{k} root {limit}")).await?;
-        self.throttled.insert(k);
+        run(
+            CLIENT_HOST,
+            &format!("tc qdisc add dev v{host} root {limit}"),
+        )
+        .await?;
+        self.throttled_hosts.insert(host);
         Ok(())
     }
 
@@ -226,32 +233,33 @@ impl Hosts {
     /// # Errors
     /// Fails if a command fails.
     pub async fn heal(&mut self) -> Result<()> {
-        for k in std::mem::take(&mut self.ingress_faults).into_keys() {
-            self.apply(k).await?;
+        for host in std::mem::take(&mut self.ingress_faults).into_keys() {
+            self.apply_rules(host).await?;
         }
-        for (k, worker) in std::mem::take(&mut self.workers) {
+        for (host, worker) in std::mem::take(&mut self.workers) {
             // Stop routing packets to the thread first, then let it release the packets that it
             // holds.
-            run(k, "iptables-nft -F INPUT").await?;
+            run(host, "iptables-nft -F INPUT").await?;
             tokio::task::spawn_blocking(move || drop(worker)).await?;
         }
-        for k in std::mem::take(&mut self.throttled) {
-            run(CLIENTS, &format!("tc qdisc del dev v{k} root")).await?;
+        for host in std::mem::take(&mut self.throttled_hosts) {
+            run(CLIENT_HOST, &format!("tc qdisc del dev v{host} root")).await?;
         }
         Ok(())
     }
 
-    /// Resets every connection between host `k` and other hosts. Returns the number of connections.
+    /// Resets every connection between `host` and other hosts. Returns the number of connections
+    /// that were reset.
     ///
     /// # Errors
     /// Fails if `ss` fails.
-    pub async fn reset_connections(&self, k: u16) -> Result<usize> {
-        let output = run(k, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
+    pub async fn reset_connections(&self, host: u16) -> Result<usize> {
+        let output = run(host, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
         Ok(output.lines().filter(|line| line.contains("ESTAB")).count())
     }
 
-    /// Sends probe packets of `bytes` bytes from one host to another. Returns those that arrive
-    /// within `timeout` after the last one is sent.
+    /// Sends probe packets of `bytes` bytes each from one host to another. Returns the packets that
+    /// arrive within `timeout` of the last one being sent.
     ///
     /// # Errors
     /// Fails if the packets cannot be sent.
@@ -263,18 +271,18 @@ impl Hosts {
         bytes: usize,
         timeout: Duration,
     ) -> Result<ProbeResult> {
-        let socket = |k: u16| &self.sockets[usize::from(k)];
+        let socket = |host: u16| &self.sockets[usize::from(host)];
         probe::send(socket(from), socket(to), packets, bytes, timeout).await
     }
 }
 
-/// Runs a command on host `k` and returns its output.
-async fn run(k: u16, args: &str) -> Result<String> {
-    let args: Vec<&str> = args.split(' ').collect();
-    run_with_input(&mut command(k, &args), "").await
+/// Runs a command on `host` and returns its output.
+async fn run(host: u16, command_line: &str) -> Result<String> {
+    let command_line: Vec<&str> = command_line.split(' ').collect();
+    run_with_input(&mut command(host, &command_line), "").await
 }
 
-/// Formats the `nft` table for a host. It atomically replaces the previous table.
+/// Formats an `nft` script that atomically replaces a host's table.
 fn format_rules(faults: &IngressFaults) -> String {
     let mut text = format!("table inet {TABLE}\ndelete table inet {TABLE}\n");
     text += &format!("table inet {TABLE} {{ chain input {{ type filter hook input priority 0;\n");
@@ -297,7 +305,7 @@ mod tests {
 
     #[test]
     fn rules_drop_blocked_hosts_and_apply_packet_loss() {
-        let blocked_from = [2, CLIENTS].into();
+        let blocked_from = [2, CLIENT_HOST].into();
         let text = format_rules(&IngressFaults {
             blocked_from,
             loss_percent: 7,

@@ -13,7 +13,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use super::{CLIENTS, sandbox};
+use super::{CLIENT_HOST, sandbox};
 
 /// The subnet of all hosts.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
@@ -29,8 +29,8 @@ pub(super) fn network_addresses() -> impl Iterator<Item = Ipv4Addr> {
 }
 
 /// Returns the address of a host.
-pub(super) fn address(k: u16) -> Ipv4Addr {
-    let last_octet = if k == CLIENTS { 254 } else { k as u8 };
+pub(super) fn address(host: u16) -> Ipv4Addr {
+    let last_octet = if host == CLIENT_HOST { 254 } else { host as u8 };
     Ipv4Addr::new(10, 77, 0, last_octet)
 }
 
@@ -51,17 +51,17 @@ pub(super) async fn create(nodes: u16) -> Result<()> {
         && ip link add br0 type bridge && ip link set br0 up",
     )
     .await?;
-    for address in [address(CLIENTS), EXTERNAL_ADDRESS]
+    for address in [address(CLIENT_HOST), EXTERNAL_ADDRESS]
         .into_iter()
         .chain(network_addresses())
     {
         sh(&format!("ip addr add {address}/24 dev br0")).await?;
     }
-    for k in 1..=nodes {
-        let (name, address) = (name(k), address(k));
+    for host in 1..=nodes {
+        let (name, address) = (name(host), address(host));
         sh(&format!(
-            "ip netns add {name} && ip link add v{k} type veth peer name e0 netns {name} \
-             && ip link set v{k} master br0 up && ip -n {name} addr add {address}/24 dev e0 \
+            "ip netns add {name} && ip link add v{host} type veth peer name e0 netns {name} \
+             && ip link set v{host} master br0 up && ip -n {name} addr add {address}/24 dev e0 \
              && ip -n {name} link set e0 up && ip -n {name} link set lo up"
         ))
         .await?;
@@ -69,48 +69,50 @@ pub(super) async fn create(nodes: u16) -> Result<()> {
     Ok(())
 }
 
-fn name(k: u16) -> String {
-    format!("host-{k}")
+fn name(host: u16) -> String {
+    format!("host-{host}")
 }
 
-fn path(k: u16) -> String {
-    format!("/run/netns/{}", name(k))
+fn path(host: u16) -> String {
+    format!("/run/netns/{}", name(host))
 }
 
-/// Moves the current thread to host `k`. The process starts on the client host.
-pub(super) fn enter(k: u16) -> Result<()> {
-    if k != CLIENTS {
-        let namespace = File::open(path(k)).with_context(|| format!("host {k} does not exist"))?;
+/// Moves the current thread into the network namespace of `host`. The process starts on the client
+/// host.
+pub(super) fn enter(host: u16) -> Result<()> {
+    if host != CLIENT_HOST {
+        let namespace =
+            File::open(path(host)).with_context(|| format!("host {host} does not exist"))?;
         let network = Some(LinkNameSpaceType::Network);
         move_into_link_name_space(namespace.as_fd(), network)?;
     }
     Ok(())
 }
 
-/// Opens a socket on host `k`. It stays on that host regardless of which thread uses it.
+/// Opens a socket on `host`. The socket stays on that host regardless of which thread uses it.
 pub(super) fn open_socket<T: Send + 'static>(
-    k: u16,
+    host: u16,
     open: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let result = thread::spawn(move || -> Result<T> {
-        enter(k)?;
+        enter(host)?;
         Ok(open()?)
     });
     let result = result.join().map_err(|_| anyhow!("the thread panicked"))?;
-    result.with_context(|| format!("failed to open a socket on host {k}"))
+    result.with_context(|| format!("failed to open a socket on host {host}"))
 }
 
-/// Returns the arguments to prepend to a command so that it runs on host `k`.
-pub(super) fn command_prefix(k: u16) -> Vec<OsString> {
-    match k {
-        CLIENTS => Vec::new(),
-        _ => vec!["nsenter".into(), format!("--net={}", path(k)).into()],
+/// Returns the arguments to prepend to a command so that it runs on `host`.
+pub(super) fn command_prefix(host: u16) -> Vec<OsString> {
+    match host {
+        CLIENT_HOST => Vec::new(),
+        _ => vec!["nsenter".into(), format!("--net={}", path(host)).into()],
     }
 }
 
-/// Builds a command that runs on host `k`.
-pub(super) fn command(k: u16, args: &[&str]) -> Command {
-    let mut argv = command_prefix(k);
+/// Builds a command that runs on `host`.
+pub(super) fn command(host: u16, args: &[&str]) -> Command {
+    let mut argv = command_prefix(host);
     argv.extend(args.iter().map(OsString::from));
     let mut command = Command::new(&argv[0]);
     command.args(&argv[1..]);
@@ -136,6 +138,10 @@ pub(super) async fn run_with_input(command: &mut Command, input: &str) -> Result
     }
     let output = child.wait_with_output().await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command_line}: {}", stderr.trim());
+    ensure!(
+        output.status.success(),
+        "{command_line} failed: {}",
+        stderr.trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -17,7 +17,7 @@ const TCP: u8 = 6;
 const CHECKSUM_OFFSET: usize = 16;
 const SYN: u8 = 2;
 
-/// Forwards all packets and corrupts those that carry snapshots, until `stop` is set.
+/// Forwards packets until `stop` is set, corrupting those that carry snapshots.
 pub(super) fn corrupt_snapshots(mut queue: Queue, corruptor: Arc<Corruptor>, stop: &AtomicBool) {
     let mut connections: BTreeMap<[u8; 8], StreamState> = BTreeMap::new();
     while !stop.load(Ordering::SeqCst) {
@@ -136,7 +136,7 @@ mod tests {
                 segment[offset] ^= 1;
                 assert_ne!(sum(&segment), before);
                 fix_checksum(&mut segment, offset);
-                assert_eq!(sum(&segment), before, "{offset} of {length}");
+                assert_eq!(sum(&segment), before, "offset {offset}, length {length}");
             }
         }
     }

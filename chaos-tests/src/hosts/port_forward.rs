@@ -15,7 +15,8 @@ use super::namespace::{enter, open_socket};
 pub(super) fn open(from: u16, to: u16, port: SocketAddr) -> Result<()> {
     let listener = open_socket(from, move || StdTcpListener::bind(port))?;
     listener.set_nonblocking(true)?;
-    // A connection belongs to the host on which it is opened, so this needs a thread on that host.
+    // A connection belongs to the host on which it is opened, so the relay needs its own thread on
+    // the target host.
     thread::spawn(move || -> Result<()> {
         enter(to)?;
         let runtime = Builder::new_current_thread().enable_io().build()?;

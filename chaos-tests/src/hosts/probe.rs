@@ -1,7 +1,7 @@
 //! Probe packets that measure loss, latency and reordering on a link.
 //!
-//! Each packet carries its number and send time. Both ends are in this process and share its clock.
-//! A host can receive only one probe at a time.
+//! Each packet carries its sequence number and send time. Both ends of the link are in this
+//! process, so they share a clock. A host can be the target of only one probe at a time.
 
 use std::net::{SocketAddrV4, UdpSocket as StdUdpSocket};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::namespace;
 
-/// Minimum packet size: nonce, number and timestamp.
-pub const PACKET_BYTES: usize = 24;
+/// Minimum packet size: nonce, sequence number and timestamp.
+pub const PACKET_BYTES_MIN: usize = 24;
 const PACKET_BYTES_MAX: usize = 1400;
 const PORT: u16 = 9;
 /// Number of packets sent back to back. Small enough to fit in the socket buffer.
@@ -30,7 +30,7 @@ pub struct ProbeResult {
 }
 
 impl ProbeResult {
-    /// Whether no packet arrived.
+    /// Whether all packets were lost.
     #[must_use]
     pub fn all_lost(&self) -> bool {
         self.packets.is_empty()
@@ -44,7 +44,7 @@ impl ProbeResult {
 
     /// Returns the packet loss in percent.
     #[must_use]
-    pub fn lost_percent(&self) -> f64 {
+    pub fn loss_percent(&self) -> f64 {
         100.0 * (self.sent - self.packets.len()) as f64 / self.sent.max(1) as f64
     }
 
@@ -60,7 +60,7 @@ impl ProbeResult {
         self.packets.iter().map(|(_, latency)| *latency).max()
     }
 
-    /// Returns the number of packets that arrived after one that was sent later.
+    /// Returns the number of packets that were overtaken by a later packet.
     #[must_use]
     pub fn reordered_count(&self) -> usize {
         let mut highest_number = 0;
@@ -73,10 +73,10 @@ impl ProbeResult {
     }
 }
 
-/// Opens the probe socket of host `k`.
-pub(super) fn socket(k: u16) -> Result<UdpSocket> {
-    let address = SocketAddrV4::new(namespace::address(k), PORT);
-    let socket = namespace::open_socket(k, move || StdUdpSocket::bind(address))?;
+/// Opens the probe socket on `host`.
+pub(super) fn socket(host: u16) -> Result<UdpSocket> {
+    let address = SocketAddrV4::new(namespace::address(host), PORT);
+    let socket = namespace::open_socket(host, move || StdUdpSocket::bind(address))?;
     socket.set_nonblocking(true)?;
     Ok(UdpSocket::from_std(socket)?)
 }
@@ -134,8 +134,8 @@ pub async fn send(
 
 fn validate_size(bytes: usize) -> Result<()> {
     ensure!(
-        (PACKET_BYTES..=PACKET_BYTES_MAX).contains(&bytes),
-        "a probe packet must be {PACKET_BYTES} to {PACKET_BYTES_MAX} bytes"
+        (PACKET_BYTES_MIN..=PACKET_BYTES_MAX).contains(&bytes),
+        "a probe packet must be {PACKET_BYTES_MIN} to {PACKET_BYTES_MAX} bytes"
     );
     Ok(())
 }
@@ -176,7 +176,7 @@ mod tests {
     async fn sent_packets_arrive_and_are_counted() {
         let from = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let to = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let result = send(&from, &to, 20, PACKET_BYTES, Duration::from_secs(5))
+        let result = send(&from, &to, 20, PACKET_BYTES_MIN, Duration::from_secs(5))
             .await
             .unwrap();
         assert!(result.all_received() && !result.all_lost());
@@ -188,6 +188,6 @@ mod tests {
         let packets = [1, 3, 2, 4].map(|number| (number, Duration::ZERO)).to_vec();
         let result = ProbeResult { sent: 8, packets };
         assert_eq!(result.reordered_count(), 1);
-        assert!((result.lost_percent() - 50.0).abs() < f64::EPSILON);
+        assert!((result.loss_percent() - 50.0).abs() < f64::EPSILON);
     }
 }

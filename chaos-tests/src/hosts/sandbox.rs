@@ -30,7 +30,7 @@ pub fn memory_cgroup_root() -> PathBuf {
 }
 
 /// Returns the name of this run's cgroup. Cgroups outlive namespaces, so the parent process removes
-/// it.
+/// the cgroup.
 #[must_use]
 pub fn cgroup_name() -> String {
     let parent_pid = env::var(INSIDE_VARIABLE).unwrap_or_default();
@@ -72,7 +72,7 @@ pub fn enter(args: &[OsString]) -> Result<bool> {
     Ok(status.success())
 }
 
-/// Exits this process, and with it everything in its namespaces, when the parent exits.
+/// Makes this process exit when its parent does, which also kills everything in its namespaces.
 pub fn exit_with_parent() {
     thread::spawn(|| {
         let mut buffer = [0; 64];

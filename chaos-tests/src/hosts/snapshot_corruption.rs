@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::peer_capture::{Decryptor, KeyLog, Side, client_random};
+use crate::peer_tls_decryption::{Decryptor, KeyLog, Side, client_random};
 
 /// The path `/roost.peer.v1.Peer/Bulk` in HPACK Huffman coding, as a node sends it at the start of
 /// an HTTP/2 connection.
@@ -15,7 +15,7 @@ const BULK_PATH: &[u8] = &[
     0x62, 0xc3, 0x9d, 0x09, 0x5e, 0xb2, 0x96, 0xc5, 0xfb, 0x85, 0x7d, 0x65, 0x2d, 0x8c, 0x5d, 0xb6,
     0x8e, 0xbf,
 ];
-/// Smaller chunks may contain data other than rows.
+/// Minimum size of a chunk to corrupt. Smaller chunks may contain data other than rows.
 const CHUNK_BYTES_MIN: usize = 1_000;
 /// Number of leading bytes of a connection to search for the first request, which follows the
 /// handshake.
@@ -49,8 +49,8 @@ pub(super) enum CorruptionOutcome {
 }
 
 impl Corruptor {
-    /// Creates a corruptor that acts `remaining` times. `keys` holds the TLS keys of the peer
-    /// connections.
+    /// Creates a corruptor that corrupts at most `remaining` chunks. `keys` holds the TLS keys of
+    /// the peer connections.
     #[must_use]
     pub fn new(kind: CorruptionKind, remaining: usize, keys: KeyLog) -> Self {
         Self {
@@ -61,7 +61,7 @@ impl Corruptor {
         }
     }
 
-    /// Returns the number of corruptions applied so far.
+    /// Returns the number of chunks corrupted so far.
     pub fn applied(&self) -> usize {
         self.applied.load(Ordering::SeqCst)
     }
@@ -81,13 +81,15 @@ impl Corruptor {
 pub(super) struct StreamState {
     head: Vec<u8>,
     is_bulk: bool,
-    /// Whether the first `HEAD_BYTES_MAX` bytes have been captured and contain no snapshot request.
-    is_other: bool,
+    /// Whether the first `HEAD_BYTES_MAX` bytes have been captured and do not contain a snapshot
+    /// request.
+    is_known_not_bulk: bool,
     is_truncated: bool,
 }
 
 impl StreamState {
-    /// Captures the first bytes of a connection, which later show whether it carries snapshots.
+    /// Captures the first bytes of a connection, which are later used to determine whether it
+    /// carries snapshots.
     fn capture_head(&mut self, chunk: &[u8]) {
         let capacity = HEAD_BYTES_MAX - self.head.len();
         self.head.extend(&chunk[..chunk.len().min(capacity)]);
@@ -125,13 +127,13 @@ impl StreamState {
 impl StreamState {
     /// Whether the connection's first request is the snapshot request.
     fn is_bulk(&mut self, keys: &KeyLog) -> bool {
-        if !self.is_bulk && !self.is_other {
+        if !self.is_bulk && !self.is_known_not_bulk {
             let head = client_random(&self.head).map(|random| {
                 let keys = || keys.keys(&random, Side::Client);
                 Decryptor::default().feed(&self.head, keys)
             });
             self.is_bulk = head.is_some_and(|head| has_bulk_request(&head));
-            self.is_other = !self.is_bulk && self.head.len() == HEAD_BYTES_MAX;
+            self.is_known_not_bulk = !self.is_bulk && self.head.len() == HEAD_BYTES_MAX;
         }
         self.is_bulk
     }

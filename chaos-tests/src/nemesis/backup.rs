@@ -1,9 +1,9 @@
-//! Takes a backup under load while a leader is killed, then restores it as a second cluster that
+//! Takes a backup under load while a leader is killed, then restores it into a second cluster that
 //! grows to three and then five nodes.
 //!
-//! The workload cannot move to that cluster, because messages sent after the backup would count as
-//! lost. This fault therefore has its own users, whose devices stay offline until they connect to
-//! the second cluster.
+//! The workload cannot switch to the restored cluster, because messages sent after the backup would
+//! count as lost. This fault therefore has its own users, whose devices stay offline until they
+//! connect to the restored cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,11 +21,12 @@ use crate::backups::Backups;
 use crate::cli_runner;
 use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
-/// A low snapshot rate. Together with the ballast messages in one queue, it makes copying the
-/// snapshots take several seconds.
-const SLOW_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
-/// The default rate, set explicitly because a reload rejects a file that just omits the setting.
-const DEFAULT_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
+/// Settings with a low snapshot transfer rate. Combined with the ballast messages in one queue,
+/// this makes copying the snapshots take several seconds.
+const SLOW_RATE_SETTINGS: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
+/// Settings with the default rate. It is set explicitly because a reload rejects a file that simply
+/// omits the setting.
+const DEFAULT_RATE_SETTINGS: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
 const BALLAST_MESSAGES: usize = 64;
 const BALLAST_BYTES: usize = 60_000;
 /// Number of readers in the group, enough to span several shards.
@@ -62,9 +63,9 @@ struct Participants {
 
 impl Participants {
     async fn add(ctx: &mut FaultContext) -> Result<Self> {
-        let (first, cluster) = (ctx.rng.random_range(1_000_000..9_000_000), &ctx.cluster);
+        let (first_number, cluster) = (ctx.rng.random_range(1_000_000..9_000_000), &ctx.cluster);
         let mut readers = Vec::new();
-        for number in first..=first + READERS + 1 {
+        for number in first_number..=first_number + READERS + 1 {
             readers.push(
                 cluster
                     .add_device(&format!("+4918{number}"), "phone")
@@ -129,22 +130,22 @@ impl Participants {
 
 async fn send(client: &Client, to: &str, body: Vec<u8>) -> Result<()> {
     let request = async { client.send(to, body, SendOptions::default()).await?.await };
-    let response = with_timeout(HEALTHY_TIMEOUT, "a message is accepted", request).await??;
+    let response = with_timeout(HEALTHY_TIMEOUT, "a message to be accepted", request).await??;
     ensure!(response.is_accepted(), "rejected: {:?}", response.error);
     Ok(())
 }
 
-fn set_settings(ctx: &mut FaultContext, toml: &str) -> Result<()> {
-    for k in &ctx.members {
-        let node = ctx.cluster.local.node_mut(*k);
+fn apply_settings(ctx: &mut FaultContext, toml: &str) -> Result<()> {
+    for node_number in &ctx.members {
+        let node = ctx.cluster.local.node_mut(*node_number);
         toml.clone_into(&mut node.overrides_mut().toml);
         node.reload()?;
     }
     Ok(())
 }
 
-/// Takes a backup and kills a shard leader shortly after the backup snapshot. Returns the command's
-/// output.
+/// Takes a backup and kills a shard leader shortly after the backup snapshot is taken. Returns the
+/// backup command's output.
 async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> Result<String> {
     let kill = async {
         let nodes = ctx.cluster.local.nodes();
@@ -159,7 +160,7 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
                 .sum::<usize>()
         };
         let initial_count = backup_count();
-        poll_until(EFFECT_TIMEOUT, "the backup starts", async || {
+        poll_until(EFFECT_TIMEOUT, "the backup to start", async || {
             Ok((backup_count() > initial_count).then_some(()))
         })
         .await?;
@@ -178,7 +179,7 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
 }
 
 impl CompletedBackup {
-    /// Restores the backup as a second cluster and grows it to five nodes.
+    /// Restores the backup into a second cluster and grows that cluster to five nodes.
     async fn restore(&self, shards: u32) -> Result<TestCluster> {
         let mut cluster = TestCluster::prepare(Setup::nodes(5).shards(shards), |config| {
             config.bootstrap_nodes(3)
@@ -188,19 +189,24 @@ impl CompletedBackup {
             .await?
             .expect(cli_runner::OK)?;
         for (nodes, replicas) in [(1..=1, 1), (2..=3, 3), (4..=5, 3)] {
-            for k in nodes.clone() {
-                cluster.local.node_mut(k).start()?;
+            for node in nodes.clone() {
+                cluster.local.node_mut(node).start()?;
             }
-            for k in nodes.clone() {
-                cluster.local.node_mut(k).wait_ready().await?;
+            for node in nodes.clone() {
+                cluster.local.node_mut(node).wait_ready().await?;
             }
-            poll_until(HEALTHY_TIMEOUT, "the new nodes have replicas", async || {
-                let is_replicated = cluster.has_replicas(replicas).await?
-                    && cluster.admin()?.status().await?.moves.is_empty();
-                let holders = cluster.replica_nodes().await?;
-                let is_used = |k| holders.values().any(|nodes| nodes.contains(&k));
-                Ok((is_replicated && nodes.clone().all(is_used)).then_some(()))
-            })
+            poll_until(
+                HEALTHY_TIMEOUT,
+                "the new nodes to receive replicas",
+                async || {
+                    let is_replicated = cluster.is_fully_replicated(replicas).await?
+                        && cluster.admin()?.status().await?.moves.is_empty();
+                    let replica_nodes = cluster.replica_nodes().await?;
+                    let has_replica =
+                        |node| replica_nodes.values().any(|nodes| nodes.contains(&node));
+                    Ok((is_replicated && nodes.clone().all(has_replica)).then_some(()))
+                },
+            )
             .await?;
         }
         Ok(cluster)
@@ -227,8 +233,12 @@ impl CompletedBackup {
         }
         let mut total = 0;
         for reader in readers {
-            let counts =
-                with_timeout(HEALTHY_TIMEOUT, "all messages", receive(cluster, reader)).await??;
+            let counts = with_timeout(
+                HEALTHY_TIMEOUT,
+                "all restored messages to arrive",
+                receive(cluster, reader),
+            )
+            .await??;
             for (to, count) in [&reader.user, group].into_iter().zip(counts) {
                 let expected = self.expected_counts[to];
                 ensure!(
@@ -263,17 +273,18 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
             body => bail!("{} received message {body}, expected {count}", reader.user),
         }
     }
-    bail!("the client of {} has stopped", reader.user)
+    bail!("the client for {} stopped unexpectedly", reader.user)
 }
 
 impl Fault for BackupRestore {
     fn description(&self) -> String {
-        "backup during a leader kill, restored and grown to five nodes".to_owned()
+        "backup while a leader is killed, then restore into a cluster that grows to five nodes"
+            .to_owned()
     }
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            set_settings(ctx, SLOW_RATE)?;
+            apply_settings(ctx, SLOW_RATE_SETTINGS)?;
             let (participants, backups) = (
                 Participants::add(ctx).await?,
                 Backups::create(&ctx.cluster).await?,
@@ -318,16 +329,16 @@ impl Fault for BackupRestore {
             let messages = backup
                 .check(&mut cluster)
                 .await
-                .context("the restored cluster failed its check")?;
+                .context("verification of the restored cluster failed")?;
             cluster.finish().await?;
             Ok(format!(
-                "the restored cluster grew to 3 and 5 nodes and delivered all {messages} queued \
-                 messages"
+                "the restored cluster grew to 3 and then 5 nodes, and delivered all {messages} \
+                 queued messages"
             ))
         })
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
-        Box::pin(async move { set_settings(ctx, DEFAULT_RATE) })
+        Box::pin(async move { apply_settings(ctx, DEFAULT_RATE_SETTINGS) })
     }
 }

@@ -18,14 +18,14 @@ const RACE_STEPS: usize = 20;
 const RACE_DELAY_MS: u64 = 800;
 
 /// Starts and kills the bootstrap nodes in random order while they create the cluster. All of them
-/// are running on return.
+/// are running when this function returns.
 ///
 /// # Errors
 /// Fails if a process cannot be started or killed.
 pub async fn race(cluster: &mut TestCluster, rng: &mut StdRng) -> Result<()> {
     for _ in 0..RACE_STEPS {
-        let k = rng.random_range(1..=BOOTSTRAP_NODES);
-        let node = cluster.local.node_mut(k);
+        let node_number = rng.random_range(1..=BOOTSTRAP_NODES);
+        let node = cluster.local.node_mut(node_number);
         if node.is_running() {
             node.kill().await?;
         } else {
@@ -33,8 +33,8 @@ pub async fn race(cluster: &mut TestCluster, rng: &mut StdRng) -> Result<()> {
         }
         sleep(Duration::from_millis(rng.random_range(0..RACE_DELAY_MS))).await;
     }
-    for k in 1..=BOOTSTRAP_NODES {
-        let node = cluster.local.node_mut(k);
+    for node_number in 1..=BOOTSTRAP_NODES {
+        let node = cluster.local.node_mut(node_number);
         if !node.is_running() {
             node.start()?;
         }
@@ -57,23 +57,33 @@ impl Fault for BootstrapRace {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let mut clusters = Vec::new();
-            let mut starts = 0;
-            for k in 1..=BOOTSTRAP_NODES {
-                starts += ctx.cluster.log(k)?.matches("node starting").count();
-                clusters.push(ctx.cluster.admin_via(k)?.status().await?.cluster_id);
+            let mut cluster_ids = Vec::new();
+            let mut start_count = 0;
+            for node_number in 1..=BOOTSTRAP_NODES {
+                start_count += ctx
+                    .cluster
+                    .log(node_number)?
+                    .matches("node starting")
+                    .count();
+                cluster_ids.push(
+                    ctx.cluster
+                        .admin_via(node_number)?
+                        .status()
+                        .await?
+                        .cluster_id,
+                );
             }
             ensure!(
-                starts > usize::from(BOOTSTRAP_NODES),
+                start_count > usize::from(BOOTSTRAP_NODES),
                 "no bootstrap node was restarted"
             );
-            clusters.dedup();
-            match clusters.as_slice() {
-                [cluster] => Ok(format!(
-                    "the bootstrap nodes were started {starts} times and belong to cluster \
-                     {cluster}"
+            cluster_ids.dedup();
+            match cluster_ids.as_slice() {
+                [cluster_id] => Ok(format!(
+                    "the bootstrap nodes were started {start_count} times and belong to cluster \
+                     {cluster_id}"
                 )),
-                _ => bail!("the bootstrap nodes belong to different clusters: {clusters:?}"),
+                _ => bail!("the bootstrap nodes belong to different clusters: {cluster_ids:?}"),
             }
         })
     }

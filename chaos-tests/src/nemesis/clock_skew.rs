@@ -16,7 +16,7 @@ use crate::test_cluster::{TestCluster, poll_until};
 
 /// Clock offset beyond which a node steps down as leader.
 const OFFSET_MAX_MS: u64 = 30_000;
-/// Node metric for its clock offset relative to the majority.
+/// Metric in which a node reports its clock offset relative to the majority.
 const OFFSET_METRIC: &str = "roost_node_clock_offset_seconds";
 
 /// The skew of a wall clock.
@@ -29,17 +29,17 @@ pub struct ClockSkew {
 }
 
 impl ClockSkew {
-    /// Applies this skew to node `k`, which must be [prepared](prepare).
+    /// Applies this skew to `node`, which must have been [prepared](prepare).
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn apply(self, cluster: &TestCluster, k: u16) -> Result<()> {
+    pub fn apply(self, cluster: &TestCluster, node: u16) -> Result<()> {
         let (file, text) = (
-            skew_file(cluster, k),
+            skew_file(cluster, node),
             format!("{}000 {}", self.offset_seconds, self.drift_ms_per_second),
         );
         // Replace the file atomically, because the node may be reading it.
-        let temp_file = file.with_extension("draft");
+        let temp_file = file.with_extension("tmp");
         fs::write(&temp_file, text)?;
         Ok(fs::rename(temp_file, file)?)
     }
@@ -50,16 +50,16 @@ impl ClockSkew {
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn prepare(cluster: &mut TestCluster, k: u16) -> Result<()> {
-    ClockSkew::default().apply(cluster, k)?;
-    let file = skew_file(cluster, k);
-    let env = &mut cluster.local.node_mut(k).overrides_mut().env;
+pub fn prepare(cluster: &mut TestCluster, node: u16) -> Result<()> {
+    ClockSkew::default().apply(cluster, node)?;
+    let file = skew_file(cluster, node);
+    let env = &mut cluster.local.node_mut(node).overrides_mut().env;
     env.insert("ROOST_FAILPOINT_CLOCK".into(), file.into());
     Ok(())
 }
 
-fn skew_file(cluster: &TestCluster, k: u16) -> PathBuf {
-    cluster.directory().join(format!("clock-{k}"))
+fn skew_file(cluster: &TestCluster, node: u16) -> PathBuf {
+    cluster.directory().join(format!("clock-{node}"))
 }
 
 /// Makes a clock jump by a number of seconds, first in one direction and then in the other.
@@ -75,7 +75,7 @@ pub struct ClockJump {
 impl ClockJump {
     /// Creates a jump of the given number of seconds.
     #[must_use]
-    pub fn by(seconds: i64) -> Self {
+    pub fn new(seconds: i64) -> Self {
         Self {
             seconds,
             node: 0,
@@ -98,13 +98,13 @@ impl ClockJump {
     /// Waits until the node's own metric reports the expected offset.
     async fn wait_for_jump(&self, ctx: &FaultContext) -> Result<f64> {
         let is_close = |offset: f64| (offset - self.offset_seconds as f64).abs() < 10.0;
-        wait_offset(ctx, self.node, is_close).await
+        wait_for_offset(ctx, self.node, is_close).await
     }
 }
 
 impl Fault for ClockJump {
     fn description(&self) -> String {
-        format!("clock skewed by {} s, forward and backward", self.seconds)
+        format!("clock jumps forward and backward by {} s", self.seconds)
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -114,12 +114,12 @@ impl Fault for ClockJump {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             self.node = ctx.random_leader().await?.0;
-            let first = if ctx.rng.random() {
+            let first_jump_seconds = if ctx.rng.random() {
                 self.seconds
             } else {
                 -self.seconds
             };
-            self.jump(ctx, first)
+            self.jump(ctx, first_jump_seconds)
         })
     }
 
@@ -127,7 +127,7 @@ impl Fault for ClockJump {
         Box::pin(async move {
             let measured_offset = self.wait_for_jump(ctx).await?;
             Ok(format!(
-                "node {} measures that its clock is wrong by {measured_offset:+.0} s",
+                "node {} reports a clock offset of {measured_offset:+.0} s",
                 self.node
             ))
         })
@@ -171,7 +171,7 @@ impl Fault for ClockDrift {
                 .record_fault(format!("clock of node {} too fast", self.node));
             // The node considers its clock correct until the offset reaches this limit.
             ctx.cluster.history.record(Event::ClockSkew {
-                up_to_ms: OFFSET_MAX_MS,
+                max_skew_ms: OFFSET_MAX_MS,
             });
             let skew = ClockSkew {
                 offset_seconds: 0,
@@ -183,10 +183,10 @@ impl Fault for ClockDrift {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let first = wait_offset(ctx, self.node, |offset| offset > 0.3).await?;
-            let second = wait_offset(ctx, self.node, |offset| offset > first + 0.2).await?;
+            let first = wait_for_offset(ctx, self.node, |offset| offset > 0.3).await?;
+            let second = wait_for_offset(ctx, self.node, |offset| offset > first + 0.2).await?;
             Ok(format!(
-                "node {} measures that its clock is wrong by {first:.1} s, then by {second:.1} s",
+                "node {} reports a clock offset of {first:.1} s, then {second:.1} s",
                 self.node
             ))
         })
@@ -197,22 +197,27 @@ impl Fault for ClockDrift {
     }
 }
 
-async fn reset_clock(ctx: &mut FaultContext, k: u16) -> Result<()> {
-    ctx.cluster.record_fault(format!("clock of node {k} reset"));
-    ClockSkew::default().apply(&ctx.cluster, k)?;
-    let measured_offset = wait_offset(ctx, k, |offset| offset.abs() < 1.0).await?;
+async fn reset_clock(ctx: &mut FaultContext, node: u16) -> Result<()> {
+    ctx.cluster
+        .record_fault(format!("clock of node {node} reset"));
+    ClockSkew::default().apply(&ctx.cluster, node)?;
+    let measured_offset = wait_for_offset(ctx, node, |offset| offset.abs() < 1.0).await?;
     ensure!(
         measured_offset.abs() < 1.0,
-        "the clock of node {k} is still off by {measured_offset} s"
+        "the clock of node {node} is still off by {measured_offset} s"
     );
     Ok(())
 }
 
 /// Waits until the node's own metric reports an offset that satisfies `predicate`.
-async fn wait_offset(ctx: &FaultContext, k: u16, predicate: impl Fn(f64) -> bool) -> Result<f64> {
-    let description = format!("node {k} reports the expected clock offset");
+async fn wait_for_offset(
+    ctx: &FaultContext,
+    node: u16,
+    predicate: impl Fn(f64) -> bool,
+) -> Result<f64> {
+    let description = format!("node {node} to report the expected clock offset");
     poll_until(EFFECT_TIMEOUT, &description, async || {
-        let offset = ctx.cluster.metric(k, OFFSET_METRIC).await?;
+        let offset = ctx.cluster.metric(node, OFFSET_METRIC).await?;
         Ok(offset.filter(|offset| predicate(*offset)))
     })
     .await

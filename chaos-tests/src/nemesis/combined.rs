@@ -1,4 +1,4 @@
-//! Several concurrent faults, chosen from the seed.
+//! Runs several faults concurrently, chosen using the run's seed.
 //!
 //! No two faults target the same node. Together they take down at most a minority of each shard's
 //! replicas, so the majority keeps serving. Each fault is verified while the earlier ones are still
@@ -56,7 +56,7 @@ impl ConcurrentFaults {
     }
 
     fn choose(&mut self, ctx: &mut FaultContext) -> Vec<CombinableFault> {
-        let minority = ctx.minority();
+        let minority = ctx.minority_size();
         let mut chosen_faults: Vec<CombinableFault> = Vec::new();
         while chosen_faults.len() < self.count {
             let is_compatible = |candidate: &&CombinableFault| {
@@ -102,7 +102,7 @@ impl Fault for ConcurrentFaults {
                     fault.verify(ctx).await
                 };
                 let result = injection.await;
-                ctx.faulted.extend(fault.targets());
+                ctx.faulted_nodes.extend(fault.targets());
                 self.faults.push((candidate.name, fault));
                 let evidence = result.map_err(|error| error.context(candidate.name))?;
                 self.evidence
@@ -139,7 +139,7 @@ impl Fault for ConcurrentFaults {
                 let result = fault.heal(ctx).await;
                 heal_result = heal_result.and(result.map_err(|error| error.context(name)));
             }
-            ctx.faulted.clear();
+            ctx.faulted_nodes.clear();
             heal_result
         })
     }

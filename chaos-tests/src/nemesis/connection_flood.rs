@@ -26,9 +26,9 @@ const OPEN_METRIC: &str = "roost_node_open_connections{port=\"client\"}";
 const LIMIT_METRIC: &str = "roost_node_connections_limit{port=\"client\"}";
 const CLOSED_METRIC: &str = "roost_node_closed_connections_total";
 
-/// Limits the open files of node `k`, effective from its next start.
-pub fn prepare(cluster: &mut TestCluster, k: u16) {
-    let prefix = &mut cluster.local.node_mut(k).overrides_mut().prefix;
+/// Lowers the open file limit of `node`. Takes effect the next time the node starts.
+pub fn prepare(cluster: &mut TestCluster, node: u16) {
+    let prefix = &mut cluster.local.node_mut(node).overrides_mut().prefix;
     prefix.extend(["prlimit".into(), NODE_FILE_LIMIT.into()]);
 }
 
@@ -58,14 +58,14 @@ impl Fault for ConnectionFlood {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let mut evidence = Vec::new();
-            for k in 1..=ctx.nodes() {
+            for node in 1..=ctx.nodes() {
                 let description =
-                    format!("node {k} reaches its connection limit and closes connections");
+                    format!("node {node} to reach its connection limit and close connections");
                 let limit_reached = poll_until(EFFECT_TIMEOUT, &description, async || {
                     // The metrics port must stay responsive throughout.
                     let metric = async |name| {
                         ctx.cluster
-                            .metric(k, name)
+                            .metric(node, name)
                             .await
                             .map(Option::unwrap_or_default)
                     };
@@ -75,7 +75,7 @@ impl Fault for ConnectionFlood {
                 });
                 let (open, closed) = limit_reached.await?;
                 evidence.push(format!(
-                    "node {k} has {open} open connections and has closed {closed}"
+                    "node {node} has {open} open connections and has closed {closed}"
                 ));
             }
             Ok(evidence.join("; "))

@@ -14,7 +14,7 @@ use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{TestCluster, with_timeout};
 
 /// Size of a node's disk image, a sparse file.
-const SIZE_BYTES: u64 = 1 << 30;
+const IMAGE_BYTES: u64 = 1 << 30;
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on each given directory. A single
 /// process handles all directories, so the file systems stop within microseconds of each other.
 /// Written in Perl, which every Debian system has, because an ioctl would require unsafe Rust.
@@ -24,14 +24,14 @@ const SHUTDOWN_SCRIPT: &str = r#"
     for (@open) { ioctl($_, 0x8004587d, $flag) or die "ioctl: $!"; }
 "#;
 /// File that is written before the power loss and never synced.
-pub(super) const CANARY: &str = "canary";
+pub(super) const CANARY_FILE: &str = "canary";
 const CANARY_BYTES: usize = 1 << 16;
 /// Size of a probe file, too large to fit on a full disk.
 const PROBE_BYTES: usize = 1 << 20;
-/// Maximum number of attempts to fill a disk before the fault fails. The node may free space
-/// between attempts.
+/// Maximum number of attempts to fill a disk before giving up. The node may free space between
+/// attempts.
 const FILL_ATTEMPTS: usize = 5;
-const FILLER: &str = "filler";
+const FILLER_FILE: &str = "filler";
 
 /// Creates and mounts a file system for every node. Call this before the nodes start.
 ///
@@ -40,7 +40,7 @@ const FILLER: &str = "filler";
 pub async fn prepare(cluster: &TestCluster) -> Result<()> {
     for node in cluster.local.nodes() {
         let image = image_path(cluster, node.name());
-        File::create(&image)?.set_len(SIZE_BYTES)?;
+        File::create(&image)?.set_len(IMAGE_BYTES)?;
         fs::create_dir_all(node.data_dir())?;
         run(Command::new("mkfs.ext4")
             .args(["-q", "-F", "-m", "0"])
@@ -74,8 +74,8 @@ pub async fn unmount_all(cluster: &TestCluster) -> Result<()> {
 }
 
 /// Remounts a node's disk, as a reboot would. No process may have open files on it.
-async fn remount(cluster: &TestCluster, k: u16) -> Result<()> {
-    let node = cluster.local.node(k);
+async fn remount(cluster: &TestCluster, node_number: u16) -> Result<()> {
+    let node = cluster.local.node(node_number);
     run(Command::new("umount").arg(node.data_dir())).await?;
     mount(&image_path(cluster, node.name()), &node.data_dir()).await
 }
@@ -89,32 +89,36 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
         .await
         .with_context(|| format!("failed to start {command_line}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command_line}: {}", stderr.trim());
+    ensure!(
+        output.status.success(),
+        "{command_line} failed: {}",
+        stderr.trim()
+    );
     Ok(())
 }
 
 /// Power loss on one node, or on all nodes simultaneously.
 #[derive(Debug)]
 pub struct PowerLoss {
-    is_cluster_wide: bool,
+    cluster_wide: bool,
     nodes: Vec<u16>,
 }
 
 impl PowerLoss {
     /// Cuts power to one node.
     #[must_use]
-    pub fn one() -> Self {
+    pub fn single_node() -> Self {
         Self {
-            is_cluster_wide: false,
+            cluster_wide: false,
             nodes: Vec::new(),
         }
     }
 
     /// Cuts power to all nodes.
     #[must_use]
-    pub fn is_cluster_wide() -> Self {
+    pub fn cluster_wide() -> Self {
         Self {
-            is_cluster_wide: true,
+            cluster_wide: true,
             nodes: Vec::new(),
         }
     }
@@ -122,7 +126,7 @@ impl PowerLoss {
 
 impl Fault for PowerLoss {
     fn description(&self) -> String {
-        let scope = if self.is_cluster_wide {
+        let scope = if self.cluster_wide {
             "all nodes"
         } else {
             "one node"
@@ -131,7 +135,7 @@ impl Fault for PowerLoss {
     }
 
     fn keeps_majority(&self) -> bool {
-        !self.is_cluster_wide
+        !self.cluster_wide
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -140,20 +144,20 @@ impl Fault for PowerLoss {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let count = if self.is_cluster_wide { ctx.nodes() } else { 1 };
+            let count = if self.cluster_wide { ctx.nodes() } else { 1 };
             self.nodes = ctx.random_nodes(count);
             ctx.cluster
                 .record_fault(format!("power loss on nodes {:?}", self.nodes));
             let mut shutdown = Command::new("perl");
             shutdown.args(["-e", SHUTDOWN_SCRIPT]);
-            for k in &self.nodes {
-                let directory = ctx.cluster.local.node(*k).data_dir();
-                fs::write(directory.join(CANARY), vec![b'c'; CANARY_BYTES])?;
+            for node_number in &self.nodes {
+                let directory = ctx.cluster.local.node(*node_number).data_dir();
+                fs::write(directory.join(CANARY_FILE), vec![b'c'; CANARY_BYTES])?;
                 shutdown.arg(directory);
             }
             run(&mut shutdown).await?;
-            for k in &self.nodes {
-                let node = ctx.cluster.local.node_mut(*k);
+            for node_number in &self.nodes {
+                let node = ctx.cluster.local.node_mut(*node_number);
                 // The node may already have exited after losing its disk.
                 if node.is_running() {
                     node.kill().await?;
@@ -167,13 +171,13 @@ impl Fault for PowerLoss {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            for k in &self.nodes {
-                remount(&ctx.cluster, *k).await?;
-                let canary = ctx.cluster.local.node(*k).data_dir().join(CANARY);
+            for node in &self.nodes {
+                remount(&ctx.cluster, *node).await?;
+                let canary = ctx.cluster.local.node(*node).data_dir().join(CANARY_FILE);
                 let contents = fs::read(&canary).unwrap_or_default();
                 ensure!(
                     contents != vec![b'c'; CANARY_BYTES],
-                    "unsynced data survived on the disk of node {k}, so the power loss had no \
+                    "unsynced data survived on the disk of node {node}, so the power loss had no \
                      effect"
                 );
                 let _ = fs::remove_file(canary);
@@ -208,7 +212,12 @@ impl Fault for DiskFull {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             self.node = ctx.random_leader().await?.0;
-            let filler = ctx.cluster.local.node(self.node).data_dir().join(FILLER);
+            let filler = ctx
+                .cluster
+                .local
+                .node(self.node)
+                .data_dir()
+                .join(FILLER_FILE);
             ctx.cluster
                 .record_fault(format!("disk of node {} full", self.node));
             fill(&filler).await;
@@ -219,7 +228,7 @@ impl Fault for DiskFull {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let directory = ctx.cluster.local.node(self.node).data_dir();
-            let (probe, filler) = (directory.join(CANARY), directory.join(FILLER));
+            let (probe, filler) = (directory.join(CANARY_FILE), directory.join(FILLER_FILE));
             for _ in 0..FILL_ATTEMPTS {
                 let write_result = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
                 let _ = fs::remove_file(&probe);
@@ -239,7 +248,14 @@ impl Fault for DiskFull {
     fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
             // Fill any space that the node frees.
-            fill(&ctx.cluster.local.node(self.node).data_dir().join(FILLER)).await;
+            fill(
+                &ctx.cluster
+                    .local
+                    .node(self.node)
+                    .data_dir()
+                    .join(FILLER_FILE),
+            )
+            .await;
             Ok(true)
         })
     }
@@ -247,9 +263,9 @@ impl Fault for DiskFull {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster
-                .record_fault(format!("disk of node {} has free space", self.node));
+                .record_fault(format!("space freed on the disk of node {}", self.node));
             let node = ctx.cluster.local.node(self.node);
-            fs::remove_file(node.data_dir().join(FILLER))?;
+            fs::remove_file(node.data_dir().join(FILLER_FILE))?;
             // A node that could not write may have exited, which the contract allows.
             ctx.start(&[self.node])
         })
@@ -301,19 +317,19 @@ impl Fault for ReadOnlyDisk {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let node = ctx.cluster.local.node_mut(self.node);
-            let write_result = fs::write(node.data_dir().join(CANARY), b"c");
+            let write_result = fs::write(node.data_dir().join(CANARY_FILE), b"c");
             let Err(error) = write_result else {
                 bail!("the disk of node {} still accepts writes", self.node);
             };
             let exit = with_timeout(
                 EFFECT_TIMEOUT,
-                "the exit of a node that cannot write",
+                "the node to exit after its disk became read-only",
                 node.wait(),
             );
             let status = exit.await??;
             ensure!(
                 !status.success(),
-                "node {} ended with exit code 0 although it could not write",
+                "node {} exited with code 0 even though it could not write",
                 self.node
             );
             Ok(format!(

@@ -29,11 +29,11 @@ const STATE_TABLE_MARKER: &[u8] = b"namestate";
 pub enum TargetFiles {
     /// The synced part of the write-ahead log.
     Wal,
-    /// Every table that holds applied state.
+    /// All table files that hold applied state.
     Tables,
 }
 
-/// The way in which a file is corrupted.
+/// Kind of file corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileFault {
     /// One bit is flipped.
@@ -50,7 +50,7 @@ pub struct DiskCorruption {
     while_running: bool,
     node: u16,
     corrupted_files: BTreeSet<PathBuf>,
-    /// Length of the node's log before the corruption.
+    /// Length of the node's log output before the corruption was injected.
     log_offset: usize,
 }
 
@@ -91,7 +91,7 @@ impl DiskCorruption {
             match corrupt_file(&file, self.kind) {
                 Ok(()) => self.corrupted_files.insert(file),
                 // A running node may delete files concurrently.
-                Err(error) if is_file_removed(&error) => continue,
+                Err(error) if is_file_removed_error(&error) => continue,
                 Err(error) => return Err(error).context(file.display().to_string()),
             };
         }
@@ -114,11 +114,11 @@ impl Fault for DiskCorruption {
         let state = if self.while_running {
             "running"
         } else {
-            "dead"
+            "stopped"
         };
         match self.kind {
             FileFault::BitFlip => format!("bit flip in {target} of a {state} node"),
-            FileFault::Truncate => format!("{target} of a {state} node truncated to half"),
+            FileFault::Truncate => format!("{target} of a {state} node truncated by half"),
         }
     }
 
@@ -135,7 +135,7 @@ impl Fault for DiskCorruption {
             self.node = ctx.bad_disk_node()?;
             let directory = ctx.cluster.local.node(self.node).data_dir();
             if self.target == TargetFiles::Tables {
-                poll_until(DETECTION_TIMEOUT, "tables to corrupt", async || {
+                poll_until(DETECTION_TIMEOUT, "table files to be written", async || {
                     Ok((!state_tables(&directory)?.is_empty()).then_some(()))
                 })
                 .await?;
@@ -161,11 +161,12 @@ impl Fault for DiskCorruption {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let directory = ctx.cluster.local.node(self.node).data_dir();
-            let description = format!("node {} reports the corruption", self.node);
+            let description = format!("node {} to report the corruption", self.node);
             let start = Instant::now();
             let report = poll_until(DETECTION_TIMEOUT, &description, async || {
-                // Cached data masks the corruption, so corrupt new files too: the node reads them
-                // when it compacts them. A restarted node may never read its old file again.
+                // Cached data masks the corruption, so corrupt new files too, which the node reads
+                // during compaction. A restarted node may never read the original corrupt file
+                // again.
                 let is_latent = self.while_running || start.elapsed() > DETECTION_TIMEOUT / 3;
                 if is_latent && ctx.cluster.local.node_mut(self.node).is_running() {
                     self.corrupt_files(&directory)?;
@@ -226,7 +227,7 @@ fn corrupt_file(file: &Path, kind: FileFault) -> Result<()> {
     }
 }
 
-fn is_file_removed(error: &anyhow::Error) -> bool {
+fn is_file_removed_error(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<std::io::Error>();
     error.is_some_and(|error| {
         matches!(

@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use super::disk::{CANARY, run};
+use super::disk::{CANARY_FILE, run};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::with_timeout;
 
@@ -45,7 +45,7 @@ const SLOW_MEDIAN_INCREASE: Duration = Duration::from_millis(10);
 /// Delay between probe writes, so that they do not all hit the same phase of the freeze cycle.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(23);
 
-/// The pattern in which a disk stops responding.
+/// Kind of disk stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StallMode {
     /// The disk hangs until it is healed.
@@ -85,11 +85,15 @@ impl DiskStall {
     }
 
     fn canary_path(&self, ctx: &FaultContext) -> PathBuf {
-        ctx.cluster.local.node(self.node).data_dir().join(CANARY)
+        ctx.cluster
+            .local
+            .node(self.node)
+            .data_dir()
+            .join(CANARY_FILE)
     }
 
-    async fn freeze(&self, ctx: &FaultContext, flag: &str) -> Result<()> {
-        freeze(&ctx.cluster.local.node(self.node).data_dir(), flag).await
+    async fn run_fsfreeze(&self, ctx: &FaultContext, flag: &str) -> Result<()> {
+        fsfreeze(&ctx.cluster.local.node(self.node).data_dir(), flag).await
     }
 
     fn spawn_write(&self, ctx: &FaultContext) -> Result<Child> {
@@ -100,18 +104,19 @@ impl DiskStall {
         Ok(write.spawn()?)
     }
 
-    /// Freezes the disk for [`STALL_DURATION`] and checks that a write blocks until the thaw.
+    /// Freezes the disk for [`STALL_DURATION`] and checks that a write blocks until the disk is
+    /// thawed.
     async fn stall(&self, ctx: &FaultContext) -> Result<()> {
-        self.freeze(ctx, "--freeze").await?;
+        self.run_fsfreeze(ctx, "--freeze").await?;
         let writer = self.spawn_write(ctx);
         sleep(STALL_DURATION).await;
         let exit = writer.map(|mut writer| (writer.try_wait(), writer));
-        self.freeze(ctx, "--unfreeze").await?;
+        self.run_fsfreeze(ctx, "--unfreeze").await?;
         let (early_exit, mut writer) = exit?;
         ensure!(early_exit?.is_none(), "a write completed on a frozen disk");
         let status = with_timeout(
             EFFECT_TIMEOUT,
-            "the completion of a write after a stall",
+            "a write to complete after the stall",
             writer.wait(),
         )
         .await??;
@@ -120,7 +125,7 @@ impl DiskStall {
     }
 
     /// Returns the median and maximum latency of synced writes.
-    async fn measure(&self, ctx: &FaultContext) -> Result<(Duration, Duration)> {
+    async fn measure_write_latency(&self, ctx: &FaultContext) -> Result<(Duration, Duration)> {
         let canary = self.canary_path(ctx);
         let measurement = tokio::task::spawn_blocking(move || -> Result<Vec<Duration>> {
             let mut latencies = Vec::new();
@@ -143,7 +148,7 @@ impl DiskStall {
     }
 
     async fn verify_slow(&self, ctx: &FaultContext) -> Result<String> {
-        let (median, max) = self.measure(ctx).await?;
+        let (median, max) = self.measure_write_latency(ctx).await?;
         let (node, baseline_latency) = (self.node, self.baseline_latency);
         ensure!(
             median >= baseline_latency + SLOW_MEDIAN_INCREASE,
@@ -162,7 +167,7 @@ impl Fault for DiskStall {
         match self.mode {
             StallMode::Hang => "hung disk".to_owned(),
             StallMode::Intermittent => {
-                format!("disk that stalls for {STALL_DURATION:?} repeatedly")
+                format!("disk that repeatedly stalls for {STALL_DURATION:?}")
             }
             StallMode::Slow => {
                 format!("disk that stops responding for {SLOW_FROZEN_TIME:?} at a time")
@@ -183,11 +188,11 @@ impl Fault for DiskStall {
                 StallMode::Intermittent => self.stall(ctx).await?,
                 StallMode::Hang => {
                     self.frozen_dir = Some(ctx.cluster.local.node(self.node).data_dir());
-                    self.freeze(ctx, "--freeze").await?;
+                    self.run_fsfreeze(ctx, "--freeze").await?;
                     self.probe = Some(self.spawn_write(ctx)?);
                 }
                 StallMode::Slow => {
-                    self.baseline_latency = self.measure(ctx).await?.0;
+                    self.baseline_latency = self.measure_write_latency(ctx).await?.0;
                     let mut freezer = Command::new("perl");
                     freezer
                         .args(["-e", SLOW_SCRIPT])
@@ -236,12 +241,12 @@ impl Fault for DiskStall {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster
-                .record_fault(format!("disk of node {} responds again", self.node));
+                .record_fault(format!("disk of node {} is responding again", self.node));
             if let Some(mut freezer) = self.freezer.take() {
                 drop(freezer.stdin.take());
                 let exit = with_timeout(
                     EFFECT_TIMEOUT,
-                    "the end of the process that freezes the disk",
+                    "the process that freezes the disk to exit",
                     freezer.wait(),
                 )
                 .await??;
@@ -251,9 +256,9 @@ impl Fault for DiskStall {
                 );
             }
             if let Some(mut probe) = self.probe.take() {
-                self.freeze(ctx, "--unfreeze").await?;
+                self.run_fsfreeze(ctx, "--unfreeze").await?;
                 self.frozen_dir = None;
-                with_timeout(EFFECT_TIMEOUT, "the end of the probe write", probe.wait()).await??;
+                with_timeout(EFFECT_TIMEOUT, "the probe write to complete", probe.wait()).await??;
             }
             ctx.start(&[self.node])
         })
@@ -270,6 +275,6 @@ impl Drop for DiskStall {
     }
 }
 
-async fn freeze(directory: &Path, flag: &str) -> Result<()> {
+async fn fsfreeze(directory: &Path, flag: &str) -> Result<()> {
     run(Command::new("fsfreeze").arg(flag).arg(directory)).await
 }

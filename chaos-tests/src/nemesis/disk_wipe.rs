@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::poll_until;
 
-/// Node metric for the role of each of its replicas.
+/// Metric for the Raft role of each of a node's replicas.
 const ROLE_METRIC: &str = "roost_raft_role";
 
 /// Restarts a node on an empty disk. Healing puts the old disk back.
@@ -83,7 +83,7 @@ impl Fault for DiskWipe {
             let node = ctx.cluster.local.node(self.node);
             let reason = poll_until(
                 EFFECT_TIMEOUT,
-                "the wiped node reports why it is not ready",
+                "the wiped node to report why it is not ready",
                 async || {
                     let Ok(response) = node.get("/readyz").await else {
                         return Ok(None);
@@ -101,7 +101,7 @@ impl Fault for DiskWipe {
             let reason = reason.await?;
             self.check_excluded(ctx).await?;
             Ok(format!(
-                "node {} is not ready and has no replica that could vote: {reason}",
+                "node {} is not ready and has no voting replicas: {reason}",
                 self.node
             ))
         })
@@ -120,7 +120,7 @@ impl Fault for DiskWipe {
             let node = ctx.cluster.local.node_mut(self.node);
             node.kill().await?;
             let directory = node.data_dir();
-            let discard_dir = ctx.cluster.directory().join("gone");
+            let discard_dir = ctx.cluster.directory().join("discarded");
             fs::create_dir_all(&discard_dir)?;
             Self::move_all(&directory, &discard_dir)?;
             Self::move_all(&saved_dir, &directory)?;

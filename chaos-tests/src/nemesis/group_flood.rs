@@ -1,4 +1,5 @@
-//! A user creates groups with many unregistered numbers and floods them.
+//! Simulates a user who creates groups with many unregistered phone numbers and floods them with
+//! messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +17,8 @@ const GROUPS: usize = 3;
 /// Number of members without an account in each group.
 const UNREGISTERED_MEMBERS: u32 = 400;
 const BODY_BYTES: usize = 16 << 10;
-/// Number of sent messages that proves that the flood has an effect. The client allows at most
-/// 1,024 messages in flight, so the groups must have accepted the rest.
+/// Number of messages that must be sent for the flood to count as effective. The client allows at
+/// most 1,024 messages in flight, so the groups must have accepted the rest.
 const SENT_MIN: u64 = 3_000;
 
 /// Floods groups in which almost no member has an account. Rate limits are disabled on the nodes
@@ -51,7 +52,7 @@ impl Fault for GroupFlood {
                 let members = unregistered_numbers
                     .chain([listener.user.clone()])
                     .collect();
-                groups.push(owner.create_group("Crowd", members).await?.group);
+                groups.push(owner.create_group("Flood", members).await?.group);
             }
             let client = Client::connect(cluster.client_options(&attacker))?;
             let count = Arc::clone(&self.sent_count);
@@ -71,10 +72,14 @@ impl Fault for GroupFlood {
 
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            poll_until(EFFECT_TIMEOUT, "the groups accept the flood", async || {
-                let sent = self.sent_count.load(Ordering::Relaxed);
-                Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
-            })
+            poll_until(
+                EFFECT_TIMEOUT,
+                "the groups to accept the flood",
+                async || {
+                    let sent = self.sent_count.load(Ordering::Relaxed);
+                    Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
+                },
+            )
             .await
         })
     }

@@ -1,8 +1,8 @@
-//! Three cases in which other chat servers lose acknowledged messages: all messages are accepted,
-//! and then a node dies.
+//! Three cases in which other chat servers lose acknowledged messages. In each case, messages are
+//! accepted and then a node dies.
 //!
-//! Those servers hold a session's unacked messages in the memory of the session's node, or respond
-//! to the sender before the message is on disk. Each case adds a sender and a recipient to the
+//! Those servers keep a session's unacked messages in memory on the session's node, or respond to
+//! the sender before the message is on disk. Each case adds a sender and a recipient to the
 //! workload and records their events in the same history.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use rand::Rng as _;
 use roost_client::{Credentials, Cursor, Incoming};
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::hosts::CLIENTS;
+use crate::hosts::CLIENT_HOST;
 use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::with_timeout;
 
@@ -32,22 +32,23 @@ const ACK_INTERVAL_ENTRIES: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossCase {
     /// The recipient is online, and its node is killed during delivery.
-    ReceiverKilled,
+    RecipientNodeKilled,
     /// The recipient's link is partitioned while its session still appears alive. Then its node is
     /// killed.
-    LinkDead,
+    LinkPartitioned,
     /// The recipient is offline. All nodes are killed right after the last message is accepted.
     AllKilled,
 }
 
 impl LossCase {
-    /// Returns the number of messages, chosen to resemble the experiments with other servers.
+    /// Returns the number of messages to send, chosen to be comparable to the experiments with
+    /// other servers.
     fn message_count(self) -> usize {
         match self {
             // All messages go to one user without an open session, and a single sender may fill
             // only about half of a queue.
-            Self::ReceiverKilled | Self::AllKilled => 5_000,
-            Self::LinkDead => 2_000,
+            Self::RecipientNodeKilled | Self::AllKilled => 5_000,
+            Self::LinkPartitioned => 2_000,
         }
     }
 }
@@ -98,8 +99,8 @@ impl KnownLossCase {
             }
             anyhow::Ok(())
         };
-        let result = with_timeout(timeout, &format!("{count} entries"), receive).await;
-        result.with_context(|| format!("{} arrived", self.received.len()))?
+        let result = with_timeout(timeout, &format!("{count} entries to arrive"), receive).await;
+        result.with_context(|| format!("only {} entries arrived", self.received.len()))?
     }
 
     async fn run(&mut self, ctx: &mut FaultContext) -> Result<()> {
@@ -118,17 +119,17 @@ impl KnownLossCase {
             RecordingClient::connect(&ctx.cluster.history, other_servers.options(&sender))?;
         let bodies = vec![vec![7; BODY_BYTES]; self.case.message_count()];
         match self.case {
-            LossCase::ReceiverKilled => {
+            LossCase::RecipientNodeKilled => {
                 let listener = self.listen(ctx, &recipient)?;
-                let sending = sender.send_all(&to, "killed", &bodies, STEP_TIMEOUT);
-                let killing = async {
+                let send_all = sender.send_all(&to, "killed", &bodies, STEP_TIMEOUT);
+                let kill_during_delivery = async {
                     self.receive(&listener, bodies.len() / 3, STEP_TIMEOUT)
                         .await?;
                     ctx.cluster.kill(self.node).await
                 };
-                futures::try_join!(sending, killing)?;
+                futures::try_join!(send_all, kill_during_delivery)?;
             }
-            LossCase::LinkDead => {
+            LossCase::LinkPartitioned => {
                 let listener = self.listen(ctx, &recipient)?;
                 sender
                     .send_all(
@@ -142,9 +143,9 @@ impl KnownLossCase {
                     .await?;
                 ctx.cluster
                     .record_fault(format!("clients partitioned from node {}", self.node));
-                ctx.hosts.partition(&[CLIENTS], &[self.node]).await?;
-                ctx.verify_link_down(CLIENTS, self.node).await?;
-                ctx.verify_link_down(self.node, CLIENTS).await?;
+                ctx.hosts.partition(&[CLIENT_HOST], &[self.node]).await?;
+                ctx.verify_link_down(CLIENT_HOST, self.node).await?;
+                ctx.verify_link_down(self.node, CLIENT_HOST).await?;
                 sender
                     .send_all(
                         &to,
@@ -157,7 +158,7 @@ impl KnownLossCase {
             }
             LossCase::AllKilled => {
                 sender.send_all(&to, "all", &bodies, STEP_TIMEOUT).await?;
-                ctx.cluster.record_fault("kill -9 of all nodes");
+                ctx.cluster.record_fault("killing all nodes");
                 ctx.cluster.local.kill_all().await?;
             }
         }
@@ -167,7 +168,7 @@ impl KnownLossCase {
     fn killed_nodes(&self, ctx: &FaultContext) -> Vec<u16> {
         match self.case {
             LossCase::AllKilled => ctx.members_except(&[]),
-            LossCase::ReceiverKilled | LossCase::LinkDead => vec![self.node],
+            LossCase::RecipientNodeKilled | LossCase::LinkPartitioned => vec![self.node],
         }
     }
 }
@@ -175,8 +176,8 @@ impl KnownLossCase {
 impl Fault for KnownLossCase {
     fn description(&self) -> String {
         match self.case {
-            LossCase::ReceiverKilled => "recipient's node killed during delivery",
-            LossCase::LinkDead => "recipient's link partitioned, then its node killed",
+            LossCase::RecipientNodeKilled => "recipient's node killed during delivery",
+            LossCase::LinkPartitioned => "recipient's link partitioned, then its node killed",
             LossCase::AllKilled => "all nodes killed after the last message was accepted",
         }
         .to_owned()
@@ -197,15 +198,15 @@ impl Fault for KnownLossCase {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let dead_nodes = self.killed_nodes(ctx);
-            for k in &dead_nodes {
-                let node = ctx.cluster.local.node_mut(*k);
-                ensure!(!node.is_running(), "node {k} is still running");
+            for node_number in &dead_nodes {
+                let node = ctx.cluster.local.node_mut(*node_number);
+                ensure!(!node.is_running(), "node {node_number} is still running");
             }
             let (received, total) = (self.received.len(), self.case.message_count());
             ensure!(received < total, "all messages arrived before the kill");
             Ok(format!(
-                "{total} messages accepted, {received} received when nodes {dead_nodes:?} were \
-                 killed"
+                "{total} messages were accepted; {received} had been received when nodes \
+                 {dead_nodes:?} were killed"
             ))
         })
     }
@@ -227,7 +228,7 @@ impl Fault for KnownLossCase {
             // Messages that have not arrived by now are lost.
             record_drained(&ctx.cluster.history, &recipient);
             result?;
-            ctx.cluster.wait_queued(&recipient.user, 0).await
+            ctx.cluster.wait_for_queue_length(&recipient.user, 0).await
         })
     }
 }

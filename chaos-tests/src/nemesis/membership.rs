@@ -1,9 +1,9 @@
-//! Membership changes under load: nodes join, leave, lose their disks or their zone, and change
-//! addresses.
+//! Membership changes under load: nodes join, leave, lose their disks, go down with their zone, and
+//! change addresses.
 //!
-//! Each change is disrupted: another node is killed in the middle of the change or, if a node is
-//! already down, has its connections reset. The cluster is bootstrapped in a
-//! [race](super::bootstrap_kills).
+//! Each change is disrupted midway: another node is killed or, if a node is already down, has its
+//! connections reset. The cluster's bootstrap is also disrupted, by [random
+//! kills](super::bootstrap_kills).
 
 use std::fs;
 use std::path::PathBuf;
@@ -26,8 +26,8 @@ const ZONES: u16 = 3;
 const CONCURRENT_JOINS: usize = 2;
 /// Timeout for replicas to reach the placement that a change requires.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for in-flight entries to replicate after a node dies. Everything accepted later reaches
-/// both remaining nodes.
+/// Time allowed for in-flight entries to replicate after a node dies. Everything accepted later
+/// reaches both remaining nodes.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(2);
 /// Offset from a node's default peer port to its new one.
 const PORT_OFFSET: u16 = 1_000;
@@ -38,13 +38,13 @@ pub const SETTINGS: &str = "[cluster]\nreplace_after_ms = 3000\n";
 
 /// Assigns each node to a zone.
 pub fn prepare(cluster: &mut TestCluster, nodes: u16) {
-    for k in 1..=nodes {
-        cluster.local.node_mut(k).overrides_mut().toml = zone_config(k);
+    for node in 1..=nodes {
+        cluster.local.node_mut(node).overrides_mut().toml = zone_config(node);
     }
 }
 
-fn zone_config(k: u16) -> String {
-    format!("[cluster]\nzone = \"zone-{}\"\n", k % ZONES)
+fn zone_config(node: u16) -> String {
+    format!("[cluster]\nzone = \"zone-{}\"\n", node % ZONES)
 }
 
 /// The kind of membership change.
@@ -62,7 +62,7 @@ pub enum Change {
     LostVolume,
     /// Two of a shard's three nodes restart on empty disks because their volumes are not mounted.
     /// The volumes are then mounted again.
-    Unmounted,
+    UnmountedVolumes,
     /// Two of a shard's three nodes lose their disks, and an administrator recovers the shard from
     /// the third node. The two nodes then rejoin.
     ShardRecovery,
@@ -79,9 +79,9 @@ pub struct MembershipChange {
     /// The affected nodes.
     nodes: Vec<u16>,
     /// Id of the first affected node before the change; empty for a new node.
-    id: String,
+    old_node_id: String,
     /// The node's peer port after [`Change::AddressChange`].
-    port: u16,
+    new_peer_port: u16,
     is_disrupted: bool,
 }
 
@@ -92,8 +92,8 @@ impl MembershipChange {
         Self {
             change,
             nodes: Vec::new(),
-            id: String::new(),
-            port: 0,
+            old_node_id: String::new(),
+            new_peer_port: 0,
             is_disrupted: false,
         }
     }
@@ -101,78 +101,89 @@ impl MembershipChange {
     /// Starts up to `count` new nodes on hosts that have no data yet.
     fn join(ctx: &mut FaultContext, count: usize) -> Result<Vec<u16>> {
         let hosts = 1..=ctx.nodes();
-        let is_new =
-            |k: &u16| !ctx.members.contains(k) && !ctx.cluster.local.node(*k).data_dir().exists();
+        let is_new = |node: &u16| {
+            !ctx.members.contains(node) && !ctx.cluster.local.node(*node).data_dir().exists()
+        };
         let new_nodes: Vec<u16> = hosts.filter(is_new).take(count).collect();
-        ensure!(!new_nodes.is_empty(), "every host has already run a node");
-        for k in &new_nodes {
-            ctx.cluster.record_fault(format!("node {k} joins"));
-            ctx.cluster.local.node_mut(*k).start()?;
-            ctx.members.push(*k);
+        ensure!(!new_nodes.is_empty(), "no unused hosts are left");
+        for node in &new_nodes {
+            ctx.cluster.record_fault(format!("node {node} joins"));
+            ctx.cluster.local.node_mut(*node).start()?;
+            ctx.members.push(*node);
         }
         Ok(new_nodes)
     }
 
-    /// Adds a node if needed, because a node can leave only if there are more nodes than replicas
-    /// per shard.
+    /// Adds a node if necessary. A node can leave only if the number of nodes exceeds the
+    /// replication factor.
     async fn ensure_spare_node(ctx: &mut FaultContext) -> Result<()> {
         if ctx.members.len() > ctx.replicas {
             return Ok(());
         }
         let new_nodes = Self::join(ctx, 1)?;
-        poll_until(PLACEMENT_TIMEOUT, "a spare node has replicas", async || {
-            Ok(Self::is_settled(ctx, &new_nodes).await?.then_some(()))
-        })
+        poll_until(
+            PLACEMENT_TIMEOUT,
+            "the spare node to receive replicas",
+            async || Ok(Self::is_settled(ctx, &new_nodes).await?.then_some(())),
+        )
         .await
     }
 
-    /// Whether these nodes hold replicas and no move is in progress.
+    /// Whether all of `nodes` hold replicas and no move is in progress.
     async fn is_settled(ctx: &FaultContext, nodes: &[u16]) -> Result<bool> {
         // A node that has just started may not respond yet.
         let Ok(status) = ctx.cluster.admin()?.status().await else {
             return Ok(false);
         };
         let is_in_use =
-            |k: &u16| node_id(ctx, &status, *k).is_some_and(|id| has_replica(&status, id));
+            |node: &u16| node_id(ctx, &status, *node).is_some_and(|id| has_replica(&status, id));
         Ok(status.moves.is_empty() && nodes.iter().all(is_in_use))
     }
 
-    /// Finds two nodes that hold two of the three replicas of a user shard. The meta shard keeps
-    /// its majority without them, so it would still be able to declare their disks lost.
+    /// Finds two nodes that hold two of the three replicas of a user shard. The meta shard must
+    /// keep its majority without them, so that it is still able to declare their disks lost.
     async fn find_shard_majority(ctx: &FaultContext) -> Result<Vec<u16>> {
         let status = ctx.cluster.admin()?.status().await?;
-        let is_on = |shard: &Shard, k: u16| {
-            let id = node_id(ctx, &status, k);
+        let has_replica_on = |shard: &Shard, node: u16| {
+            let id = node_id(ctx, &status, node);
             shard
                 .replicas
                 .iter()
                 .any(|replica| Some(replica.node.as_str()) == id)
         };
-        let (meta, shards) = status.shards.split_last().context("there are no shards")?;
+        let (meta, shards) = status
+            .shards
+            .split_last()
+            .context("the cluster has no shards")?;
         let pairs = ctx.members.iter().flat_map(|a| {
             let other_nodes = ctx.members.iter().filter(move |b| *b > a);
             other_nodes.map(move |b| (*a, *b))
         });
-        let mut pairs = pairs.filter(|(a, b)| !(is_on(meta, *a) && is_on(meta, *b)));
+        let mut pairs =
+            pairs.filter(|(a, b)| !(has_replica_on(meta, *a) && has_replica_on(meta, *b)));
         let pair = pairs.find(|(a, b)| {
             shards
                 .iter()
-                .any(|shard| is_on(shard, *a) && is_on(shard, *b))
+                .any(|shard| has_replica_on(shard, *a) && has_replica_on(shard, *b))
         });
         let (a, b) = pair.context("no two nodes share a shard")?;
         Ok(vec![a, b])
     }
 
-    /// Returns the location of node `k`'s volume while it is unmounted.
-    fn unmounted_path(ctx: &FaultContext, k: u16) -> PathBuf {
-        ctx.cluster.directory().join(format!("volume-{k}"))
+    /// Returns the location of a node's volume while it is unmounted.
+    fn unmounted_path(ctx: &FaultContext, node: u16) -> PathBuf {
+        ctx.cluster.directory().join(format!("volume-{node}"))
     }
 
     /// Kills both nodes permanently and recovers each shard that lost its majority. The second kill
-    /// is delayed so that the third node has everything that was accepted; no message may be lost.
+    /// is delayed so that the third node has every accepted message, because this fault must not
+    /// lose any.
     async fn recover(ctx: &mut FaultContext, nodes: &[u16]) -> Result<()> {
         let status = ctx.cluster.admin()?.status().await?;
-        let ids: Vec<_> = nodes.iter().map(|k| node_id(ctx, &status, *k)).collect();
+        let ids: Vec<_> = nodes
+            .iter()
+            .map(|node_number| node_id(ctx, &status, *node_number))
+            .collect();
         let is_lost = |shard: &&Shard| {
             let replicas = || shard.replicas.iter().map(|replica| &*replica.node);
             ids.iter()
@@ -180,19 +191,19 @@ impl MembershipChange {
         };
         let shards = status.shards.iter().filter(is_lost);
         let shards: Vec<u32> = shards.map(|shard| shard.id).collect();
-        for k in nodes {
-            ctx.cluster.kill(*k).await?;
-            fs::remove_dir_all(ctx.cluster.local.node(*k).data_dir())?;
+        for node_number in nodes {
+            ctx.cluster.kill(*node_number).await?;
+            fs::remove_dir_all(ctx.cluster.local.node(*node_number).data_dir())?;
             sleep(CATCH_UP_DELAY).await;
         }
         let names = nodes
             .iter()
-            .map(|k| ctx.cluster.local.node(*k).name().to_owned());
+            .map(|node_number| ctx.cluster.local.node(*node_number).name().to_owned());
         let lost_nodes: Vec<String> = names.collect();
         for shard in shards {
             ctx.cluster
                 .record_fault(format!("recovering shard {shard}"));
-            poll_until(PLACEMENT_TIMEOUT, "a shard is recovered", async || {
+            poll_until(PLACEMENT_TIMEOUT, "the shard to be recovered", async || {
                 let request = RecoverShardRequest {
                     shard,
                     lost: lost_nodes.clone(),
@@ -210,11 +221,11 @@ impl MembershipChange {
         Ok(())
     }
 
-    async fn set_node_state(ctx: &FaultContext, k: u16, state: NodeState) -> Result<()> {
-        let name = ctx.cluster.local.node(k).name().to_owned();
+    async fn set_node_state(ctx: &FaultContext, node: u16, state: NodeState) -> Result<()> {
+        let name = ctx.cluster.local.node(node).name().to_owned();
         poll_until(
             EFFECT_TIMEOUT,
-            &format!("node {k} is {state:?}"),
+            &format!("node {node} to be marked {state:?}"),
             async || match ctx.cluster.admin()?.set_node_state(&name, state).await {
                 Ok(_) => Ok(Some(())),
                 // A dead node may still be considered responsive for a while, and the meta shard
@@ -231,10 +242,11 @@ impl MembershipChange {
     async fn disrupt(&mut self, ctx: &mut FaultContext) -> Result<()> {
         self.is_disrupted = true;
         if self.change == Change::JoinAndLoseDisk {
-            let k = self.nodes[0];
-            ctx.cluster.kill(k).await?;
-            ctx.cluster.record_fault(format!("node {k} loses its disk"));
-            let node = ctx.cluster.local.node_mut(k);
+            let node_number = self.nodes[0];
+            ctx.cluster.kill(node_number).await?;
+            ctx.cluster
+                .record_fault(format!("node {node_number} loses its disk"));
+            let node = ctx.cluster.local.node_mut(node_number);
             fs::remove_dir_all(node.data_dir())?;
             return Ok(node.start()?);
         }
@@ -245,15 +257,19 @@ impl MembershipChange {
             return ctx.start(&[other]);
         }
         ctx.cluster
-            .record_fault(format!("reset of all connections of node {other}"));
+            .record_fault(format!("resetting all connections of node {other}"));
         ctx.hosts.reset_connections(other).await?;
         Ok(())
     }
 }
 
-/// Returns the id of node `k`, if it is registered in the cluster.
-fn node_id<'s>(ctx: &FaultContext, status: &'s StatusResponse, k: u16) -> Option<&'s str> {
-    let name = ctx.cluster.local.node(k).name();
+/// Returns a node's id, if the node is registered in the cluster.
+fn node_id<'s>(
+    ctx: &FaultContext,
+    status: &'s StatusResponse,
+    node_number: u16,
+) -> Option<&'s str> {
+    let name = ctx.cluster.local.node(node_number).name();
     let mut nodes = status.nodes.iter();
     // If the node lost its disk, its previous identity is listed as lost.
     let node = nodes.find(|node| node.name == name && node.state() != NodeState::Lost);
@@ -273,18 +289,21 @@ impl Fault for MembershipChange {
             Change::Remove => "a node leaves while another node is killed",
             Change::Replace => "a node dies permanently and is replaced",
             Change::LostVolume => {
-                "a node starts again on an empty disk and replaces its former self"
+                "a node restarts on an empty disk and replaces its former identity"
             }
-            Change::Unmounted => "two nodes temporarily run without their volumes",
+            Change::UnmountedVolumes => "two nodes temporarily run without their volumes",
             Change::ShardRecovery => "a shard loses two of its three disks and is recovered",
-            Change::ZoneLost => "kill -9 of all nodes in a zone",
+            Change::ZoneLost => "all nodes in a zone are killed with SIGKILL",
             Change::AddressChange => "a node restarts with a different peer address",
         }
         .to_owned()
     }
 
     fn keeps_majority(&self) -> bool {
-        !matches!(self.change, Change::Unmounted | Change::ShardRecovery)
+        !matches!(
+            self.change,
+            Change::UnmountedVolumes | Change::ShardRecovery
+        )
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -304,48 +323,51 @@ impl Fault for MembershipChange {
                 self.nodes = Self::find_shard_majority(ctx).await?;
                 return Self::recover(ctx, &self.nodes).await;
             }
-            let k = ctx.random_node();
+            let node_number = ctx.random_node();
             self.nodes = match self.change {
                 Change::ZoneLost => {
                     let members = ctx.members.iter().copied();
-                    members.filter(|other| other % ZONES == k % ZONES).collect()
+                    members
+                        .filter(|other| other % ZONES == node_number % ZONES)
+                        .collect()
                 }
-                Change::Unmounted => Self::find_shard_majority(ctx).await?,
-                _ => vec![k],
+                Change::UnmountedVolumes => Self::find_shard_majority(ctx).await?,
+                _ => vec![node_number],
             };
-            let k = self.nodes[0];
+            let node_number = self.nodes[0];
             let status = ctx.cluster.admin()?.status().await?;
-            let id =
-                node_id(ctx, &status, k).context("the node is not registered in the cluster")?;
-            self.id = id.to_owned();
+            let id = node_id(ctx, &status, node_number)
+                .context("the node is not registered in the cluster")?;
+            self.old_node_id = id.to_owned();
             if self.change == Change::Remove {
-                ctx.cluster.record_fault(format!("node {k} leaves"));
-                return Self::set_node_state(ctx, k, NodeState::Leaving).await;
+                ctx.cluster
+                    .record_fault(format!("node {node_number} leaves"));
+                return Self::set_node_state(ctx, node_number, NodeState::Leaving).await;
             }
-            for k in &self.nodes {
-                ctx.cluster.kill(*k).await?;
-                if self.change == Change::Unmounted {
-                    let volume = Self::unmounted_path(ctx, *k);
-                    let node = ctx.cluster.local.node_mut(*k);
+            for node_number in &self.nodes {
+                ctx.cluster.kill(*node_number).await?;
+                if self.change == Change::UnmountedVolumes {
+                    let volume = Self::unmounted_path(ctx, *node_number);
+                    let node = ctx.cluster.local.node_mut(*node_number);
                     fs::rename(node.data_dir(), volume)?;
                     node.start()?;
                 }
             }
-            let node = ctx.cluster.local.node_mut(k);
+            let node = ctx.cluster.local.node_mut(node_number);
             match self.change {
-                Change::Replace => Self::set_node_state(ctx, k, NodeState::Lost).await,
+                Change::Replace => Self::set_node_state(ctx, node_number, NodeState::Lost).await,
                 Change::LostVolume => {
                     fs::remove_dir_all(node.data_dir())?;
                     Ok(node.start()?)
                 }
                 Change::AddressChange => {
                     let mut address = node.peer_address();
-                    // The second change restores the default address.
-                    let base_config = zone_config(k);
+                    // A second address change restores the default address.
+                    let base_config = zone_config(node_number);
                     if node.overrides_mut().toml == base_config {
                         address.set_port(address.port() + PORT_OFFSET);
                     }
-                    self.port = address.port();
+                    self.new_peer_port = address.port();
                     node.overrides_mut().toml =
                         format!("{base_config}[listen]\npeer = \"{address}\"\n");
                     Ok(node.start()?)
@@ -357,22 +379,22 @@ impl Fault for MembershipChange {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let (nodes, k) = (&self.nodes, self.nodes[0]);
+            let (nodes, node_number) = (&self.nodes, self.nodes[0]);
             if self.change == Change::ZoneLost {
                 let mut leaders = Vec::new();
                 for user in one_user_per_shard(ctx) {
-                    leaders.push(ctx.wait_other_leader(&user, nodes).await?);
+                    leaders.push(ctx.wait_for_other_leader(&user, nodes).await?);
                 }
                 return Ok(format!(
                     "nodes {nodes:?} are dead; nodes {leaders:?} lead the shards"
                 ));
             }
-            if self.change == Change::Unmounted {
-                for k in nodes {
-                    let node = ctx.cluster.local.node(*k);
+            if self.change == Change::UnmountedVolumes {
+                for node_number in nodes {
+                    let node = ctx.cluster.local.node(*node_number);
                     poll_until(
                         EFFECT_TIMEOUT,
-                        "a node with an empty disk waits",
+                        "the node with an empty disk to report that its old disk is needed",
                         async || {
                             let response = node.get("/readyz").await;
                             let is_waiting = response
@@ -393,36 +415,45 @@ impl Fault for MembershipChange {
                     "the disks of nodes {nodes:?} are lost; recoveries: {recoveries}"
                 ));
             }
-            poll_until(EFFECT_TIMEOUT, "the change takes effect", async || {
-                let Ok(status) = ctx.cluster.admin()?.status().await else {
-                    return Ok(None);
-                };
-                let current_id = node_id(ctx, &status, k);
-                let old_node = status.nodes.iter().find(|node| node.id == self.id);
-                let state = old_node.map(|node| node.state());
-                let announcement = "updated this node's record in the meta shard";
-                let effect = match self.change {
-                    Change::Join | Change::JoinAndLoseDisk => {
-                        current_id.map(|id| format!("node {k} joined the cluster as {id}"))
-                    }
-                    Change::LostVolume => current_id
-                        .filter(|id| *id != self.id)
-                        .map(|id| format!("node {k} rejoined the cluster as {id}")),
-                    Change::AddressChange => {
-                        let log = ctx.cluster.log(k)?;
-                        let log_line = log.lines().rev().find(|line| line.contains(announcement));
-                        log_line
-                            .filter(|line| line.contains(&self.port.to_string()))
-                            .map(|_| format!("the cluster knows node {k} at port {}", self.port))
-                    }
-                    _ => match state {
-                        Some(NodeState::Serving) => None,
-                        Some(state) => Some(format!("node {k} is {state:?}")),
-                        None => Some(format!("node {k} has already left")),
-                    },
-                };
-                Ok(effect)
-            })
+            poll_until(
+                EFFECT_TIMEOUT,
+                "the membership change to take effect",
+                async || {
+                    let Ok(status) = ctx.cluster.admin()?.status().await else {
+                        return Ok(None);
+                    };
+                    let current_id = node_id(ctx, &status, node_number);
+                    let old_node = status.nodes.iter().find(|node| node.id == self.old_node_id);
+                    let state = old_node.map(|node| node.state());
+                    let announcement = "updated this node's record in the meta shard";
+                    let effect = match self.change {
+                        Change::Join | Change::JoinAndLoseDisk => current_id
+                            .map(|id| format!("node {node_number} joined the cluster as {id}")),
+                        Change::LostVolume => current_id
+                            .filter(|id| *id != self.old_node_id)
+                            .map(|id| format!("node {node_number} rejoined the cluster as {id}")),
+                        Change::AddressChange => {
+                            let log = ctx.cluster.log(node_number)?;
+                            let log_line =
+                                log.lines().rev().find(|line| line.contains(announcement));
+                            log_line
+                                .filter(|line| line.contains(&self.new_peer_port.to_string()))
+                                .map(|_| {
+                                    format!(
+                                        "node {node_number} is registered with peer port {}",
+                                        self.new_peer_port
+                                    )
+                                })
+                        }
+                        _ => match state {
+                            Some(NodeState::Serving) => None,
+                            Some(state) => Some(format!("node {node_number} is {state:?}")),
+                            None => Some(format!("node {node_number} has already left")),
+                        },
+                    };
+                    Ok(effect)
+                },
+            )
             .await
         })
     }
@@ -440,10 +471,10 @@ impl Fault for MembershipChange {
                     let Ok(status) = ctx.cluster.admin()?.status().await else {
                         return Ok(false);
                     };
-                    let is_removed = status.nodes.iter().all(|node| node.id != self.id);
+                    let is_removed = status.nodes.iter().all(|node| node.id != self.old_node_id);
                     Ok(is_removed && status.moves.is_empty())
                 }
-                Change::Unmounted
+                Change::UnmountedVolumes
                 | Change::ShardRecovery
                 | Change::ZoneLost
                 | Change::AddressChange => Ok(true),
@@ -455,18 +486,18 @@ impl Fault for MembershipChange {
         Box::pin(async move {
             match self.change {
                 Change::Remove | Change::Replace => {
-                    let k = self.nodes[0];
-                    ctx.members.retain(|member| *member != k);
-                    if ctx.cluster.local.node_mut(k).is_running() {
-                        ctx.cluster.kill(k).await?;
+                    let node = self.nodes[0];
+                    ctx.members.retain(|member| *member != node);
+                    if ctx.cluster.local.node_mut(node).is_running() {
+                        ctx.cluster.kill(node).await?;
                     }
                     Ok(())
                 }
-                Change::Unmounted => {
-                    for k in &self.nodes {
-                        ctx.cluster.kill(*k).await?;
-                        let volume = Self::unmounted_path(ctx, *k);
-                        let directory = ctx.cluster.local.node(*k).data_dir();
+                Change::UnmountedVolumes => {
+                    for node in &self.nodes {
+                        ctx.cluster.kill(*node).await?;
+                        let volume = Self::unmounted_path(ctx, *node);
+                        let directory = ctx.cluster.local.node(*node).data_dir();
                         fs::remove_dir_all(&directory)?;
                         fs::rename(volume, directory)?;
                     }

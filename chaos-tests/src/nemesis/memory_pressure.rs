@@ -67,7 +67,7 @@ impl Fault for MemoryLimit {
         Box::pin(async move {
             self.node = ctx.random_leader().await?.0;
             let pid = ctx.cluster.local.node(self.node).pid();
-            let pid = pid.context("no process")?;
+            let pid = pid.context("the node is not running")?;
             ctx.cluster
                 .record_fault(format!("memory limit on node {}", self.node));
             let cgroup = sandbox::memory_cgroup_root().join(sandbox::cgroup_name());
@@ -87,7 +87,7 @@ impl Fault for MemoryLimit {
         Box::pin(async move {
             let limit_reached = poll_until(
                 EFFECT_TIMEOUT,
-                "the node reaches its memory limit",
+                "the node to reach its memory limit",
                 async || {
                     let hits = self.read_counter("memory.failcnt")?;
                     Ok((hits > 0).then_some(hits))
@@ -110,10 +110,12 @@ impl Fault for MemoryLimit {
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster
-                .record_fault(format!("no memory limit on node {}", self.node));
-            poll_until(EFFECT_TIMEOUT, "the memory limit is removed", async || {
-                Ok(self.remove_limit().ok())
-            })
+                .record_fault(format!("lifting the memory limit on node {}", self.node));
+            poll_until(
+                EFFECT_TIMEOUT,
+                "the memory limit to be removed",
+                async || Ok(self.remove_limit().ok()),
+            )
             .await?;
             ctx.start(&[self.node])
         })

@@ -1,8 +1,8 @@
-//! The nemesis: faults that are injected, verified to have an effect, and healed.
+//! The nemesis, which injects faults, verifies that they take effect, and heals them.
 //!
-//! No fault is ever skipped: it is an error if a fault has no effect or the hosts cannot inject it.
-//! Targets are chosen from the run's seed, so a seed reproduces a run as far as real processes
-//! allow.
+//! A fault is never skipped: it is an error if a fault has no effect or cannot be injected on these
+//! hosts. Targets are chosen using the run's seed, so a seed reproduces a run as closely as real
+//! processes allow.
 
 pub mod backup;
 pub mod bootstrap_kills;
@@ -14,7 +14,7 @@ pub mod disk_corruption;
 pub mod disk_stall;
 pub mod disk_wipe;
 pub mod group_flood;
-pub mod half_down;
+pub mod half_of_nodes_down;
 pub mod known_loss_cases;
 pub mod membership;
 pub mod memory_pressure;
@@ -34,7 +34,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-use crate::hosts::{Hosts, PACKET_BYTES, ProbeResult};
+use crate::hosts::{Hosts, PACKET_BYTES_MIN, ProbeResult};
 use crate::test_cluster::{TestCluster, poll_until};
 
 /// Timeout for a probe packet, whether the link is expected to be up or down.
@@ -44,7 +44,7 @@ const PROBE_PACKETS: usize = 10;
 pub(crate) const EFFECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for every shard to be fully replicated again.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Directory in which a node keeps its corrupt store until the rebuild completes.
+/// Directory where a node keeps its corrupt store until the rebuild completes.
 const QUARANTINE_DIR: &str = "store.damaged";
 /// Maximum number of times that `wait_healthy` restarts nodes that exited on their own.
 const RESTARTS_MAX: usize = 4;
@@ -61,8 +61,9 @@ pub struct FaultContext {
     /// Workload users, for looking up the leaders of their shards.
     pub users: Vec<String>,
     /// Nodes affected by an active fault. Other faults avoid them.
-    pub faulted: Vec<u16>,
-    /// Current cluster members. The nodes on other hosts have not joined yet or have left.
+    pub faulted_nodes: Vec<u16>,
+    /// Current cluster members. Nodes on the remaining hosts have either not joined yet or already
+    /// left.
     pub members: Vec<u16>,
     /// Replication factor.
     pub replicas: usize,
@@ -84,13 +85,13 @@ pub trait Fault {
         true
     }
 
-    /// Whether the cluster repairs the fault automatically once it detects it. Such a fault lasts
-    /// until the cluster is healthy, not for a fixed time.
+    /// Whether the cluster repairs the fault automatically once it detects it. A self-healing fault
+    /// lasts until the cluster is healthy, rather than for a fixed time.
     fn is_self_healing(&self) -> bool {
         false
     }
 
-    /// Returns the nodes that no other fault may target until this one is healed. Valid after
+    /// Returns the nodes that other faults must avoid until this fault is healed. Only valid after
     /// injection.
     fn targets(&self) -> Vec<u16> {
         Vec::new()
@@ -121,19 +122,19 @@ impl FaultContext {
 
     /// Returns the number of nodes that can be down while every shard keeps its majority.
     #[must_use]
-    pub fn minority(&self) -> u16 {
+    pub fn minority_size(&self) -> u16 {
         (self.replicas as u16 - 1) / 2
     }
 
-    /// Picks a random node that no other fault affects.
+    /// Picks a random node that is not affected by another fault.
     pub fn random_node(&mut self) -> u16 {
-        let candidates = self.members_except(&self.faulted);
+        let candidates = self.members_except(&self.faulted_nodes);
         candidates[self.rng.random_range(0..candidates.len())]
     }
 
-    /// Picks `count` distinct nodes that no other fault affects, in random order.
+    /// Picks `count` distinct nodes that are not affected by another fault, in random order.
     pub fn random_nodes(&mut self, count: u16) -> Vec<u16> {
-        let mut nodes = self.members_except(&self.faulted);
+        let mut nodes = self.members_except(&self.faulted_nodes);
         while nodes.len() > usize::from(count) {
             let index = self.rng.random_range(0..nodes.len());
             nodes.swap_remove(index);
@@ -152,7 +153,7 @@ impl FaultContext {
         nodes.retain(|node| *node != 1 && self.bad_disk_node.is_none_or(|bad| bad == *node));
         let node = nodes
             .pop()
-            .context("another fault affects the node with the corrupt disk")?;
+            .context("the node with the corrupt disk is affected by another fault")?;
         self.bad_disk_node = Some(node);
         Ok(node)
     }
@@ -164,7 +165,8 @@ impl FaultContext {
         members.filter(|node| !nodes.contains(node)).collect()
     }
 
-    /// Picks a shard leader that no other fault affects, and returns it with a user of that shard.
+    /// Picks a shard leader that is not affected by another fault, and returns it along with a user
+    /// on that shard.
     ///
     /// # Errors
     /// Fails if no such leader is found in time.
@@ -174,11 +176,11 @@ impl FaultContext {
         users.rotate_left(index);
         poll_until(
             EFFECT_TIMEOUT,
-            "a leader that no other fault affects",
+            "a leader that is not affected by another fault",
             async || {
                 for user in &users {
                     let leader = self.cluster.leader_of(user).await?;
-                    if !self.faulted.contains(&leader) {
+                    if !self.faulted_nodes.contains(&leader) {
                         return Ok(Some((leader, user.clone())));
                     }
                 }
@@ -194,11 +196,11 @@ impl FaultContext {
     /// Fails if the packets cannot be sent.
     pub async fn probe(&self, from: u16, to: u16) -> Result<ProbeResult> {
         self.hosts
-            .probe(from, to, PROBE_PACKETS, PACKET_BYTES, PROBE_TIMEOUT)
+            .probe(from, to, PROBE_PACKETS, PACKET_BYTES_MIN, PROBE_TIMEOUT)
             .await
     }
 
-    /// Verifies that no packet gets from one host to the other.
+    /// Verifies that all packets from one host to the other are dropped.
     ///
     /// # Errors
     /// Fails if a packet arrives.
@@ -206,14 +208,14 @@ impl FaultContext {
         let result = self.probe(from, to).await?;
         ensure!(
             result.all_lost(),
-            "the link from host {from} to host {to} is not cut: {} of {} packets arrived",
+            "the link from host {from} to host {to} should be down: {} of {} packets arrived",
             result.packets.len(),
             result.sent
         );
         Ok(())
     }
 
-    /// Verifies that every packet gets from one host to the other.
+    /// Verifies that all packets from one host to the other arrive.
     ///
     /// # Errors
     /// Fails if a packet is lost.
@@ -221,7 +223,7 @@ impl FaultContext {
         let result = self.probe(from, to).await?;
         ensure!(
             result.all_received(),
-            "the link from host {from} to host {to} is not whole: {} of {} packets arrived",
+            "the link from host {from} to host {to} should be up: {} of {} packets arrived",
             result.packets.len(),
             result.sent
         );
@@ -246,13 +248,13 @@ impl FaultContext {
     ///
     /// # Errors
     /// Fails if there is no such leader in time.
-    pub async fn wait_other_leader(&self, user: &str, excluded: &[u16]) -> Result<u16> {
+    pub async fn wait_for_other_leader(&self, user: &str, excluded: &[u16]) -> Result<u16> {
         let shard = self.cluster.shard_of(user);
         let description = format!("a leader of shard {shard} outside nodes {excluded:?}");
         poll_until(EFFECT_TIMEOUT, &description, async || {
-            for k in self.members_except(excluded) {
+            for node in self.members_except(excluded) {
                 // A node that has just joined the majority may not respond yet.
-                if let Ok(Some(leader)) = self.cluster.leader_seen_by(k, shard).await
+                if let Ok(Some(leader)) = self.cluster.leader_seen_by(node, shard).await
                     && !excluded.contains(&leader)
                 {
                     return Ok(Some(leader));
@@ -268,8 +270,8 @@ impl FaultContext {
     /// # Errors
     /// Fails if a process cannot be started.
     pub fn start(&mut self, nodes: &[u16]) -> Result<()> {
-        for k in nodes {
-            let node = self.cluster.local.node_mut(*k);
+        for node_number in nodes {
+            let node = self.cluster.local.node_mut(*node_number);
             if !node.is_running() {
                 node.start()
                     .context("failed to start a node after healing")?;
@@ -296,7 +298,8 @@ impl FaultContext {
                     .record_fault(format!("restarting nodes {stopped_nodes:?}, which exited"));
                 self.start(&stopped_nodes)?;
             }
-            let description = "every shard is fully replicated and no node has a corrupt store";
+            let description =
+                "every shard to be fully replicated and all corrupt stores to be rebuilt";
             let health_check = poll_until(HEALTHY_TIMEOUT, description, async || {
                 // A node may detect corruption and exit even after it has become ready.
                 if !self.stopped_nodes().is_empty() {
@@ -311,8 +314,8 @@ impl FaultContext {
     }
 
     async fn wait_ready(&mut self) -> Result<()> {
-        for k in &self.members {
-            self.cluster.local.node_mut(*k).wait_ready().await?;
+        for node in &self.members {
+            self.cluster.local.node_mut(*node).wait_ready().await?;
         }
         Ok(())
     }
@@ -320,7 +323,7 @@ impl FaultContext {
     /// Returns the cluster members that are not running.
     fn stopped_nodes(&mut self) -> Vec<u16> {
         let mut stopped = self.members.clone();
-        stopped.retain(|k| !self.cluster.local.node_mut(*k).is_running());
+        stopped.retain(|node| !self.cluster.local.node_mut(*node).is_running());
         stopped
     }
 
@@ -329,6 +332,6 @@ impl FaultContext {
         if nodes.any(|node| node.data_dir().join(QUARANTINE_DIR).exists()) {
             return Ok(false);
         }
-        self.cluster.has_replicas(self.replicas).await
+        self.cluster.is_fully_replicated(self.replicas).await
     }
 }

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use rand::Rng as _;
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::hosts::{CLIENTS, Delay, PACKET_BYTES};
+use crate::hosts::{CLIENT_HOST, Delay, PACKET_BYTES_MIN};
 
 /// Number of probe packets, enough to measure 1% loss.
 const LOSS_PACKETS: usize = 2_000;
 const LOSS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Size of the probe packets that measure bandwidth.
+/// Size of the probe packets that verify a bandwidth limit.
 const BANDWIDTH_PROBE_BYTES: usize = 1_000;
 /// Number of probe packets, enough for some to be reordered.
 const DELAY_PACKETS: usize = 100;
@@ -33,8 +33,8 @@ impl Fault for PacketLoss {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster.record_fault(self.description());
-            for k in 1..=ctx.nodes() {
-                ctx.hosts.set_packet_loss(k, self.percent).await?;
+            for node in 1..=ctx.nodes() {
+                ctx.hosts.set_packet_loss(node, self.percent).await?;
             }
             Ok(())
         })
@@ -48,9 +48,9 @@ impl Fault for PacketLoss {
                 let from = if to == 1 { 2 } else { 1 };
                 let result = ctx
                     .hosts
-                    .probe(from, to, LOSS_PACKETS, PACKET_BYTES, LOSS_PROBE_TIMEOUT)
+                    .probe(from, to, LOSS_PACKETS, PACKET_BYTES_MIN, LOSS_PROBE_TIMEOUT)
                     .await?;
-                let loss_percent = result.lost_percent();
+                let loss_percent = result.loss_percent();
                 ensure!(
                     loss_percent > expected / 3.0 && loss_percent < expected * 2.0 + 2.0,
                     "packet loss to host {to} is {loss_percent:.1}%, expected {expected}%"
@@ -82,9 +82,9 @@ impl Fault for PacketDelay {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster.record_fault(self.description());
-            for k in 1..=ctx.nodes() {
+            for node in 1..=ctx.nodes() {
                 let seed = ctx.rng.random();
-                ctx.hosts.delay(k, self.delay, seed).await?;
+                ctx.hosts.delay(node, self.delay, seed).await?;
             }
             Ok(())
         })
@@ -97,12 +97,18 @@ impl Fault for PacketDelay {
                 let from = if to == 1 { 2 } else { 1 };
                 let result = ctx
                     .hosts
-                    .probe(from, to, DELAY_PACKETS, PACKET_BYTES, DELAY_PROBE_TIMEOUT)
+                    .probe(
+                        from,
+                        to,
+                        DELAY_PACKETS,
+                        PACKET_BYTES_MIN,
+                        DELAY_PROBE_TIMEOUT,
+                    )
                     .await?;
                 let (Some(min_latency), Some(max_latency)) =
                     (result.min_latency(), result.max_latency())
                 else {
-                    anyhow::bail!("no probe packet arrived at host {to}");
+                    anyhow::bail!("no probe packets arrived at host {to}");
                 };
                 ensure!(
                     min_latency >= self.delay.min,
@@ -111,11 +117,11 @@ impl Fault for PacketDelay {
                 let spread = self.delay.max - self.delay.min;
                 ensure!(
                     max_latency >= self.delay.min + spread / 2,
-                    "no packet to host {to} took longer than {max_latency:?}"
+                    "the highest latency to host {to} was only {max_latency:?}"
                 );
                 ensure!(
                     spread.is_zero() || result.reordered_count() > 0,
-                    "no packet to host {to} was reordered"
+                    "no packets to host {to} were reordered"
                 );
                 evidence.push(format!(
                     "{min_latency:?} to {max_latency:?}, {} of {} reordered",
@@ -150,8 +156,10 @@ impl Fault for BandwidthLimit {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ctx.cluster.record_fault(self.description());
-            for k in 1..=ctx.nodes() {
-                ctx.hosts.limit_bandwidth(k, self.bits_per_second).await?;
+            for node in 1..=ctx.nodes() {
+                ctx.hosts
+                    .limit_bandwidth(node, self.bits_per_second)
+                    .await?;
             }
             Ok(())
         })
@@ -165,7 +173,7 @@ impl Fault for BandwidthLimit {
                 let result = ctx
                     .hosts
                     .probe(
-                        CLIENTS,
+                        CLIENT_HOST,
                         to,
                         LOSS_PACKETS,
                         BANDWIDTH_PROBE_BYTES,
@@ -174,13 +182,13 @@ impl Fault for BandwidthLimit {
                     .await?;
                 ensure!(
                     !result.all_received(),
-                    "the link to host {to} dropped none of {} probe packets",
+                    "the link to host {to} did not drop any of the {} probe packets",
                     result.sent
                 );
-                evidence.push(format!("{:.0}%", result.lost_percent()));
+                evidence.push(format!("{:.0}%", result.loss_percent()));
             }
             Ok(format!(
-                "dropped from a burst of probe packets: {}",
+                "packet loss during a probe burst: {}",
                 evidence.join(", ")
             ))
         })

@@ -11,13 +11,13 @@ use super::{Fault, FaultContext, FaultFuture};
 pub enum PartitionKind {
     /// A majority and a minority cannot reach each other.
     MajorityMinority,
-    /// A leader can neither reach nor be reached by any other node.
+    /// A leader is cut off from all other nodes in both directions.
     IsolateLeader,
     /// Packets from a leader to other nodes are dropped. Packets to the leader arrive.
-    OneWayOut,
+    DropOutbound,
     /// Packets from other nodes to a leader are dropped. Packets from the leader arrive.
-    OneWayIn,
-    /// Two halves cannot reach each other, but one node reaches both.
+    DropInbound,
+    /// Two halves of the cluster cannot reach each other, but one node can reach both.
     Bridge,
 }
 
@@ -27,7 +27,7 @@ pub struct Partition {
     kind: PartitionKind,
     /// Blocked links, as (from, to) pairs.
     blocked_links: Vec<(u16, u16)>,
-    /// The isolated leader, and a user whose shard it led.
+    /// The isolated leader, and a user on a shard that it led.
     isolated_leader: Option<(u16, String)>,
 }
 
@@ -47,9 +47,9 @@ impl Partition {
         match self.kind {
             PartitionKind::MajorityMinority => {
                 // Nodes affected by another fault go on the minority side.
-                let mut minority = ctx.faulted.clone();
-                minority.extend(ctx.random_nodes(ctx.minority()));
-                minority.truncate(ctx.minority().into());
+                let mut minority = ctx.faulted_nodes.clone();
+                minority.extend(ctx.random_nodes(ctx.minority_size()));
+                minority.truncate(ctx.minority_size().into());
                 let majority = ctx.members_except(&minority);
                 self.block_between(&minority, &majority);
             }
@@ -59,13 +59,15 @@ impl Partition {
                 let second_half = first_half.split_off(first_half.len() / 2);
                 self.block_between(&first_half, &second_half);
             }
-            PartitionKind::IsolateLeader | PartitionKind::OneWayIn | PartitionKind::OneWayOut => {
+            PartitionKind::IsolateLeader
+            | PartitionKind::DropInbound
+            | PartitionKind::DropOutbound => {
                 let (leader, user) = ctx.random_leader().await?;
                 for other in ctx.members_except(&[leader]) {
-                    if self.kind != PartitionKind::OneWayOut {
+                    if self.kind != PartitionKind::DropOutbound {
                         self.blocked_links.push((other, leader));
                     }
-                    if self.kind != PartitionKind::OneWayIn {
+                    if self.kind != PartitionKind::DropInbound {
                         self.blocked_links.push((leader, other));
                     }
                 }
@@ -104,7 +106,8 @@ impl Partition {
             }
         }
         Ok(format!(
-            "no probe packet crossed the {} blocked one-way links; all crossed the other links",
+            "probe packets were dropped on all {} blocked one-way links and delivered on all \
+             other links",
             self.blocked_links.len()
         ))
     }
@@ -115,9 +118,11 @@ impl Fault for Partition {
         match self.kind {
             PartitionKind::MajorityMinority => "partition into a majority and a minority",
             PartitionKind::IsolateLeader => "leader isolated from all other nodes",
-            PartitionKind::OneWayOut => "asymmetric partition: packets from a leader are dropped",
-            PartitionKind::OneWayIn => "asymmetric partition: packets to a leader are dropped",
-            PartitionKind::Bridge => "bridge: only one node reaches both sides",
+            PartitionKind::DropOutbound => {
+                "asymmetric partition: packets from a leader are dropped"
+            }
+            PartitionKind::DropInbound => "asymmetric partition: packets to a leader are dropped",
+            PartitionKind::Bridge => "bridge partition: only one node can reach both sides",
         }
         .to_owned()
     }
@@ -138,13 +143,13 @@ impl Fault for Partition {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let links = self.verify_links(ctx).await?;
+            let link_evidence = self.verify_links(ctx).await?;
             let Some((leader, user)) = &self.isolated_leader else {
-                return Ok(links);
+                return Ok(link_evidence);
             };
-            let new_leader = ctx.wait_other_leader(user, &[*leader]).await?;
+            let new_leader = ctx.wait_for_other_leader(user, &[*leader]).await?;
             Ok(format!(
-                "{links}; node {new_leader} took over a shard from node {leader}"
+                "{link_evidence}; node {new_leader} took over a shard from node {leader}"
             ))
         })
     }
@@ -202,7 +207,7 @@ impl Flapping {
 
 impl Fault for Flapping {
     fn description(&self) -> String {
-        "flapping links of a leader".to_owned()
+        "flapping links between a leader and the other nodes".to_owned()
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -273,7 +278,7 @@ impl Fault for ConnectionResets {
 
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            ensure!(self.connections > 0, "there was no connection to reset");
+            ensure!(self.connections > 0, "there were no connections to reset");
             Ok(format!("{} connections reset", self.connections))
         })
     }
@@ -287,7 +292,7 @@ impl Fault for ConnectionResets {
 
     fn heal<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            ensure!(self.connections > 0, "no connection was reset");
+            ensure!(self.connections > 0, "no connections were reset");
             Ok(())
         })
     }

@@ -10,7 +10,8 @@ use crate::history::Event;
 use crate::nemesis::EFFECT_TIMEOUT;
 use crate::test_cluster::poll_until;
 
-/// Maximum number of attempts to find a node that remains leader while its shards are looked up.
+/// Maximum number of attempts to find a node that does not lose leadership while its shards are
+/// being looked up.
 const LEADER_ATTEMPTS_MAX: usize = 20;
 /// Timeout for a node to drain and exit after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,10 +52,10 @@ impl Kill {
 impl Fault for Kill {
     fn description(&self) -> String {
         match self.target {
-            KillTarget::One => "kill -9 of a node",
-            KillTarget::Leader => "kill -9 of a leader",
-            KillTarget::Minority => "kill -9 of a minority",
-            KillTarget::All => "kill -9 of all nodes",
+            KillTarget::One => "a node is killed with SIGKILL",
+            KillTarget::Leader => "a leader is killed with SIGKILL",
+            KillTarget::Minority => "a minority of the nodes is killed with SIGKILL",
+            KillTarget::All => "all nodes are killed with SIGKILL",
         }
         .to_owned()
     }
@@ -76,21 +77,21 @@ impl Fault for Kill {
                     ctx.cluster.history.record(Event::LeaderKilled { shards });
                     vec![leader]
                 }
-                KillTarget::Minority => ctx.random_nodes(ctx.minority()),
+                KillTarget::Minority => ctx.random_nodes(ctx.minority_size()),
                 KillTarget::All => ctx.random_nodes(ctx.nodes()),
             };
             self.pids = self
                 .killed_nodes
                 .iter()
-                .filter_map(|k| ctx.cluster.local.node(*k).pid())
+                .filter_map(|node| ctx.cluster.local.node(*node).pid())
                 .collect();
             ctx.cluster
-                .record_fault(format!("kill -9 of nodes {:?}", self.killed_nodes));
+                .record_fault(format!("sending SIGKILL to nodes {:?}", self.killed_nodes));
             if self.target == KillTarget::All {
                 ctx.cluster.local.kill_all().await?;
             } else {
-                for k in &self.killed_nodes {
-                    ctx.cluster.local.node_mut(*k).kill().await?;
+                for node in &self.killed_nodes {
+                    ctx.cluster.local.node_mut(*node).kill().await?;
                 }
             }
             Ok(())
@@ -101,15 +102,15 @@ impl Fault for Kill {
         Box::pin(async move {
             ensure!(
                 self.pids.len() == self.killed_nodes.len(),
-                "not every killed node had a process"
+                "some of the killed nodes were not running"
             );
-            for (k, pid) in self.killed_nodes.iter().zip(&self.pids) {
+            for (node, pid) in self.killed_nodes.iter().zip(&self.pids) {
                 ensure!(
                     process_state(*pid)?.is_none(),
-                    "process {pid} of node {k} still exists"
+                    "process {pid} of node {node} still exists"
                 );
-                let response = ctx.cluster.local.node(*k).get("/healthz").await;
-                ensure!(response.is_err(), "node {k} still responds");
+                let response = ctx.cluster.local.node(*node).get("/healthz").await;
+                ensure!(response.is_err(), "node {node} is still responding");
             }
             Ok(format!("processes {:?} no longer exist", self.pids))
         })
@@ -140,7 +141,7 @@ impl Fault for PauseLeader {
         Box::pin(async move {
             let (leader, _) = ctx.random_leader().await?;
             ctx.cluster
-                .record_fault(format!("SIGSTOP to node {leader}"));
+                .record_fault(format!("sending SIGSTOP to node {leader}"));
             ctx.cluster.local.node(leader).pause()?;
             self.node = Some(leader);
             Ok(())
@@ -149,34 +150,42 @@ impl Fault for PauseLeader {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let k = self.node.context("no node is paused")?;
-            let pid = ctx.cluster.local.node(k).pid().context("no process")?;
-            let stopped = poll_until(EFFECT_TIMEOUT, "the process is stopped", async || {
-                Ok((process_state(pid)? == Some('T')).then_some(()))
-            });
+            let node = self.node.context("no node is paused")?;
+            let pid = ctx
+                .cluster
+                .local
+                .node(node)
+                .pid()
+                .context("the node is not running")?;
+            let stopped = poll_until(
+                EFFECT_TIMEOUT,
+                "the process to be stopped by SIGSTOP",
+                async || Ok((process_state(pid)? == Some('T')).then_some(())),
+            );
             stopped.await?;
             let mut leaders = Vec::new();
             for user in one_user_per_shard(ctx) {
-                leaders.push(ctx.wait_other_leader(&user, &[k]).await?);
+                leaders.push(ctx.wait_for_other_leader(&user, &[node]).await?);
             }
             Ok(format!(
-                "the process of node {k} is stopped (state T); nodes {leaders:?} lead the shards"
+                "the process of node {node} is stopped (state T); nodes {leaders:?} lead the shards"
             ))
         })
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let k = self.node.take().context("no node is paused")?;
-            ctx.cluster.record_fault(format!("SIGCONT to node {k}"));
-            ctx.cluster.local.node(k).resume()?;
+            let node = self.node.take().context("no node is paused")?;
+            ctx.cluster
+                .record_fault(format!("sending SIGCONT to node {node}"));
+            ctx.cluster.local.node(node).resume()?;
             Ok(())
         })
     }
 }
 
-/// Finds a node that leads shards with users, and returns it with those shards. Leadership may move
-/// during the lookup.
+/// Finds a node that leads at least one shard with workload users, and returns it along with those
+/// shards. Retries because leadership may move during the lookup.
 async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32>)> {
     for _ in 0..LEADER_ATTEMPTS_MAX {
         let (leader, _) = ctx.random_leader().await?;
@@ -190,7 +199,7 @@ async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32
             return Ok((leader, led_shards));
         }
     }
-    bail!("no node remained leader during the lookup")
+    bail!("leadership kept moving during the lookup")
 }
 
 /// Returns one user for each shard that has users.
@@ -211,21 +220,22 @@ pub struct RollingRestart {
 
 impl RollingRestart {
     async fn restart_next(&mut self, ctx: &mut FaultContext) -> Result<()> {
-        let Some(k) = self.remaining_nodes.pop() else {
+        let Some(node_number) = self.remaining_nodes.pop() else {
             return Ok(());
         };
-        ctx.cluster.record_fault(format!("SIGTERM to node {k}"));
-        let node = ctx.cluster.local.node_mut(k);
+        ctx.cluster
+            .record_fault(format!("sending SIGTERM to node {node_number}"));
+        let node = ctx.cluster.local.node_mut(node_number);
         let old_pid = node.pid();
         let status = node.terminate(DRAIN_TIMEOUT).await?;
         if !status.success() {
-            bail!("node {k} exited with an error after SIGTERM: {status}");
+            bail!("node {node_number} exited with an error after SIGTERM: {status}");
         }
-        ctx.cluster.restart(k).await?;
-        let new_pid = ctx.cluster.local.node(k).pid();
-        ensure!(old_pid != new_pid, "node {k} was not restarted");
+        ctx.cluster.restart(node_number).await?;
+        let new_pid = ctx.cluster.local.node(node_number).pid();
+        ensure!(old_pid != new_pid, "node {node_number} was not restarted");
         self.evidence
-            .push(format!("node {k} {old_pid:?} -> {new_pid:?}"));
+            .push(format!("node {node_number} {old_pid:?} -> {new_pid:?}"));
         Ok(())
     }
 }
@@ -280,7 +290,7 @@ fn process_state(pid: u32) -> Result<Option<char>> {
                 .and_then(|(_, rest)| rest.chars().next());
             state
                 .map(Some)
-                .context("/proc reports no state for the process")
+                .context("failed to parse the process state from /proc")
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),

@@ -1,6 +1,6 @@
-//! Slows down syncs on all nodes while a leader is killed.
+//! Slows down disk syncs on all nodes while a leader is killed.
 //!
-//! Votes are synced, so each election involves several slow syncs. A node built with the
+//! Votes are synced to disk, so each election involves several slow syncs. A node built with the
 //! `failpoints` feature reads the delay from a file on every sync
 //! (`roost_base::failpoints::sync_delay`).
 
@@ -27,8 +27,8 @@ const SYNC_COUNT_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
     set_delay(cluster, 0)?;
     let file = delay_file(cluster);
-    for k in 1..=cluster.local.nodes().len() as u16 {
-        let env = &mut cluster.local.node_mut(k).overrides_mut().env;
+    for node_number in 1..=cluster.local.nodes().len() as u16 {
+        let env = &mut cluster.local.node_mut(node_number).overrides_mut().env;
         env.insert("ROOST_FAILPOINT_SYNCS".into(), file.clone().into());
     }
     Ok(())
@@ -36,7 +36,7 @@ pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
 
 fn set_delay(cluster: &TestCluster, delay_ms: u64) -> Result<()> {
     // Replace the file atomically, because a node may be reading it.
-    let temp_file = delay_file(cluster).with_extension("draft");
+    let temp_file = delay_file(cluster).with_extension("tmp");
     fs::write(&temp_file, delay_ms.to_string())?;
     Ok(fs::rename(temp_file, delay_file(cluster))?)
 }
@@ -76,8 +76,8 @@ impl Fault for SlowSyncs {
             ctx.cluster
                 .record_fault(format!("each sync takes {DELAY_MS} ms longer"));
             set_delay(&ctx.cluster, DELAY_MS)?;
-            for k in 1..=ctx.nodes() {
-                wait_for_slow_syncs(ctx, k).await?;
+            for node_number in 1..=ctx.nodes() {
+                wait_for_slow_syncs(ctx, node_number).await?;
             }
             self.kill.inject(ctx).await
         })
@@ -88,11 +88,11 @@ impl Fault for SlowSyncs {
             let kill_evidence = self.kill.verify(ctx).await?;
             let dead_nodes = self.kill.targets();
             for user in &ctx.users {
-                ctx.wait_other_leader(user, &dead_nodes).await?;
+                ctx.wait_for_other_leader(user, &dead_nodes).await?;
             }
             Ok(format!(
-                "all nodes report syncs of over {DELAY_MS} ms; {kill_evidence}; other nodes took \
-                 over"
+                "all nodes report syncs slower than {DELAY_MS} ms; {kill_evidence}; other nodes \
+                 took over"
             ))
         })
     }
@@ -107,28 +107,30 @@ impl Fault for SlowSyncs {
 }
 
 /// Waits until the node's own metrics show slow syncs.
-async fn wait_for_slow_syncs(ctx: &FaultContext, k: u16) -> Result<()> {
-    let read = async || -> Result<(f64, f64)> {
+async fn wait_for_slow_syncs(ctx: &FaultContext, node_number: u16) -> Result<()> {
+    let read_metrics = async || -> Result<(f64, f64)> {
         let seconds = ctx
             .cluster
-            .metric(k, SYNC_SECONDS_METRIC)
+            .metric(node_number, SYNC_SECONDS_METRIC)
             .await?
             .unwrap_or_default();
         let syncs = ctx
             .cluster
-            .metric(k, SYNC_COUNT_METRIC)
+            .metric(node_number, SYNC_COUNT_METRIC)
             .await?
             .unwrap_or_default();
         Ok((seconds, syncs))
     };
-    let (seconds, syncs) = read().await?;
-    let description = format!("node {k} reports slow syncs");
+    let (seconds, syncs) = read_metrics().await?;
+    let description = format!("node {node_number} to report slow syncs");
     poll_until(EFFECT_TIMEOUT, &description, async || {
-        let (seconds_now, syncs_now) = read().await?;
+        let (seconds_now, syncs_now) = read_metrics().await?;
         let count = syncs_now - syncs;
         let is_slow = count >= 2.0 && (seconds_now - seconds) * 1_000.0 >= count * DELAY_MS as f64;
         Ok(is_slow.then_some(()))
     })
     .await
-    .context("the metrics show no slow syncs; was the node built with the `failpoints` feature?")
+    .context(
+        "the metrics do not show slow syncs; was the node built with the `failpoints` feature?",
+    )
 }

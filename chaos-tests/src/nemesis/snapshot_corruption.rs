@@ -1,5 +1,5 @@
-//! Corrupts snapshots in transit. TLS must close the connection so that no replica receives corrupt
-//! data, and the leader must resend the snapshots.
+//! Corrupts snapshots in transit. TLS must close the connection so that corrupt data never reaches
+//! a replica, and the leader must resend the snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ const CORRUPTIONS: usize = 3;
 /// downtime grows with each attempt until the node needs a snapshot.
 const DOWNTIME: Duration = Duration::from_secs(24);
 const ATTEMPTS_MAX: u32 = 4;
-/// Timeout for a snapshot to start after the node is ready. A ready node is almost caught up.
+/// Timeout for a snapshot transfer to start after the node is ready. It is short because a ready
+/// node has almost caught up.
 const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(3);
 const REJECTED_METRIC: &str = "roost_raft_rejected_snapshots_total";
 const INSTALLED_METRIC: &str = "roost_raft_installed_snapshots_total";
@@ -104,7 +105,7 @@ impl Fault for SnapshotCorruption {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let installed_count =
-                poll_until(EFFECT_TIMEOUT, "a snapshot is installed", async || {
+                poll_until(EFFECT_TIMEOUT, "a snapshot to be installed", async || {
                     let installed_count = ctx.cluster.metric(self.node, INSTALLED_METRIC).await;
                     Ok(installed_count.ok().flatten().filter(|count| *count > 0.0))
                 });

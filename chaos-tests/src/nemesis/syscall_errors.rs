@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::test_cluster::{list_files, with_timeout};
 
-/// The system calls that fail, and their error.
+/// The system calls to fail, and the error that they return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syscalls {
     /// Every sync, with `EIO`.
@@ -28,7 +28,7 @@ pub struct SyscallErrors {
 }
 
 impl SyscallErrors {
-    /// Creates a fault in which `syscalls` fail.
+    /// Creates a fault that makes `syscalls` fail.
     #[must_use]
     pub fn new(syscalls: Syscalls) -> Self {
         Self {
@@ -85,9 +85,11 @@ impl Fault for SyscallErrors {
         Box::pin(async move {
             self.node = ctx.random_leader().await?.0;
             let pid = ctx.cluster.local.node(self.node).pid();
-            let pid = pid.context("no process")?;
-            ctx.cluster
-                .record_fault(format!("{:?} fail on node {}", self.syscalls, self.node));
+            let pid = pid.context("the node is not running")?;
+            ctx.cluster.record_fault(format!(
+                "injecting errors into {:?} on node {}",
+                self.syscalls, self.node
+            ));
             let strace = self
                 .strace(ctx, pid)?
                 .stdin(Stdio::null())
@@ -105,7 +107,7 @@ impl Fault for SyscallErrors {
             let node = ctx.cluster.local.node_mut(self.node);
             let exit = with_timeout(
                 EFFECT_TIMEOUT,
-                "the exit of a node whose system calls fail",
+                "the node to exit after its system calls failed",
                 node.wait(),
             );
             let status = exit.await??;
@@ -113,7 +115,7 @@ impl Fault for SyscallErrors {
             ensure!(failed_calls > 0, "no system call failed");
             ensure!(
                 !status.success(),
-                "node {} ended with exit code 0 although its system calls failed",
+                "node {} exited with code 0 even though its system calls failed",
                 self.node
             );
             Ok(format!(
@@ -127,7 +129,7 @@ impl Fault for SyscallErrors {
         Box::pin(async move {
             if let Some(mut strace) = self.strace.take() {
                 // `strace` exits together with the traced process.
-                with_timeout(EFFECT_TIMEOUT, "the exit of strace", strace.wait()).await??;
+                with_timeout(EFFECT_TIMEOUT, "strace to exit", strace.wait()).await??;
             }
             fs::remove_file(self.trace_path(ctx))?;
             ctx.start(&[self.node])

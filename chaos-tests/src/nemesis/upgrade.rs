@@ -1,7 +1,7 @@
-//! Upgrades the cluster to the next feature level: upgrades, downgrades and upgrades the nodes
+//! Upgrades the cluster to the next feature level. The nodes are upgraded, downgraded and upgraded
 //! again, with kills and partitions in between.
 //!
-//! `ROOST_NEXT_BIN` is the path of the next version's binary, such as the example in
+//! `ROOST_NEXT_BIN` is the path of the next version's binary, such as one built from the example in
 //! `CONTRIBUTING.md`. If it is not set, the binary under test only pretends to support the next
 //! level.
 
@@ -46,7 +46,7 @@ enum Action {
 pub struct MixedVersions {
     remaining_actions: VecDeque<Action>,
     /// The active level before the upgrade.
-    level: u32,
+    initial_level: u32,
 }
 
 impl MixedVersions {
@@ -79,11 +79,11 @@ impl MixedVersions {
         ctx.cluster.record_fault(format!("{action:?}"));
         let roost = Cli::new(&ctx.cluster.local, ctx.cluster.directory())?;
         match action {
-            Action::Upgrade(k) => self.switch_version(ctx, k, true).await,
-            Action::Downgrade(k) => self.switch_version(ctx, k, false).await,
+            Action::Upgrade(node) => self.switch_version(ctx, node, true).await,
+            Action::Downgrade(node) => self.switch_version(ctx, node, false).await,
             Action::Disrupt => disrupt(ctx).await,
-            Action::FinishEarly(k) => {
-                let name = ctx.cluster.local.node(k).name();
+            Action::FinishEarly(node) => {
+                let name = ctx.cluster.local.node(node).name();
                 for (command, code) in
                     [("finish", cli_runner::REJECTED), ("status", cli_runner::OK)]
                 {
@@ -96,8 +96,8 @@ impl MixedVersions {
             Action::Finish => {
                 let status = ctx.cluster.admin()?.status().await?;
                 ensure!(
-                    status.active_level == self.level,
-                    "the active level increased on its own"
+                    status.active_level == self.initial_level,
+                    "the active level increased before the upgrade was finished"
                 );
                 roost
                     .run(&["upgrade", "finish"])
@@ -105,65 +105,82 @@ impl MixedVersions {
                     .expect(cli_runner::OK)?;
                 let active_level = ctx.cluster.admin()?.status().await?.active_level;
                 ensure!(
-                    active_level == self.level + 1,
-                    "the active level is {active_level}"
+                    active_level == self.initial_level + 1,
+                    "unexpected active level after the upgrade: {active_level}"
                 );
                 Ok(())
             }
-            Action::DowngradeLate(k) => {
-                restart(ctx, k, false).await?;
-                let exit = ctx.cluster.local.node_mut(k).wait();
-                with_timeout(EFFECT_TIMEOUT, "the old version exits", exit).await??;
-                let logs_reason = ctx.cluster.log(k)?.contains("run the newer version");
-                ensure!(logs_reason, "node {k} exited for a different reason");
-                select_binary(ctx, k, true);
-                ctx.cluster.restart(k).await
+            Action::DowngradeLate(node) => {
+                restart(ctx, node, false).await?;
+                let exit = ctx.cluster.local.node_mut(node).wait();
+                with_timeout(
+                    EFFECT_TIMEOUT,
+                    "the node running the old version to exit",
+                    exit,
+                )
+                .await??;
+                let has_logged_reason = ctx.cluster.log(node)?.contains("run the newer version");
+                ensure!(
+                    has_logged_reason,
+                    "node {node} exited for an unexpected reason"
+                );
+                select_binary(ctx, node, true);
+                ctx.cluster.restart(node).await
             }
         }
     }
 
     /// Restarts a node with the next or the current version, and waits until the cluster registers
     /// the change.
-    async fn switch_version(&self, ctx: &mut FaultContext, k: u16, is_next: bool) -> Result<()> {
-        restart(ctx, k, is_next).await?;
-        ctx.cluster.local.node_mut(k).wait_ready().await?;
+    async fn switch_version(
+        &self,
+        ctx: &mut FaultContext,
+        node_number: u16,
+        use_next_version: bool,
+    ) -> Result<()> {
+        restart(ctx, node_number, use_next_version).await?;
+        ctx.cluster.local.node_mut(node_number).wait_ready().await?;
         let (name, level) = (
-            ctx.cluster.local.node(k).name(),
-            self.level + u32::from(is_next),
+            ctx.cluster.local.node(node_number).name(),
+            self.initial_level + u32::from(use_next_version),
         );
-        poll_until(EFFECT_TIMEOUT, "a node announces its version", async || {
-            let nodes = ctx.cluster.admin()?.status().await?.nodes;
-            let is_announced = nodes
-                .iter()
-                .any(|node| node.name == name && node.feature_level == level);
-            Ok(is_announced.then_some(()))
-        })
+        poll_until(
+            EFFECT_TIMEOUT,
+            "the node to announce its version",
+            async || {
+                let nodes = ctx.cluster.admin()?.status().await?.nodes;
+                let is_announced = nodes
+                    .iter()
+                    .any(|node| node.name == name && node.feature_level == level);
+                Ok(is_announced.then_some(()))
+            },
+        )
         .await
     }
 }
 
-async fn restart(ctx: &mut FaultContext, k: u16, is_next: bool) -> Result<()> {
+async fn restart(ctx: &mut FaultContext, node: u16, use_next_version: bool) -> Result<()> {
     let status = ctx
         .cluster
         .local
-        .node_mut(k)
+        .node_mut(node)
         .terminate(DRAIN_TIMEOUT)
         .await?;
     ensure!(
         status.success(),
-        "node {k} exited with an error after SIGTERM: {status}"
+        "node {node} exited with an error after SIGTERM: {status}"
     );
-    select_binary(ctx, k, is_next);
-    ctx.start(&[k])
+    select_binary(ctx, node, use_next_version);
+    ctx.start(&[node])
 }
 
 /// Selects the binary for a node's next start.
-fn select_binary(ctx: &mut FaultContext, k: u16, is_next: bool) {
-    let overrides = ctx.cluster.local.node_mut(k).overrides_mut();
+fn select_binary(ctx: &mut FaultContext, node: u16, use_next_version: bool) {
+    let overrides = ctx.cluster.local.node_mut(node).overrides_mut();
     overrides.binary = env::var_os("ROOST_NEXT_BIN")
-        .filter(|_| is_next)
+        .filter(|_| use_next_version)
         .map(Into::into);
-    let simulate_next = if is_next && overrides.binary.is_none() {
+    let simulate_next = if use_next_version && overrides.binary.is_none() {
         "1"
     } else {
         ""
@@ -193,16 +210,16 @@ impl Fault for MixedVersions {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let was_never_upgraded = |k: &u16| {
+            let was_never_upgraded = |node: &u16| {
                 !ctx.cluster
-                    .log(*k)
+                    .log(*node)
                     .is_ok_and(|log| log.contains("run the newer version"))
             };
             ensure!(
                 ctx.members.iter().all(was_never_upgraded),
                 "a cluster can be upgraded only once"
             );
-            self.level = ctx.cluster.admin()?.status().await?.active_level;
+            self.initial_level = ctx.cluster.admin()?.status().await?.active_level;
             self.remaining_actions = Self::plan(ctx);
             self.run_next_step(ctx).await
         })

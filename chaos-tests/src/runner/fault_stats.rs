@@ -65,29 +65,29 @@ pub struct FaultStats {
     /// Name of the fault.
     pub fault: String,
     /// Whether every shard kept its majority.
-    pub majority: bool,
+    pub keeps_majority: bool,
     /// Evidence that the fault had an effect.
-    pub proof: String,
+    pub evidence: String,
     /// The interval from injection to recovery.
-    pub whole: Span,
+    pub total_span: Span,
     /// Whether the cluster repairs the fault automatically once it detects it.
     pub is_self_healing: bool,
-    /// The interval from verification to healing or, for a self-healing fault, from injection to
-    /// recovery.
-    pub lasted: Span,
-    /// Number of messages accepted during the fault. For a fault that takes down a majority, the
-    /// number of messages at risk instead: those accepted since the previous fault.
+    /// The interval during which the fault was active: from verification to healing or, for a
+    /// self-healing fault, from injection to recovery.
+    pub active_span: Span,
+    /// Number of messages accepted during the fault. For a fault that takes down a majority, this
+    /// is instead the number of messages at risk, that is, those accepted since the previous fault.
     pub accepted: u64,
     /// Entries delivered during the fault.
     pub delivered: u64,
     /// Time from healing (or injection, for a self-healing fault) until every node was ready.
     pub recovery_ms: u64,
-    /// Longest time between injection and recovery in which a shard with a majority did not respond
-    /// to a waiting client.
+    /// Longest period, between injection and recovery, during which a shard with a majority did not
+    /// respond to a waiting client.
     pub longest_unavailable_ms: u64,
-    /// Time from a leader kill until each of the leader's shards accepted a message sent after the
-    /// kill.
-    pub served_again_ms: Option<u64>,
+    /// Failover time: from killing a leader until each of its shards accepted a message that was
+    /// sent after the kill.
+    pub failover_ms: Option<u64>,
 }
 
 /// An interval in which a shard did not respond to a waiting client.
@@ -122,22 +122,22 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
         match &record.event {
             Event::FaultStarted {
                 fault,
-                majority,
+                keeps_majority,
                 is_self_healing,
             } => all_stats.push(FaultStats {
                 fault: fault.clone(),
-                majority: *majority,
+                keeps_majority: *keeps_majority,
                 is_self_healing: *is_self_healing,
-                proof: String::new(),
-                whole: Span {
+                evidence: String::new(),
+                total_span: Span {
                     from_us: at_us,
                     to_us: end,
                 },
-                lasted: Span {
+                active_span: Span {
                     from_us: if *is_self_healing { at_us } else { end },
                     to_us: end,
                 },
-                accepted: if *majority {
+                accepted: if *keeps_majority {
                     0
                 } else {
                     accepted_since_recovery
@@ -145,7 +145,7 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
                 delivered: 0,
                 recovery_ms: 0,
                 longest_unavailable_ms: 0,
-                served_again_ms: None,
+                failover_ms: None,
             }),
             event => {
                 let Some(stats) = all_stats.last_mut() else {
@@ -156,12 +156,12 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
         }
     }
     for (stats, ms) in failover_times(history, &all_stats) {
-        all_stats[stats].served_again_ms = Some(ms);
+        all_stats[stats].failover_ms = Some(ms);
     }
     for stats in &mut all_stats {
         let overlapping_outages = outages
             .iter()
-            .filter(|outage| outage.span.overlaps(&stats.whole));
+            .filter(|outage| outage.span.overlaps(&stats.total_span));
         stats.longest_unavailable_ms = overlapping_outages
             .map(|outage| outage.span.duration_ms())
             .max()
@@ -175,9 +175,9 @@ pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
 fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u64)> {
     let mut times = Vec::new();
     for (index, stats) in all_stats.iter().enumerate() {
-        let from = history.partition_point(|record| record.at_us < stats.whole.from_us);
+        let from = history.partition_point(|record| record.at_us < stats.total_span.from_us);
         let records_since = || history[from..].iter();
-        let kill = records_since().take_while(|record| record.at_us <= stats.whole.to_us);
+        let kill = records_since().take_while(|record| record.at_us <= stats.total_span.to_us);
         let kill = kill
             .enumerate()
             .find_map(|(offset, record)| match &record.event {
@@ -191,7 +191,7 @@ fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u
         let mut sent_after_kill = HashSet::new();
         for record in records_since().skip(offset) {
             match &record.event {
-                Event::Sent { client, to, id, .. } if is_timed(to) => {
+                Event::Sent { client, to, id, .. } if has_accurate_timestamps(to) => {
                     sent_after_kill.insert((*client, to.as_str(), id.as_str()));
                 }
                 Event::Accepted { client, to, id, .. }
@@ -211,23 +211,23 @@ fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u
 }
 
 fn record_event(stats: &mut FaultStats, event: &Event, at_us: u64, end: u64) {
-    let is_active = stats.lasted.from_us <= at_us && stats.lasted.to_us == end;
+    let is_active = stats.active_span.from_us <= at_us && stats.active_span.to_us == end;
     match event {
-        Event::FaultVerified { proof } => stats.proof.clone_from(proof),
-        Event::Recovered => stats.whole.to_us = at_us,
-        Event::Accepted { .. } if is_active && stats.majority => stats.accepted += 1,
+        Event::FaultVerified { evidence } => stats.evidence.clone_from(evidence),
+        Event::Recovered => stats.total_span.to_us = at_us,
+        Event::Accepted { .. } if is_active && stats.keeps_majority => stats.accepted += 1,
         Event::Delivered { .. } if is_active => stats.delivered += 1,
         _ => {}
     }
     match (event, stats.is_self_healing) {
-        (Event::FaultVerified { .. }, false) => stats.lasted.from_us = at_us,
-        (Event::FaultEnded, false) => stats.lasted.to_us = at_us,
+        (Event::FaultVerified { .. }, false) => stats.active_span.from_us = at_us,
+        (Event::FaultEnded, false) => stats.active_span.to_us = at_us,
         (Event::Recovered, false) => {
-            stats.recovery_ms = at_us.saturating_sub(stats.lasted.to_us) / 1000;
+            stats.recovery_ms = at_us.saturating_sub(stats.active_span.to_us) / 1000;
         }
         (Event::Recovered, true) => {
-            stats.lasted.to_us = at_us;
-            stats.recovery_ms = stats.lasted.duration_ms();
+            stats.active_span.to_us = at_us;
+            stats.recovery_ms = stats.active_span.duration_ms();
         }
         _ => {}
     }
@@ -242,7 +242,7 @@ pub struct FaultSummary {
     pub runs: usize,
     /// Messages accepted during the fault.
     pub accepted: u64,
-    /// Median, 99th percentile and maximum of each run's longest outage.
+    /// Median, 99th percentile and maximum of the longest outage in each run.
     pub unavailable_ms: [u64; 3],
     /// The longest recovery time.
     pub recovery_ms: u64,
@@ -288,12 +288,14 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
     for record in history {
         let at_us = record.at_us;
         match &record.event {
-            Event::Sent { to, .. } if is_timed(to) => {
+            Event::Sent { to, .. } if has_accurate_timestamps(to) => {
                 let shard = backlogs.entry(shard_of(to, shards)).or_default();
                 shard.since_us.get_or_insert(at_us);
                 shard.pending += 1;
             }
-            Event::Accepted { to, .. } | Event::Rejected { to, .. } if is_timed(to) => {
+            Event::Accepted { to, .. } | Event::Rejected { to, .. }
+                if has_accurate_timestamps(to) =>
+            {
                 let shard = shard_of(to, shards);
                 let state = backlogs.entry(shard).or_default();
                 if let Some(since_us) = state.since_us {
@@ -318,17 +320,17 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
             outages.push(Outage { shard, span });
         }
     }
-    let no_majority = majority_loss_spans(history);
+    let spans_without_majority = majority_loss_spans(history);
     let pieces = outages.into_iter().flat_map(|outage| {
-        let spans = outage.span.subtract(&no_majority);
+        let spans = outage.span.subtract(&spans_without_majority);
         spans.into_iter().map(move |span| Outage { span, ..outage })
     });
     pieces.collect()
 }
 
-/// Whether messages to this user are valid latency samples. Messages of the SDK workload are not,
-/// because its events are recorded late.
-pub(super) fn is_timed(to: &str) -> bool {
+/// Whether messages to this user have accurate timestamps and can serve as latency samples. The SDK
+/// workload's messages do not, because its events are recorded with a delay.
+pub(super) fn has_accurate_timestamps(to: &str) -> bool {
     !SdkWorkload::USERS.contains(&to)
 }
 
@@ -342,8 +344,8 @@ struct ShardBacklog {
 fn majority_loss_spans(history: &[Record]) -> Vec<Span> {
     let no_outages: &[Outage] = &[];
     let all_stats = per_fault(history, no_outages);
-    let lost_majority = all_stats.iter().filter(|stats| !stats.majority);
-    lost_majority.map(|stats| stats.whole).collect()
+    let lost_majority = all_stats.iter().filter(|stats| !stats.keeps_majority);
+    lost_majority.map(|stats| stats.total_span).collect()
 }
 
 #[cfg(test)]
@@ -375,17 +377,17 @@ mod tests {
         }
     }
 
-    fn fault_started(majority: bool) -> Event {
+    fn fault_started(keeps_majority: bool) -> Event {
         Event::FaultStarted {
             fault: "kill".to_owned(),
-            majority,
+            keeps_majority,
             is_self_healing: false,
         }
     }
 
     fn fault_verified() -> Event {
         Event::FaultVerified {
-            proof: "seen".to_owned(),
+            evidence: "seen".to_owned(),
         }
     }
 
@@ -419,16 +421,16 @@ mod tests {
         assert_eq!(longest_outage_ms(&idle_history), 1000);
         let pending_history = history([sent("a"), Event::Recovered, sent("b"), accepted("b")]);
         assert_eq!(longest_outage_ms(&pending_history), 3000);
-        let unanswered_history = history([sent("a"), Event::Recovered, Event::Recovered]);
-        assert_eq!(longest_outage_ms(&unanswered_history), 2000);
+        let no_response_history = history([sent("a"), Event::Recovered, Event::Recovered]);
+        assert_eq!(longest_outage_ms(&no_response_history), 2000);
     }
 
     #[test]
     fn outage_excludes_time_without_majority() {
-        let build_history = |majority| {
+        let build_history = |keeps_majority| {
             history([
                 sent("a"),
-                fault_started(majority),
+                fault_started(keeps_majority),
                 fault_verified(),
                 Event::FaultEnded,
                 Event::Recovered,
@@ -453,7 +455,7 @@ mod tests {
             accepted("b"),
             Event::Recovered,
         ]);
-        assert_eq!(per_fault(&history, &[])[0].served_again_ms, Some(3000));
+        assert_eq!(per_fault(&history, &[])[0].failover_ms, Some(3000));
     }
 
     #[test]
@@ -476,7 +478,7 @@ mod tests {
     fn self_healing_fault_lasts_until_recovery() {
         let corruption = Event::FaultStarted {
             fault: "corruption".to_owned(),
-            majority: true,
+            keeps_majority: true,
             is_self_healing: true,
         };
         let history = history([
@@ -514,8 +516,8 @@ mod tests {
         assert_eq!((all_stats[0].accepted, all_stats[0].recovery_ms), (1, 3000));
         assert_eq!(
             (
-                all_stats[0].whole.duration_ms(),
-                all_stats[0].lasted.duration_ms()
+                all_stats[0].total_span.duration_ms(),
+                all_stats[0].active_span.duration_ms()
             ),
             (8000, 3000)
         );

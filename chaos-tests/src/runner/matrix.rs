@@ -1,4 +1,5 @@
-//! The fault matrix: runs every fault until it has enough runs and enough accepted messages.
+//! The fault matrix, which repeats every fault until it has been run often enough and enough
+//! messages have been accepted under it.
 //!
 //! Each run appends a line to a file. The remaining work and the table in `docs/REFERENCE.md` are
 //! computed from that file alone.
@@ -12,16 +13,16 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Verdict;
-use super::catalog::{FAULTS, FaultSpec};
-use super::requirements::Requirements;
+use super::fault_catalog::{FAULTS, FaultSpec};
+use super::fault_requirements::Requirements;
 use super::scenario::Scenario;
 
 /// Minimum number of messages accepted under each fault.
 const ACCEPTED_MIN: u64 = 10_000;
 /// Minimum number of messages accepted across all runs.
 const TOTAL_ACCEPTED_MIN: u64 = 1_000_000;
-/// Minimum number of runs for faults that measure unavailability.
-const RUNS_MIN: &[(&str, usize)] = &[
+/// Minimum number of runs for the faults that are used to measure unavailability.
+const RUNS_MIN_BY_FAULT: &[(&str, usize)] = &[
     ("kill-leader", 200),
     ("isolate-leader", 50),
     ("one-way-out", 10),
@@ -64,13 +65,14 @@ pub struct FaultRecord {
     pub fault: String,
     /// Messages accepted during the fault.
     pub accepted: u64,
-    /// Longest time in which a shard with a majority did not respond to a waiting client.
+    /// Longest period during which a shard with a majority did not respond to a waiting client.
     pub unavailable_ms: u64,
     /// Time until the cluster was healthy again.
     pub recovery_ms: u64,
     /// Time from a leader kill until the leader's shards accepted messages again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub served_again_ms: Option<u64>,
+    #[serde(alias = "served_again_ms")]
+    pub failover_ms: Option<u64>,
 }
 
 impl Run {
@@ -95,7 +97,7 @@ impl Run {
                     accepted: stats.accepted,
                     unavailable_ms: stats.longest_unavailable_ms,
                     recovery_ms: stats.recovery_ms,
-                    served_again_ms: stats.served_again_ms,
+                    failover_ms: stats.failover_ms,
                 })
                 .collect(),
         }
@@ -133,8 +135,9 @@ pub fn append(file: &Path, run: &Run) -> Result<()> {
     Ok(handle.write_all(&line)?)
 }
 
-/// Returns the next scenario: the faults with the fewest accepted messages that can run on this
-/// machine and share a cluster. Returns `None` if the matrix is complete.
+/// Returns the next scenario to run. It consists of the faults with the fewest accepted messages,
+/// limited to those that can run on this machine and on the same cluster. Returns `None` if the
+/// matrix is complete.
 #[must_use]
 pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
     let totals = totals_by_fault(runs);
@@ -187,7 +190,9 @@ fn can_share_cluster(a: Requirements, b: Requirements) -> bool {
 }
 
 fn runs_min(spec: &FaultSpec) -> usize {
-    let entry = RUNS_MIN.iter().find(|(name, _)| *name == spec.name);
+    let entry = RUNS_MIN_BY_FAULT
+        .iter()
+        .find(|(name, _)| *name == spec.name);
     entry.map_or(1, |(_, runs)| *runs)
 }
 
@@ -217,8 +222,8 @@ fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
     totals
 }
 
-/// Formats a table with a row for every fault that has runs, in the order of [`FAULTS`], followed
-/// by the failed runs.
+/// Formats a table with a row for every fault that has been run, in the order of [`FAULTS`],
+/// followed by a list of the failed runs.
 #[must_use]
 pub fn format_table(runs: &[Run]) -> String {
     let mut table = String::from(
@@ -274,7 +279,7 @@ pub fn format_table(runs: &[Run]) -> String {
         runs.len()
     );
     let records = runs.iter().flat_map(|run| &run.faults);
-    let failovers = sorted(records.filter_map(|records| records.served_again_ms));
+    let failovers = sorted(records.filter_map(|records| records.failover_ms));
     if !failovers.is_empty() {
         table += &format!(
             "\nFailover time, from killing a leader until all its shards accepted a message sent \
@@ -337,7 +342,7 @@ mod tests {
                     accepted: *accepted,
                     unavailable_ms: *accepted,
                     recovery_ms: 1,
-                    served_again_ms: Some(*accepted),
+                    failover_ms: Some(*accepted),
                 })
                 .collect(),
         }

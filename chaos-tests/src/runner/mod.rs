@@ -1,17 +1,19 @@
-//! A chaos run: a cluster under load, a sequence of faults, a check of the history, and a verdict.
+//! A chaos run: starts a cluster under load, injects a sequence of faults, checks the history, and
+//! produces a verdict.
 //!
-//! Each fault lasts at least for its hold time. If a majority is up, it also lasts until enough
-//! messages have been accepted and delivered; the run fails if that does not happen in time. The
-//! cluster must recover from each fault before the next, so at most a minority of any shard is ever
-//! faulty. At the end, every device must have every message and every queue must be empty.
+//! Each fault lasts for at least its hold time. If a majority is up, the fault also continues until
+//! enough messages have been accepted and delivered; the run fails if that does not happen in time.
+//! The cluster must recover from each fault before the next one starts, so at most a minority of
+//! any shard's replicas is ever faulty. At the end, every device must have received every message
+//! and every queue must be empty.
 
-pub mod catalog;
-mod combinable;
+mod combinable_faults;
+pub mod fault_catalog;
+pub mod fault_requirements;
 pub mod fault_stats;
 pub mod matrix;
 mod participants;
 pub mod report;
-pub mod requirements;
 pub mod scenario;
 mod schedule;
 pub mod time_series;
@@ -22,11 +24,11 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use fault_requirements::Requirements;
 use participants::Participants;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 pub use report::Verdict;
-use requirements::Requirements;
 use roost_client::{Credentials, Incoming};
 use scenario::Scenario;
 use schedule::run_faults;
@@ -43,32 +45,33 @@ use crate::nemesis::{self, FaultContext};
 use crate::recording_client::RecordingClient;
 use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 use crate::workload::{
-    GroupWorkload, OfflineUsers, Reader, SignUpWorkload, Workload, WorkloadConfig,
+    GroupWorkload, OfflineUsers, ReadReceiptWorkload, SignUpWorkload, Workload, WorkloadConfig,
 };
 
 /// Minimum number of messages accepted during a fault.
 pub const LIVENESS_ACCEPTED_MIN: u64 = 1_000;
 /// Minimum number of entries delivered during a fault.
 pub const LIVENESS_DELIVERED_MIN: u64 = 100;
-/// Maximum time by which a fault may exceed its hold time to reach the liveness minimums.
+/// Maximum time that a fault may be extended beyond its hold time to reach the minimum numbers of
+/// accepted and delivered messages.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for nodes to become ready again, including copying a shard.
+/// Timeout for nodes to become ready again, including the time to copy a shard.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for every device to receive every message after the workload stops sending.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Idle time after which a device that waits for late copies goes offline.
+/// Idle time after which a device stops waiting for late copies and goes offline.
 const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Number of dedup entries per sending device and shard. The limit is high because one device fills
-/// a queue repeatedly.
+/// Maximum number of dedup entries per sending device and shard. The limit is high because one
+/// device fills a queue repeatedly.
 const SENDER_DEDUP_ENTRIES: usize = 100_000_000;
 const SHARDS: u32 = 8;
-const PIPELINE: usize = 48;
+const PIPELINE_DEPTH: usize = 48;
 /// Queue limit, low enough to be reached during a run.
-const QUEUE_ENTRIES: usize = 10_000;
-/// Queue limit for high-latency links, on which a sender fills its share of the queue one window
-/// per round trip.
-const WAN_QUEUE_ENTRIES: usize = 4_000;
+const QUEUE_ENTRIES_LIMIT: usize = 10_000;
+/// Lower queue limit for high-latency links, where a sender can send only one window of messages
+/// per round trip and so takes longer to fill its share of the queue.
+const WAN_QUEUE_ENTRIES_LIMIT: usize = 4_000;
 
 /// Options for a run.
 #[derive(Clone, Debug)]
@@ -86,7 +89,7 @@ pub struct Options {
     /// Total messages per second across all clients, or `None` for as many as the cluster accepts.
     pub rate: Option<f64>,
     /// Directory for the report.
-    pub out: PathBuf,
+    pub report_dir: PathBuf,
 }
 
 /// Runs the scenario.
@@ -135,10 +138,10 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         nemesis::disk::prepare(&cluster).await?;
     }
     if requirements.clocks {
-        (1..=nodes).try_for_each(|k| nemesis::clock_skew::prepare(&mut cluster, k))?;
+        (1..=nodes).try_for_each(|node| nemesis::clock_skew::prepare(&mut cluster, node))?;
     }
     if requirements.low_file_limit {
-        (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut cluster, k));
+        (1..=nodes).for_each(|node| nemesis::connection_flood::prepare(&mut cluster, node));
     }
     if requirements.slow_syncs {
         nemesis::slow_sync::prepare(&mut cluster)?;
@@ -151,8 +154,8 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     } else {
         cluster.local.start_all()?;
     }
-    for k in 1..=bootstrap_nodes {
-        cluster.local.node_mut(k).wait_ready().await?;
+    for node in 1..=bootstrap_nodes {
+        cluster.local.node_mut(node).wait_ready().await?;
     }
     let participants = participants::add_participants(&cluster, nodes, options.seed).await?;
     let mut ctx = FaultContext {
@@ -160,7 +163,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         hosts,
         rng: StdRng::seed_from_u64(options.seed),
         users: participants.users(),
-        faulted: Vec::new(),
+        faulted_nodes: Vec::new(),
         bad_disk_node: None,
         members: (1..=bootstrap_nodes).collect(),
         replicas: replicas as usize,
@@ -170,22 +173,22 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     evaluate(options, ctx, failure).await
 }
 
-fn queue_entries(requirements: Requirements) -> usize {
+fn queue_limit(requirements: Requirements) -> usize {
     if requirements.wan {
-        WAN_QUEUE_ENTRIES
+        WAN_QUEUE_ENTRIES_LIMIT
     } else {
-        QUEUE_ENTRIES
+        QUEUE_ENTRIES_LIMIT
     }
 }
 
-/// Returns the non-default settings: a low queue limit, frequent consistency checks, longer Raft
-/// timeouts for a WAN and, if `fast_compaction` is required, logs purged after 20 s and tables
-/// rewritten every 10 s.
+/// Returns the non-default settings: a low queue limit, frequent consistency checks, and longer
+/// Raft timeouts for a WAN. If `fast_compaction` is required, logs are also purged after 20 s and
+/// tables are rewritten every 10 s.
 fn settings(requirements: Requirements) -> String {
     let mut toml = format!(
         "[queue]\nentries_max = {}\nsender_ids_max = \
          {SENDER_DEDUP_ENTRIES}\n[raft]\nconsistency_check_interval_ms = 20000\n",
-        queue_entries(requirements)
+        queue_limit(requirements)
     );
     if requirements.wan {
         toml += "election_timeout_ms = 1500\n";
@@ -193,8 +196,8 @@ fn settings(requirements: Requirements) -> String {
     if requirements.fast_compaction {
         toml += "[storage]\npurge_deadline_ms = 60000\n";
     } else if requirements.membership {
-        // Nodes reconcile the placement of user files every ten seconds, and a leaving node waits
-        // for that.
+        // With this setting, nodes reconcile the placement of user files every ten seconds. A
+        // leaving node has to wait for that reconciliation.
         toml += "[storage]\npurge_deadline_ms = 600000\n";
     }
     if requirements.membership {
@@ -210,7 +213,7 @@ fn workload_config(options: &Options) -> WorkloadConfig {
     WorkloadConfig {
         seed: options.seed,
         messages: usize::MAX,
-        pipeline: PIPELINE,
+        pipeline_depth: PIPELINE_DEPTH,
         clients: usize::MAX,
         timeout: options.min_duration + per_fault * rounds + DRAIN_TIMEOUT,
     }
@@ -233,7 +236,7 @@ async fn run_workloads(
     let servers = ctx.cluster.servers();
     let config = workload_config(options);
     let time_limit = config.timeout;
-    let entries_max = queue_entries(options.scenario.requirements());
+    let entries_max = queue_limit(options.scenario.requirements());
     history.record(Event::QueueLimit {
         entries: entries_max as u64,
     });
@@ -247,16 +250,16 @@ async fn run_workloads(
     let offline_users = OfflineUsers {
         history: &history,
         servers: &servers,
-        writer: &participants.writer,
+        sender: &participants.writer,
         expiring_user: &participants.expiring_user,
         full_queue_user: &participants.full_queue_user,
         entries_max,
         timeout: time_limit,
     };
-    let reader = Reader {
+    let reader = ReadReceiptWorkload {
         history: &history,
         servers: &servers,
-        writer: &participants.writer,
+        sender: &participants.writer,
         reader: &participants.reader,
         timeout: time_limit,
     };
@@ -285,7 +288,12 @@ async fn run_workloads(
     let result = futures::try_join!(
         offline_users.run(stop_rx.clone()),
         reader.run(stop_rx.clone()),
-        async { xmpp_pair.run(stop_rx.clone()).await.context("XMPP") },
+        async {
+            xmpp_pair
+                .run(stop_rx.clone())
+                .await
+                .context("XMPP workload")
+        },
         async { group.run(stop_rx.clone()).await.context("group workload") },
         async {
             media
@@ -302,7 +310,7 @@ async fn run_workloads(
             .finish(DRAIN_TIMEOUT)
             .await
             .context("the workload failed")?;
-        bail!("the load ended too early");
+        bail!("the workload stopped unexpectedly");
     }
     let (_, _, xmpp_messages, group_messages, files, sdk_stats, ..) = result?;
     log_progress(&format!(
@@ -316,7 +324,7 @@ async fn run_workloads(
     // A client that is missing messages fails at the deadline. The history then shows what was
     // lost.
     let finish = workload.finish(DRAIN_TIMEOUT);
-    let totals = with_timeout(DRAIN_TIMEOUT * 2, "the end of the load", finish).await??;
+    let totals = with_timeout(DRAIN_TIMEOUT * 2, "the workload to finish", finish).await??;
     log_progress(&format!(
         "{} messages accepted, {} entries received",
         totals.accepted, totals.received
@@ -339,8 +347,9 @@ fn sign_up_workload<'a>(
     })
 }
 
-/// Waits until every queue is empty. A copy of a message sent by a user's other device may arrive
-/// after this device went offline, so workload devices reconnect to collect such copies.
+/// Waits until every queue is empty. When a user sends a message from one device, the copy for
+/// their other device may arrive after that device has gone offline, so workload devices reconnect
+/// to collect these copies.
 async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participants) -> Result<()> {
     let special_users = [
         &participants.full_queue_user,
@@ -353,7 +362,7 @@ async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participant
         .chunk_by(|previous, next| previous.user == next.user);
     for devices in users.chain(special_users) {
         let user = &devices[0].user;
-        let description = format!("the queue of {user} is empty");
+        let description = format!("the queue of {user} to drain");
         let is_empty = async || {
             if ctx.cluster.queued_entries(user).await? == 0 {
                 return Ok(Some(()));
@@ -373,15 +382,18 @@ async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participant
 /// Receives and acks the remaining copies for a device that already has every message.
 async fn drain_copies(ctx: &FaultContext, servers: &Servers, device: &Credentials) -> Result<()> {
     let client = RecordingClient::listen(&ctx.cluster.history, servers.options(device), None)?;
-    let mut last = None;
+    let mut last_cursor = None;
     while let Ok(Some(incoming)) = timeout(COPY_IDLE_TIMEOUT, client.next()).await {
         if matches!(incoming, Incoming::Delivery(_)) {
-            bail!("{} received a message again: {incoming:?}", device.user);
+            bail!("{} received a duplicate message: {incoming:?}", device.user);
         }
-        last = Some(incoming.cursor());
+        last_cursor = Some(incoming.cursor());
     }
-    if let Some(cursor) = last {
-        log_progress(&format!("copies arrived late for {}", device.user));
+    if let Some(cursor) = last_cursor {
+        log_progress(&format!(
+            "copies of sent messages arrived late for {}",
+            device.user
+        ));
         client.ack(cursor, DRAIN_TIMEOUT).await?;
     }
     client.close().await;

@@ -105,7 +105,7 @@ async fn add_media_users(cluster: &TestCluster, seed: u64) -> Result<MediaWorklo
 /// Adds two users whose only device logs in with a password.
 async fn add_xmpp_pair(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<XmppPair> {
     let Trust::File(certificate) = cluster.trust() else {
-        bail!("the nodes have no certificate");
+        bail!("the nodes do not have a TLS certificate");
     };
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let mut xmpp_accounts = Vec::new();
@@ -118,7 +118,7 @@ async fn add_xmpp_pair(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<X
         .try_into()
         .ok()
         .context("expected two users")?;
-    let nodes = (1..=nodes).map(|k| cluster.local.node(k).xmpps_address());
+    let nodes = (1..=nodes).map(|node| cluster.local.node(node).xmpps_address());
     Ok(XmppPair {
         nodes: nodes.collect(),
         certificate,

@@ -17,7 +17,8 @@ use crate::history::{ClientId, Device, Event, Record};
 /// Maximum number of violations in the report, and of related events shown for each violation.
 const VIOLATIONS_SHOWN: usize = 20;
 const CONTEXT_EVENTS: usize = 30;
-/// Maximum distance, in seqs, between a violation's entry and the other entries shown with it.
+/// Maximum distance, in seqs, between the entry involved in a violation and the other entries shown
+/// with it.
 const CONTEXT_SEQS: u64 = 3;
 /// Number of outages listed.
 const OUTAGES_SHOWN: usize = 10;
@@ -36,20 +37,21 @@ pub struct Verdict {
     pub accepted: u64,
     /// Messages that were accepted and then lost, or removed before every device received them.
     pub lost: usize,
-    /// Messages that a client received twice even though it retained its cursor.
+    /// Messages that a client received twice even though it kept its cursor.
     pub duplicated: usize,
     /// Messages that were out of order or missing from the middle of a sequence.
     pub reordered: usize,
     /// All other violations.
     pub other_violations: usize,
-    /// Longest time in which a shard with a majority did not respond to a waiting client.
+    /// Longest period during which a shard with a majority did not respond to a waiting client.
     pub longest_unavailable_ms: u64,
-    /// Other failures: insufficient traffic, no recovery, or a fault without effect.
+    /// Other failures, such as insufficient traffic, a cluster that did not recover, or a fault
+    /// that had no effect.
     pub failures: Vec<String>,
     /// The longest outages, in descending order.
-    pub windows: Vec<OutageWindow>,
+    pub longest_outages: Vec<OutageWindow>,
     /// Totals for each fault.
-    pub sums: Vec<FaultSummary>,
+    pub fault_summaries: Vec<FaultSummary>,
     /// Every run of every fault.
     #[serde(skip)]
     pub faults: Vec<FaultStats>,
@@ -65,7 +67,7 @@ pub struct OutageWindow {
     /// Start time, relative to the start of the history.
     pub at_ms: u64,
     /// Duration.
-    pub ms: u64,
+    pub duration_ms: u64,
 }
 
 /// Returns the longest outages.
@@ -75,11 +77,11 @@ fn longest_outages(outages: &[Outage]) -> Vec<OutageWindow> {
         .map(|outage| OutageWindow {
             shard: outage.shard,
             at_ms: outage.span.from_us / 1000,
-            ms: outage.span.duration_ms(),
+            duration_ms: outage.span.duration_ms(),
         })
-        .filter(|window| window.ms > 0)
+        .filter(|window| window.duration_ms > 0)
         .collect();
-    windows.sort_by_key(|window| std::cmp::Reverse(window.ms));
+    windows.sort_by_key(|window| std::cmp::Reverse(window.duration_ms));
     windows.truncate(OUTAGES_SHOWN);
     windows
 }
@@ -135,8 +137,8 @@ impl Verdict {
                 .max()
                 .unwrap_or(0),
             failures,
-            windows: longest_outages(outages),
-            sums: fault_stats::summarize(&faults),
+            longest_outages: longest_outages(outages),
+            fault_summaries: fault_stats::summarize(&faults),
             faults,
             violations,
         }
@@ -169,7 +171,7 @@ impl Verdict {
 }
 
 /// Writes `report.html` and `verdict.json`.
-pub(super) fn write(
+pub(super) fn write_report(
     directory: &Path,
     options: &Options,
     history: &[Record],
@@ -184,8 +186,8 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
     let mut page = String::from(
         "<!doctype html><meta charset=utf-8><title>Chaos</title><style>body{font:14px \
          sans-serif;max-width:1020px;margin:2em auto}td,th{text-align:right;padding:2px \
-         8px;border-bottom:1px solid \
-         #ddd}td:first-child,th:first-child,td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
+         8px;border-bottom:1px solid #ddd}td:first-child,th:first-child,\
+         td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
     );
     let (title, passed) = (&options.scenario.name, verdict.passed());
     let outcome = if passed { "passed" } else { "FAILED" };
@@ -193,7 +195,7 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
     write!(
         page,
         "<p>{} accepted, {} lost, {} duplicated, {} reordered, {} other violations; longest \
-         unavailable {} ms.</p>",
+         outage {} ms.</p>",
         verdict.accepted,
         verdict.lost,
         verdict.duplicated,
@@ -214,7 +216,7 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
         ("#393", seconds.iter().map(|s| s.delivered).collect()),
     ];
     page += &render_chart(&rates, &verdict.faults, seconds.len());
-    page += "<h2>From send to accepted, ms: median (blue), maximum (red)</h2>";
+    page += "<h2>Accept latency (ms): median (blue), maximum (red)</h2>";
     let latencies = [
         (
             "#c33",
@@ -227,14 +229,14 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
     ];
     page += &render_chart(&latencies, &verdict.faults, seconds.len());
     render_faults(&mut page, verdict)?;
-    page += "<h2>Longest times without a response from a shard with a \
-         majority</h2><table><tr><th>shard<th>at s<th>ms</tr>";
-    for window in &verdict.windows {
+    page += "<h2>Longest outages of shards that had a majority</h2>\
+         <table><tr><th>shard<th>start (s)<th>duration (ms)</tr>";
+    for window in &verdict.longest_outages {
         let at_seconds = window.at_ms as f64 / 1000.0;
         write!(
             page,
             "<tr><td>{}<td>{at_seconds:.1}<td>{}</tr>",
-            window.shard, window.ms
+            window.shard, window.duration_ms
         )?;
     }
     page += "</table><h2>Violations, and the events around them</h2>";
@@ -254,20 +256,20 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
 }
 
 fn render_faults(page: &mut String, verdict: &Verdict) -> Result<()> {
-    *page += "<h2>Faults</h2><table><tr><th>fault<th>at s<th>lasted ms<th>accepted<th>delivered\
-              <th>unavailable ms<th>recovery ms<th>proof</tr>";
+    *page += "<h2>Faults</h2><table><tr><th>fault<th>start (s)<th>duration (ms)<th>accepted\
+              <th>delivered<th>unavailable (ms)<th>recovery (ms)<th>evidence</tr>";
     for stats in &verdict.faults {
         write!(
             page,
             "<tr><td>{}<td>{}<td>{}<td>{}<td>{}<td>{}<td>{}<td>{}</tr>",
             stats.fault,
-            stats.whole.from_us / 1_000_000,
-            stats.lasted.duration_ms(),
+            stats.total_span.from_us / 1_000_000,
+            stats.active_span.duration_ms(),
             stats.accepted,
             stats.delivered,
             stats.longest_unavailable_ms,
             stats.recovery_ms,
-            escape_html(&stats.proof)
+            escape_html(&stats.evidence)
         )?;
     }
     *page += "</table>";
@@ -285,15 +287,15 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
     );
     for stats in faults {
         let (from, to) = (
-            stats.whole.from_us as f64 / 1e6,
-            stats.whole.to_us as f64 / 1e6,
+            stats.total_span.from_us as f64 / 1e6,
+            stats.total_span.to_us as f64 / 1e6,
         );
         svg += &format!(
             "<rect x='{:.1}' y='0' width='{:.1}' height='{CHART_HEIGHT}' \
              fill='{}'><title>{}</title></rect>",
             x(from),
             x(to - from).max(1.0),
-            if stats.majority { "#fed" } else { "#fbb" },
+            if stats.keeps_majority { "#fed" } else { "#fbb" },
             escape_html(&stats.fault)
         );
         let label_x = x(from) + 3.0;
@@ -410,8 +412,9 @@ mod tests {
     use crate::checker;
     use crate::history::{Digest, MessageRef};
 
-    /// The report shows only the events of the violating message, not those of another message with
-    /// the same id. Two devices send "a" to one recipient, and one of the messages is lost.
+    /// The report shows only the events of the message involved in the violation, not those of
+    /// another message with the same id. Two devices send "a" to one recipient, and one of the two
+    /// messages is lost.
     #[test]
     fn shows_only_events_related_to_violation() -> Result<()> {
         let device = |user: &str| Device {

@@ -1,7 +1,7 @@
 //! Scenarios: sets of faults that run on one cluster.
 
-use super::catalog::{FAULTS, FaultSpec};
-use super::requirements::{BASIC, Requirements};
+use super::fault_catalog::{FAULTS, FaultSpec};
+use super::fault_requirements::{BASIC, Requirements};
 
 /// Faults that run in sequence on one cluster.
 #[derive(Clone, Debug)]
@@ -32,14 +32,14 @@ impl Scenario {
     /// Returns the names of the faults that require root.
     #[must_use]
     pub fn faults_requiring_root(&self) -> Vec<&'static str> {
-        let needs_root = self.faults.iter().filter(|spec| spec.requirements.root);
-        needs_root.map(|spec| spec.name).collect()
+        let root_only_faults = self.faults.iter().filter(|spec| spec.requirements.root);
+        root_only_faults.map(|spec| spec.name).collect()
     }
 }
 
 /// The scenario in which users sign up.
 const ACCOUNTS: &str = "accounts";
-/// The scenario with every three-node fault, and its variant without the faults that require root.
+/// The scenario with every three-node fault, and a variant that omits the faults that require root.
 const SMOKE: &str = "smoke";
 const ROOTLESS: &str = "rootless";
 
@@ -81,7 +81,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "gate-partitions",
-        "50 isolated leaders, asymmetric partitions, stalling disks (with --rate 0 --hold 2)",
+        "50 leader isolations, asymmetric partitions and disk stalls (with --rate 0 --hold 2)",
         &[
             "isolate-leader*50",
             "one-way-out*10",
@@ -120,7 +120,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "disks",
-        "disks that lose power, fill up, hang, are slow or fail",
+        "disks that lose power, fill up, hang, slow down or fail",
         &[
             "power-one",
             "power-all",
@@ -166,8 +166,8 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "membership",
-        "the cluster grows from 3 to 5 to 7 nodes and shrinks back to 3; disks, a zone and \
-         addresses are lost",
+        "the cluster grows from 3 to 5 to 7 nodes and shrinks back to 3; disks and a zone are \
+         lost, and addresses change",
         &[
             "bootstrap-race",
             "join",
@@ -183,7 +183,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "wan",
-        "long round trips, with longer Raft timeouts",
+        "high round-trip latency, with longer Raft timeouts",
         &["jitter", "latency"],
     ),
 ];
@@ -265,7 +265,8 @@ mod tests {
         assert!(parse("no-such-thing").is_none());
         // The scenarios that `cargo xtask test` runs.
         let regular_faults = parse(
-            "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+membership",
+            "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+\
+             membership",
         )
         .map(|regular_faults| regular_faults.faults);
         let regular_faults = regular_faults.unwrap_or_default();

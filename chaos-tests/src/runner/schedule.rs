@@ -7,7 +7,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use super::catalog::FaultSpec;
+use super::fault_catalog::FaultSpec;
 use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, LIVENESS_TIMEOUT, Options, RECOVERY_TIMEOUT,
     log_progress,
@@ -17,7 +17,8 @@ use crate::nemesis::{Fault, FaultContext};
 use crate::test_cluster::{poll_until, with_timeout};
 use crate::workload::Workload;
 
-/// Maximum number of times that a self-healing fault is injected to reach the liveness minimums.
+/// Maximum number of times that a self-healing fault is injected to reach the minimum numbers of
+/// accepted and delivered messages.
 const INJECTIONS_MAX: usize = 10;
 /// Polling interval while a fault is active.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,18 +31,18 @@ pub(super) async fn run_faults(
     workload: &Workload,
 ) -> Result<()> {
     let deadline = Instant::now() + options.min_duration;
-    wait_quiet_period(workload).await?;
-    let mut number = 0;
+    wait_for_fault_free_progress(workload).await?;
+    let mut fault_number = 0;
     loop {
         for spec in &options.scenario.faults {
             // Reseed for each fault, because the number of random values that the previous fault
             // consumed depends on timing.
-            number += 1;
-            ctx.rng = StdRng::seed_from_u64(options.seed ^ (number << 32));
+            fault_number += 1;
+            ctx.rng = StdRng::seed_from_u64(options.seed ^ (fault_number << 32));
             run_fault(options, ctx, workload, *spec)
                 .await
                 .with_context(|| spec.name)?;
-            wait_quiet_period(workload).await?;
+            wait_for_fault_free_progress(workload).await?;
         }
         if Instant::now() >= deadline {
             return Ok(());
@@ -49,14 +50,14 @@ pub(super) async fn run_faults(
     }
 }
 
-/// Waits until the workload has made some progress without a fault.
-async fn wait_quiet_period(workload: &Workload) -> Result<()> {
+/// Waits until the workload has made some progress with no fault active.
+async fn wait_for_fault_free_progress(workload: &Workload) -> Result<()> {
     let baseline = workload.progress().accepted();
     poll_until(
         LIVENESS_TIMEOUT,
-        "messages accepted without a fault",
+        "messages to be accepted while no fault is active",
         async || {
-            ensure!(!workload.has_failed(), "the load ended too early");
+            ensure!(!workload.has_failed(), "the workload stopped unexpectedly");
             Ok((workload.progress().accepted() >= baseline + QUIET_PERIOD_MESSAGES).then_some(()))
         },
     )
@@ -93,7 +94,7 @@ async fn inject_and_heal(
     let record = |event| ctx.cluster.history.record(event);
     record(Event::FaultStarted {
         fault: spec.name.to_owned(),
-        majority: fault.keeps_majority(),
+        keeps_majority: fault.keeps_majority(),
         is_self_healing: fault.is_self_healing(),
     });
     log_progress(&format!("{}: {}", spec.name, fault.description()));
@@ -108,7 +109,7 @@ async fn inject_and_heal(
     log_progress(&format!("  verified: {evidence}"));
     ctx.cluster
         .history
-        .record(Event::FaultVerified { proof: evidence });
+        .record(Event::FaultVerified { evidence });
     let hold_result = if fault.is_self_healing() {
         // Do not hold a self-healing fault, because the time after the repair would count as time
         // under the fault.
@@ -123,7 +124,7 @@ async fn inject_and_heal(
     let start = Instant::now();
     with_timeout(
         RECOVERY_TIMEOUT,
-        "every node is ready and every shard is fully replicated",
+        "every node to be ready and every shard to be fully replicated",
         ctx.wait_healthy(),
     )
     .await??;
@@ -156,8 +157,8 @@ impl Traffic {
     }
 }
 
-/// Waits until the hold time has elapsed, the fault's steps are complete, and the minimum traffic
-/// is reached.
+/// Waits until the hold time has elapsed, the fault has completed its steps, and enough messages
+/// have been accepted and delivered.
 async fn hold_fault(
     options: &Options,
     ctx: &mut FaultContext,
@@ -168,20 +169,20 @@ async fn hold_fault(
     let baseline = Traffic::sample(workload);
     loop {
         let is_done = fault.advance(ctx).await?;
-        let now = Traffic::sample(workload);
-        let is_live = !fault.keeps_majority() || now.is_enough_since(baseline);
+        let current = Traffic::sample(workload);
+        let is_live = !fault.keeps_majority() || current.is_enough_since(baseline);
         if is_done && is_live && start.elapsed() >= options.hold {
             return Ok(());
         }
         if workload.has_failed() {
-            bail!("the load ended too early");
+            bail!("the workload stopped unexpectedly");
         }
         ensure!(
             start.elapsed() < options.hold + LIVENESS_TIMEOUT,
             "insufficient traffic: {} accepted and {} delivered in {:?}, expected at least \
              {LIVENESS_ACCEPTED_MIN} and {LIVENESS_DELIVERED_MIN}",
-            now.accepted - baseline.accepted,
-            now.delivered - baseline.delivered,
+            current.accepted - baseline.accepted,
+            current.delivered - baseline.delivered,
             start.elapsed()
         );
         sleep(POLL_INTERVAL).await;

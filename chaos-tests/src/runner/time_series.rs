@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::fault_stats::is_timed;
+use super::fault_stats::has_accurate_timestamps;
 use crate::history::{Event, Record};
 
 /// Returns the accepted messages, delivered entries and accept latency for each second.
@@ -17,7 +17,7 @@ pub fn per_second(history: &[Record]) -> Vec<Sample> {
             samples.resize(second + 1, Sample::default());
         }
         match &record.event {
-            Event::Sent { client, to, id, .. } if is_timed(to) => {
+            Event::Sent { client, to, id, .. } if has_accurate_timestamps(to) => {
                 send_times.insert((*client, to.as_str(), id.as_str()), record.at_us);
             }
             Event::Accepted { client, to, id, .. } => {

@@ -12,8 +12,8 @@ use crate::nemesis::{self, FaultContext};
 
 /// Longest allowed outage of a shard with a majority. Typical outages are far shorter.
 const UNAVAILABLE_MAX_MS: u64 = 30_000;
-/// Longest allowed outage under [`FAILOVER_FAULTS`], which only remove a leader: ten times the
-/// typical outage.
+/// Longest allowed outage under [`FAILOVER_FAULTS`], which only take out a leader. The limit is ten
+/// times the typical outage.
 const FAILOVER_UNAVAILABLE_MAX_MS: u64 = 10_000;
 const FAILOVER_FAULTS: [&str; 4] = ["kill-one", "kill-leader", "pause-leader", "isolate-leader"];
 /// Limit on the 99th percentile of the time until a dead leader's shards accept messages again
@@ -43,9 +43,9 @@ pub(super) async fn evaluate(
     let verdict = Verdict::new(options, &history, violations, all_stats, &outages, failures);
     // The joined names of several faults can be too long for a file name.
     let name: String = options.scenario.name.chars().take(NAME_MAX).collect();
-    let directory = options.out.join(format!("{name}-{}", options.seed));
+    let directory = options.report_dir.join(format!("{name}-{}", options.seed));
     std::fs::create_dir_all(&directory)?;
-    report::write(&directory, options, &history, &verdict)?;
+    report::write_report(&directory, options, &history, &verdict)?;
     log_progress(&format!(
         "report: {}",
         directory.join("report.html").display()
@@ -72,9 +72,9 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
         let injections = || all_stats.iter().filter(is_same_fault);
         let accepted: u64 = injections().map(|stats| stats.accepted).sum();
         let delivered: u64 = injections().map(|stats| stats.delivered).sum();
-        if stats.proof.is_empty() {
+        if stats.evidence.is_empty() {
             failures.push(format!("{name}: the fault's effect was not verified"));
-        } else if stats.majority
+        } else if stats.keeps_majority
             && (accepted < LIVENESS_ACCEPTED_MIN || delivered < LIVENESS_DELIVERED_MIN)
         {
             failures.push(format!(
@@ -88,7 +88,8 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
         };
         if stats.longest_unavailable_ms > outage_max_ms {
             failures.push(format!(
-                "a shard with a majority was unavailable for {} ms around {name}",
+                "a shard with a majority was unavailable for {} ms during {name} or the recovery \
+                 from it",
                 stats.longest_unavailable_ms
             ));
         }
@@ -96,10 +97,10 @@ fn check_liveness(all_stats: &[FaultStats]) -> Vec<String> {
     failures
 }
 
-/// Checks that the replicas' continuous consistency checks found no divergence.
+/// Checks that the replicas' periodic consistency checks did not detect any divergence.
 fn check_divergence(ctx: &FaultContext) -> Option<String> {
-    // A host whose node never ran has no log.
-    let mut logs = (1..=ctx.nodes()).filter_map(|k| ctx.cluster.log(k).ok());
+    // A host does not have a log if its node never ran.
+    let mut logs = (1..=ctx.nodes()).filter_map(|node| ctx.cluster.log(node).ok());
     logs.find_map(|log| {
         let line = log
             .lines()
@@ -112,7 +113,7 @@ fn check_divergence(ctx: &FaultContext) -> Option<String> {
 fn check_failover_time(all_stats: &[FaultStats]) -> Option<String> {
     let mut times: Vec<u64> = all_stats
         .iter()
-        .filter_map(|stats| stats.served_again_ms)
+        .filter_map(|stats| stats.failover_ms)
         .collect();
     times.sort_unstable();
     let p99_index = (times.len() * 99).div_ceil(100).checked_sub(1)?;

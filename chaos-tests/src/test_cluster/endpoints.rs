@@ -37,7 +37,7 @@ impl Servers {
     /// Panics if a node does not exist.
     #[must_use]
     pub fn only(&self, nodes: &[u16]) -> Self {
-        let urls = nodes.iter().map(|k| &self.urls[usize::from(k - 1)]);
+        let urls = nodes.iter().map(|node| &self.urls[usize::from(node - 1)]);
         Self {
             urls: urls.cloned().collect(),
             trust: self.trust.clone(),
@@ -66,7 +66,7 @@ impl Servers {
                 // Use the name in the certificate, regardless of the node's address.
                 Some(config.domain_name("127.0.0.1"))
             }
-            Trust::Verifier(_) => bail!("a test's certificate is in a file"),
+            Trust::Verifier(_) => bail!("custom verifiers are not supported"),
         };
         let endpoints = self.urls.iter().map(|url| {
             let endpoint = Endpoint::from_shared(url.clone())?;

@@ -7,26 +7,26 @@ use anyhow::{Context as _, Result};
 use super::TestCluster;
 
 impl TestCluster {
-    /// Returns the resident memory of node `k`, in KiB.
+    /// Returns a node's resident memory, in KiB.
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn memory_kib(&self, k: u16) -> Result<u64> {
-        self.read_status_kib(k, "VmRSS:")
+    pub fn memory_kib(&self, node: u16) -> Result<u64> {
+        self.read_status_kib(node, "VmRSS:")
     }
 
-    /// Returns the peak resident memory of node `k`'s process, in KiB.
+    /// Returns the peak resident memory of a node's process, in KiB.
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn peak_memory_kib(&self, k: u16) -> Result<u64> {
-        self.read_status_kib(k, "VmHWM:")
+    pub fn peak_memory_kib(&self, node: u16) -> Result<u64> {
+        self.read_status_kib(node, "VmHWM:")
     }
 
-    fn read_status_kib(&self, k: u16, key: &str) -> Result<u64> {
+    fn read_status_kib(&self, node: u16, key: &str) -> Result<u64> {
         let pid = self
             .local
-            .node(k)
+            .node(node)
             .pid()
             .context("the node is not running")?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

@@ -1,14 +1,14 @@
 //! A cluster under test, with everything that a test needs: the binary from `ROOST_BIN`, free
 //! ports, a directory, a history, accounts, and shard leader lookup.
 //!
-//! [`TestCluster::finish`] removes the directory with the node logs, data and history. Otherwise
-//! the directory is kept and its path is printed.
+//! [`TestCluster::finish`] removes the directory that holds the node logs, data and history. If it
+//! is not called or fails, the directory is kept and its path is printed.
 
 mod endpoints;
 mod memory_usage;
 mod secret_leaks;
 mod setup;
-mod shards;
+mod shard_lookup;
 
 use std::env;
 use std::fs::{self, File};
@@ -28,17 +28,17 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::endpoints::Servers;
 use self::secret_leaks::Secrets;
 pub use self::setup::Setup;
-pub use self::shards::shard_of;
+pub use self::shard_lookup::shard_of;
 use crate::checker;
 use crate::history::{Device, Event, History};
-use crate::peer_capture::KeyLog;
+use crate::peer_tls_decryption::KeyLog;
 
 /// Environment variable with the path of the binary under test.
 const BINARY_VARIABLE: &str = "ROOST_BIN";
 /// Timeout for a shard to elect a leader or a node to become ready again, on a busy machine.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// File that holds the TLS keys of peer connections.
-const KEY_LOG: &str = "keys";
+const KEY_LOG_FILE: &str = "keys";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of violations to print. The rest can be recomputed from the history.
 const VIOLATIONS_SHOWN: usize = 20;
@@ -76,7 +76,7 @@ impl TestCluster {
     pub fn prepare(setup: Setup, configure: impl FnOnce(Config) -> Config) -> Result<Self> {
         let lock = setup.exclusive.then(acquire_exclusive_lock).transpose()?;
         let directory = tempfile::Builder::new()
-            .prefix("roost-lab-")
+            .prefix("roost-test-")
             .tempdir()
             .context("failed to create a temporary directory")?;
         let mut config = Config::new(binary()?, directory.path().join("cluster"))
@@ -91,9 +91,9 @@ impl TestCluster {
             trust = Trust::File(tls_files.certificate);
         }
         let mut cluster = Cluster::prepare(configure(config))?;
-        let keys = directory.path().join(KEY_LOG);
-        for k in 1..=setup.nodes {
-            let env = &mut cluster.node_mut(k).overrides_mut().env;
+        let keys = directory.path().join(KEY_LOG_FILE);
+        for node in 1..=setup.nodes {
+            let env = &mut cluster.node_mut(node).overrides_mut().env;
             env.insert("SSLKEYLOGFILE".into(), keys.clone().into());
             // Disable the rate limits, because a few users generate the entire load.
             for limit in ["MESSAGES", "BYTES"] {
@@ -142,7 +142,7 @@ impl TestCluster {
     /// Returns the TLS key log for peer connections.
     #[must_use]
     pub fn key_log(&self) -> KeyLog {
-        KeyLog::new(self.directory().join(KEY_LOG))
+        KeyLog::new(self.directory().join(KEY_LOG_FILE))
     }
 
     /// Returns an admin client that may query any node.
@@ -196,10 +196,10 @@ impl TestCluster {
         self.servers().options(credentials)
     }
 
-    /// Returns options for a client that connects only to node `k`.
+    /// Returns options for a client that connects only to the given node.
     #[must_use]
-    pub fn client_options_via(&self, k: u16, credentials: &Credentials) -> Options {
-        self.servers().only(&[k]).options(credentials)
+    pub fn client_options_via(&self, node: u16, credentials: &Credentials) -> Options {
+        self.servers().only(&[node]).options(credentials)
     }
 
     /// Returns the number of entries in a user's queue, as reported by the cluster.
@@ -222,7 +222,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// Fails on timeout. The error reports the actual number of entries.
-    pub async fn wait_queued(&self, user: &str, expected: u64) -> Result<()> {
+    pub async fn wait_for_queue_length(&self, user: &str, expected: u64) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let entries = self.queued_entries(user).await?;
@@ -231,29 +231,31 @@ impl TestCluster {
             }
             ensure!(
                 Instant::now() < deadline,
-                "the queue holds {entries} entries, expected {expected}, after {RECOVERY_TIMEOUT:?}"
+                "the queue still has {entries} entries instead of {expected} after \
+                 {RECOVERY_TIMEOUT:?}"
             );
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the log of node `k`, across all restarts.
+    /// Returns a node's log, across all restarts.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn log(&self, k: u16) -> Result<String> {
-        let file = self.local.node(k).log_file();
+    pub fn log(&self, node: u16) -> Result<String> {
+        let file = self.local.node(node).log_file();
         let bytes =
             fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Returns a metric of node `k` summed over its labels, or `None` if the node has never set it.
+    /// Returns the value of a node's metric, summed across all labels, or `None` if the node has
+    /// never set it.
     ///
     /// # Errors
     /// Fails if the node does not respond.
-    pub async fn metric(&self, k: u16, name: &str) -> Result<Option<f64>> {
-        let metrics = self.local.node(k).get("/metrics").await?.body;
+    pub async fn metric(&self, node: u16, name: &str) -> Result<Option<f64>> {
+        let metrics = self.local.node(node).get("/metrics").await?.body;
         let samples = metrics.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
             let is_match = rest.starts_with([' ', '{']);
@@ -262,34 +264,34 @@ impl TestCluster {
         Ok(samples.reduce(|sum, sample| sum + sample))
     }
 
-    /// Returns an admin client that queries only node `k`.
+    /// Returns an admin client that queries only the given node.
     ///
     /// # Errors
     /// Fails if the cluster has not written its admin token.
-    pub fn admin_via(&self, k: u16) -> Result<Admin> {
-        let url = self.local.node(k).admin_url();
+    pub fn admin_via(&self, node: u16) -> Result<Admin> {
+        let url = self.local.node(node).admin_url();
         Ok(Admin::new(vec![url], &self.local.admin_token()?)?)
     }
 
-    /// Sends SIGKILL to node `k`.
+    /// Sends SIGKILL to a node.
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub async fn kill(&mut self, k: u16) -> Result<()> {
-        self.record_fault(format!("kill -9 node {k}"));
-        self.local.node_mut(k).kill().await?;
+    pub async fn kill(&mut self, node: u16) -> Result<()> {
+        self.record_fault(format!("killing node {node}"));
+        self.local.node_mut(node).kill().await?;
         Ok(())
     }
 
-    /// Restarts node `k` with its existing data and waits until it is ready.
+    /// Restarts a node with its existing data and waits until it is ready.
     ///
     /// # Errors
     /// Fails if the node does not become ready.
-    pub async fn restart(&mut self, k: u16) -> Result<()> {
-        let node = self.local.node_mut(k);
+    pub async fn restart(&mut self, node_number: u16) -> Result<()> {
+        let node = self.local.node_mut(node_number);
         node.start()?;
         node.wait_ready().await?;
-        self.record_fault(format!("node {k} is ready again"));
+        self.record_fault(format!("node {node_number} is ready again"));
         Ok(())
     }
 
@@ -303,7 +305,7 @@ impl TestCluster {
     /// Checks the history against the contract.
     ///
     /// # Errors
-    /// Fails if there are violations. The error reports their number and the first few.
+    /// Fails if there are violations. The error gives their count and lists the first few.
     pub fn check(&self) -> Result<()> {
         let violations = checker::check(&self.history.records()?);
         if violations.is_empty() {
@@ -315,31 +317,32 @@ impl TestCluster {
             .map(|violation| format!("  {violation}"))
             .collect();
         bail!(
-            "{} violations of the contract; the first are:\n{}",
+            "{} contract violations, starting with:\n{}",
             violations.len(),
             lines.join("\n")
         )
     }
 
-    /// Checks that no node leaks a user name, a key or the admin token in its log or metrics.
+    /// Checks that the nodes do not leak user names, keys or the admin token in their logs or
+    /// metrics.
     ///
     /// # Errors
-    /// Fails if a node does. The error names the node, and the files are kept.
+    /// Fails if a node leaks one of these. The error names the node, and the files are kept.
     async fn check_secrets(&self) -> Result<()> {
         let mut outputs = Vec::new();
         for node in self.local.nodes() {
             outputs.push(("log", node.number(), self.log(node.number())?));
-            // A killed node has no metrics.
+            // A killed node does not serve metrics.
             if let Ok(metrics) = node.get("/metrics").await {
                 outputs.push(("metrics", node.number(), metrics.body));
             }
         }
         let token = self.local.admin_token().ok();
-        for (source, k, text) in outputs {
+        for (source, node_number, text) in outputs {
             let token = token.as_ref().is_some_and(|token| text.contains(token));
             ensure!(
                 !token && !self.secrets.appear_in(&text),
-                "a user name or secret leaked into the {source} of node {k}"
+                "a user name or secret leaked into the {source} of node {node_number}"
             );
         }
         Ok(())
@@ -381,7 +384,7 @@ impl Drop for TestCluster {
 
 /// Acquires a machine-wide lock that is held until the file is closed.
 fn acquire_exclusive_lock() -> Result<File> {
-    let path = env::temp_dir().join("roost-lab-turn.lock");
+    let path = env::temp_dir().join("roost-test-exclusive.lock");
     let file = File::options()
         .create(true)
         .truncate(false)
@@ -433,13 +436,13 @@ pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
 pub fn binary() -> Result<PathBuf> {
     let path = env::var_os(BINARY_VARIABLE).map(PathBuf::from).ok_or_else(|| {
         anyhow!(
-            "{BINARY_VARIABLE} is not set: run `cargo xtask test`, or build the roost binary and \
-             set it to its path"
+            "{BINARY_VARIABLE} is not set; run `cargo xtask test`, or build the roost binary and \
+             set the variable to its path"
         )
     })?;
     ensure!(
         path.is_file(),
-        "{BINARY_VARIABLE} is {}, which is not a file: build the binary first",
+        "{BINARY_VARIABLE} points to {}, which is not a file; build the binary first",
         path.display()
     );
     Ok(path)
@@ -448,7 +451,7 @@ pub fn binary() -> Result<PathBuf> {
 /// Polls `probe` until it returns a value.
 ///
 /// # Errors
-/// Fails if `probe` fails or returns no value in time.
+/// Fails if `probe` fails or does not return a value in time.
 pub async fn poll_until<T>(
     timeout: Duration,
     description: &str,
@@ -461,7 +464,7 @@ pub async fn poll_until<T>(
         }
         ensure!(
             Instant::now() < deadline,
-            "{description}: timed out after {timeout:?}"
+            "timed out after {timeout:?} waiting for {description}"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -478,5 +481,5 @@ pub async fn with_timeout<T>(
 ) -> Result<T> {
     timeout(duration, future)
         .await
-        .map_err(|_| anyhow!("{description}: timed out after {duration:?}"))
+        .map_err(|_| anyhow!("timed out after {duration:?} waiting for {description}"))
 }

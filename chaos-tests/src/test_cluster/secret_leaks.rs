@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 
 use roost_client::Credentials;
 
-/// Account names, and keys in every format in which a node might print them.
+/// Account names, and keys in every format that a node might print.
 #[derive(Debug, Default)]
 pub(super) struct Secrets(Mutex<Vec<String>>);
 

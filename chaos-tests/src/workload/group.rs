@@ -77,7 +77,8 @@ impl GroupWorkload<'_> {
                 .iter()
                 .map(|client| self.send_until_stopped(client, &stop));
             let (sent, ()) = try_join(try_join_all(writers_done), self.toggle_guest(&stop)).await?;
-            // A sender does not receive its own message, so two members must send the marker.
+            // A sender does not receive its own message, so two members must send the end marker
+            // for it to reach everyone.
             for client in &clients[..2] {
                 self.send_one(client, END_MARKER).await?;
             }
@@ -133,7 +134,7 @@ impl GroupWorkload<'_> {
         Ok((message_ref.seq, response.id))
     }
 
-    /// Repeatedly adds and removes the guest, who ends up as a member.
+    /// Repeatedly adds and removes the guest. The guest is a member when this returns.
     async fn toggle_guest(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let mut is_member = false;
@@ -170,8 +171,8 @@ async fn listen(group: &Group, client: &Client, mut end_markers: usize) -> Resul
     let (mut entries, mut log) = (client.entries(), Log::default());
     while end_markers > 0 {
         let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
-        let incoming = incoming.context("a message of a group did not arrive")?;
-        let incoming = incoming.context("a client has stopped")?;
+        let incoming = incoming.context("a group message did not arrive in time")?;
+        let incoming = incoming.context("a client stopped unexpectedly")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(entry) | Incoming::Notice(entry) = incoming {
             end_markers -= usize::from(entry.envelope.body == END_MARKER);

@@ -1,5 +1,5 @@
-//! One user sends files and another downloads them. Every accepted message must resolve to the
-//! complete file, regardless of faults.
+//! One user sends files and another downloads them. For every accepted message, the complete file
+//! must be downloadable, regardless of faults.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::DELIVERY_TIMEOUT;
 use crate::test_cluster::Servers;
 
 /// Maximum file size, large enough to span several blocks and several requests.
-const BYTES_MAX: usize = 2 << 20;
+const FILE_BYTES_MAX: usize = 2 << 20;
 /// Delay between files.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum number of files for a run to be meaningful.
@@ -47,26 +47,26 @@ pub struct MediaWorkload {
 }
 
 impl MediaWorkload {
-    /// Sends until `stop` is set and waits for all downloads. Returns the number of files.
+    /// Sends files until `stop` is set, then waits for all downloads. Returns the number of files.
     ///
     /// # Errors
-    /// Fails if a file is lost, differs, or does not arrive in time.
+    /// Fails if a file is lost, is corrupted, or does not arrive in time.
     pub async fn run(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
         let directory = tempfile::tempdir()?;
-        let (sending, saving) = (
-            self.send(servers, directory.path(), stop),
-            self.save(servers, directory.path()),
+        let (send_task, download_task) = (
+            self.send_files(servers, directory.path(), stop),
+            self.download_files(servers, directory.path()),
         );
-        let (sent_count, saved_count) = futures::try_join!(sending, saving)?;
+        let (sent_count, downloaded_count) = futures::try_join!(send_task, download_task)?;
         ensure!(
-            sent_count == saved_count,
-            "only {saved_count} of {sent_count} files arrived"
+            sent_count == downloaded_count,
+            "only {downloaded_count} of {sent_count} files arrived"
         );
         ensure!(sent_count >= FILES_MIN, "only {sent_count} files were sent");
         Ok(sent_count)
     }
 
-    async fn send(
+    async fn send_files(
         &self,
         servers: &Servers,
         directory: &Path,
@@ -77,7 +77,7 @@ impl MediaWorkload {
         let mut rng = StdRng::seed_from_u64(self.seed);
         for sent_count in 1.. {
             let is_last = *stop.borrow();
-            let mut content = vec![0; rng.random_range(1..=BYTES_MAX)];
+            let mut content = vec![0; rng.random_range(1..=FILE_BYTES_MAX)];
             rng.fill_bytes(&mut content);
             std::fs::write(&path, content)?;
             let upload =
@@ -87,8 +87,8 @@ impl MediaWorkload {
                 file.caption = END_MARKER.to_owned();
             }
             let options = SendOptions::default().kind(Kind::File);
-            let sending = client.send(to, file.encode_to_vec(), options);
-            let response = timeout(DELIVERY_TIMEOUT, async { sending.await?.await }).await;
+            let request = client.send(to, file.encode_to_vec(), options);
+            let response = timeout(DELIVERY_TIMEOUT, async { request.await?.await }).await;
             let response = response.context("a message with a file was not accepted in time")??;
             ensure!(response.error.is_none(), "rejected: {:?}", response.error);
             if is_last {
@@ -103,18 +103,18 @@ impl MediaWorkload {
         bail!("too many files")
     }
 
-    async fn save(&self, servers: &Servers, directory: &Path) -> Result<u64> {
+    async fn download_files(&self, servers: &Servers, directory: &Path) -> Result<u64> {
         let options = servers.options(&self.receiver.device);
         let client = Client::connect(options.attach(AttachOptions::default()))?;
-        let (mut entries, mut saved_count) = (client.entries(), 0);
+        let (mut entries, mut downloaded_count) = (client.entries(), 0);
         loop {
             let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
-            let incoming = incoming.context("a client has stopped")?;
+            let incoming = incoming.context("a client stopped unexpectedly")?;
             let mut is_last = false;
             if let Incoming::Delivery(delivery) = &incoming {
-                let file =
-                    message_file(&delivery.envelope).context("the message contains no file")?;
+                let file = message_file(&delivery.envelope)
+                    .context("the message does not contain a file")?;
                 let from = &delivery.envelope.from;
                 let download = async || {
                     let account = &self.receiver.account;
@@ -124,14 +124,14 @@ impl MediaWorkload {
                 std::fs::remove_file(
                     path.context("failed to download the file of an accepted message")?,
                 )?;
-                saved_count += 1;
+                downloaded_count += 1;
                 is_last = file.caption == END_MARKER;
             }
             client.ack(incoming.cursor());
             if is_last {
                 client.acked(incoming.cursor()).await?;
                 client.close().await;
-                return Ok(saved_count);
+                return Ok(downloaded_count);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Seeded clients that behave like ordinary users. Every device sends pipelined messages to all
-//! other users through a series of clients. It receives while online, then goes offline, with or
-//! without retaining its cursor.
+//! other users through a series of clients. Each device also receives messages while online and
+//! then goes offline, either keeping or losing its cursor.
 //!
 //! The seed determines what each device does, but not how the devices interleave. [`run`] returns
 //! when every device has received everything accepted for its user, when a client fails, or at the
@@ -9,9 +9,9 @@
 //!
 //! [`Workload`] is the continuous variant: it runs until it is stopped, and some of its devices
 //! misbehave by resending messages, reading slowly, or crashing before they ack. Additional
-//! workloads cover expiry and full queues ([`OfflineUsers`]), read marks ([`Reader`]), sign-up and
-//! lost devices ([`SignUpWorkload`]), XMPP ([`XmppPair`]), groups ([`GroupWorkload`]), files
-//! ([`MediaWorkload`]) and the TypeScript SDK ([`SdkWorkload`]).
+//! workloads cover expiry and full queues ([`OfflineUsers`]), read marks ([`ReadReceiptWorkload`]),
+//! sign-up and lost devices ([`SignUpWorkload`]), XMPP ([`XmppPair`]), groups ([`GroupWorkload`]),
+//! files ([`MediaWorkload`]) and the TypeScript SDK ([`SdkWorkload`]).
 
 mod group;
 mod media;
@@ -34,7 +34,7 @@ pub use media::{MediaUser, MediaWorkload};
 pub use offline_users::OfflineUsers;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-pub use read_receipts::Reader;
+pub use read_receipts::ReadReceiptWorkload;
 use roost_client::Credentials;
 pub use sdk::SdkWorkload;
 pub use sign_up::SignUpWorkload;
@@ -58,7 +58,7 @@ pub struct WorkloadConfig {
     /// Number of messages that each device sends.
     pub messages: usize,
     /// Maximum number of messages in flight per device.
-    pub pipeline: usize,
+    pub pipeline_depth: usize,
     /// Number of successive clients that each device sends through.
     pub clients: usize,
     /// Timeout for the whole run.
@@ -194,7 +194,8 @@ async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Res
         let result = result.map_err(|error| anyhow!("a client task panicked: {error}"))?;
         match result.with_context(|| format!("seed {}", shared.config.seed)) {
             Ok(count) => received += count,
-            // The other devices must still record what they have not received.
+            // Keep waiting, so that the other devices can also be recorded as drained and the
+            // checker can report what they missed.
             Err(error) if shared.time_left().is_zero() => drop(deadline_error.get_or_insert(error)),
             // The first failure aborts the run, because the other devices would wait forever for
             // the failed client's messages.

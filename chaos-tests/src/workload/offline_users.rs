@@ -17,19 +17,19 @@ use crate::test_cluster::Servers;
 /// Number of expiring messages, and their TTL.
 const EXPIRING_MESSAGES: usize = 20;
 const EXPIRING_TTL: Duration = Duration::from_secs(2);
-/// Number of messages sent beyond a sender's share, which is between one half and five eighths of
-/// the queue.
+/// Number of messages sent in excess of a sender's share of the queue. The share is between 1/2 and
+/// 5/8 of the queue limit.
 const EXCESS_MESSAGES: usize = 50;
 /// Delay before a queue is refilled.
 const REFILL_DELAY: Duration = Duration::from_secs(60);
 /// Number of entries between acks.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 /// Maximum number of messages in flight.
-const PIPELINE: usize = 500;
+const PIPELINE_DEPTH: usize = 500;
 /// Idle time after which no more entries are expected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Two offline users and a sender who writes to them.
+/// Two offline users, and a third user who sends messages to them.
 #[derive(Debug)]
 pub struct OfflineUsers<'a> {
     /// The history that the clients record to.
@@ -37,21 +37,21 @@ pub struct OfflineUsers<'a> {
     /// The nodes.
     pub servers: &'a Servers,
     /// The sender.
-    pub writer: &'a Credentials,
+    pub sender: &'a Credentials,
     /// The user whose messages expire.
     pub expiring_user: &'a Credentials,
-    /// The user in whose queue the sender exhausts its share.
+    /// The user whose queue is filled until the sender's share is exhausted.
     pub full_queue_user: &'a Credentials,
     /// Queue limit, in entries.
     pub entries_max: usize,
-    /// Timeout for each wait.
+    /// Timeout for each step.
     pub timeout: Duration,
 }
 
 impl OfflineUsers<'_> {
-    /// Until `stop` is set, repeatedly fills the sender's share of one user's queue, and lets
-    /// messages in the other user's queue expire and waits for the expiry receipts. Finally, both
-    /// users come online and receive the remaining messages.
+    /// Runs two loops until `stop` is set. One repeatedly fills the sender's share of the first
+    /// user's queue. The other sends messages that expire in the second user's queue, and waits for
+    /// the expiry receipts. At the end, both users come online and receive the remaining messages.
     ///
     /// # Errors
     /// Fails if a response is wrong or does not arrive in time.
@@ -60,12 +60,12 @@ impl OfflineUsers<'_> {
             async {
                 self.run_full_queue(stop.clone())
                     .await
-                    .context("the user with the full queue")
+                    .context("full-queue workload")
             },
             async {
                 self.run_expiry(stop.clone())
                     .await
-                    .context("the user whose messages expire")
+                    .context("expiry workload")
             }
         )?;
         Ok(())
@@ -74,41 +74,42 @@ impl OfflineUsers<'_> {
     async fn run_full_queue(&self, mut stop: watch::Receiver<bool>) -> Result<()> {
         let mut round = 0;
         while !*stop.borrow() {
-            let writer = self.connect_writer()?;
-            let accepted = self.fill(&writer, round).await?;
-            writer.close().await;
+            let sender = self.connect_sender()?;
+            let accepted = self.fill_queue(&sender, round).await?;
+            sender.close().await;
             self.drain(self.full_queue_user, accepted).await?;
             round += 1;
-            // The sender of `stop` outlives this wait.
+            // The sending half of the `stop` channel outlives this wait, so the result can be
+            // ignored.
             let _ = timeout(REFILL_DELAY, stop.wait_for(|stop| *stop)).await;
         }
         Ok(())
     }
 
     async fn run_expiry(&self, stop: watch::Receiver<bool>) -> Result<()> {
-        let writer = self.connect_writer()?;
+        let sender = self.connect_sender()?;
         let mut round = 0;
         while !*stop.borrow() {
-            self.expire(&writer, round).await?;
+            self.send_and_wait_for_expiry(&sender, round).await?;
             round += 1;
         }
-        writer.record_settled();
-        writer.close().await;
+        sender.record_settled();
+        sender.close().await;
         self.drain(self.expiring_user, 0).await
     }
 
-    fn connect_writer(&self) -> Result<RecordingClient> {
-        let options = self.servers.options(self.writer);
+    fn connect_sender(&self) -> Result<RecordingClient> {
+        let options = self.servers.options(self.sender);
         RecordingClient::connect(self.history, options.watch())
     }
 
-    async fn fill(&self, writer: &RecordingClient, round: usize) -> Result<usize> {
+    async fn fill_queue(&self, sender: &RecordingClient, round: usize) -> Result<usize> {
         let (mut pending, mut responses) = (FuturesUnordered::new(), Vec::new());
         for number in 0..self.entries_max * 5 / 8 + EXCESS_MESSAGES {
             let id = format!("full-{round}-{number}");
-            let submission = writer.send(&self.full_queue_user.user, &id, vec![1; 32], None);
-            pending.push(writer.wait_response(submission.await?, self.timeout));
-            if pending.len() >= PIPELINE {
+            let submission = sender.send(&self.full_queue_user.user, &id, vec![1; 32], None);
+            pending.push(sender.wait_for_response(submission.await?, self.timeout));
+            if pending.len() >= PIPELINE_DEPTH {
                 responses.extend(pending.next().await.transpose()?);
             }
         }
@@ -131,19 +132,19 @@ impl OfflineUsers<'_> {
         Ok(accepted)
     }
 
-    async fn expire(&self, writer: &RecordingClient, round: usize) -> Result<()> {
+    async fn send_and_wait_for_expiry(&self, sender: &RecordingClient, round: usize) -> Result<()> {
         let mut responses = Vec::new();
         for number in 0..EXPIRING_MESSAGES {
             let id = format!("expiring-{round}-{number}");
             let ttl = Some(EXPIRING_TTL);
-            let submission = writer
+            let submission = sender
                 .send(&self.expiring_user.user, &id, vec![2; 32], ttl)
                 .await?;
-            responses.push(writer.wait_response(submission, self.timeout).await?);
+            responses.push(sender.wait_for_response(submission, self.timeout).await?);
         }
         for response in &responses {
-            let receipt = writer
-                .wait_status(response, Status::Expired, self.timeout)
+            let receipt = sender
+                .wait_for_status(response, Status::Expired, self.timeout)
                 .await?;
             ensure!(
                 receipt.status == Status::Expired,
@@ -158,10 +159,10 @@ impl OfflineUsers<'_> {
     /// Receives and acks everything in the queue.
     async fn drain(&self, device: &Credentials, expected: usize) -> Result<()> {
         let listener = RecordingClient::listen(self.history, self.servers.options(device), None)?;
-        let (mut received, mut last) = (0, None::<Cursor>);
+        let (mut received, mut last_cursor) = (0, None::<Cursor>);
         loop {
-            // An expired range may be reported in any number of pieces, so only an idle period
-            // shows that it is complete.
+            // An expired range may be reported in any number of pieces, so an idle period is the
+            // only sign that all of them have arrived.
             let max_wait = if received < expected {
                 DELIVERY_TIMEOUT
             } else {
@@ -171,13 +172,13 @@ impl OfflineUsers<'_> {
                 break;
             };
             received += usize::from(matches!(incoming, Incoming::Delivery(_)));
-            last = Some(incoming.cursor());
+            last_cursor = Some(incoming.cursor());
             if received.is_multiple_of(ACK_INTERVAL_ENTRIES) {
                 listener.ack_no_wait(incoming.cursor());
             }
         }
-        if let Some(last) = last {
-            listener.ack(last, self.timeout).await?;
+        if let Some(last_cursor) = last_cursor {
+            listener.ack(last_cursor, self.timeout).await?;
         }
         listener.close().await;
         record_drained(self.history, device);

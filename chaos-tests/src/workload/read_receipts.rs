@@ -15,22 +15,23 @@ use crate::test_cluster::Servers;
 /// Delay between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends one message at a time. Each message is read before the next is sent.
+/// A workload that sends one message at a time. Each message is marked as read before the next is
+/// sent.
 #[derive(Debug)]
-pub struct Reader<'a> {
+pub struct ReadReceiptWorkload<'a> {
     /// The history that the clients record to.
     pub history: &'a History,
     /// The nodes.
     pub servers: &'a Servers,
     /// The sender.
-    pub writer: &'a Credentials,
-    /// The user who reads.
+    pub sender: &'a Credentials,
+    /// The recipient, who marks the messages as read.
     pub reader: &'a Credentials,
     /// Timeout for each step.
     pub timeout: Duration,
 }
 
-impl Reader<'_> {
+impl ReadReceiptWorkload<'_> {
     async fn next_incoming(&self, reader: &RecordingClient) -> Result<Option<Incoming>> {
         let next = timeout(DELIVERY_TIMEOUT, reader.next()).await;
         next.inspect_err(|_| record_drained(self.history, self.reader))
@@ -42,17 +43,17 @@ impl Reader<'_> {
     /// # Errors
     /// Fails if a message does not arrive, or the sender does not get the read receipt in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
-        let writer =
-            RecordingClient::connect(self.history, self.servers.options(self.writer).watch())?;
+        let sender =
+            RecordingClient::connect(self.history, self.servers.options(self.sender).watch())?;
         let reader =
             RecordingClient::listen(self.history, self.servers.options(self.reader), None)?;
         let mut number = 0;
         while !*stop.borrow() {
             number += 1;
             let id = format!("read-{number}");
-            let submission = writer.send(&self.reader.user, &id, vec![3; 32], None);
-            let response = writer
-                .wait_response(submission.await?, self.timeout)
+            let submission = sender.send(&self.reader.user, &id, vec![3; 32], None);
+            let response = sender
+                .wait_for_response(submission.await?, self.timeout)
                 .await?;
             let message_ref = response
                 .message_ref
@@ -61,17 +62,17 @@ impl Reader<'_> {
                 let cursor = incoming.cursor();
                 if matches!(incoming, Incoming::Delivery(_)) && cursor >= message_ref {
                     reader.ack(cursor, self.timeout).await?;
-                    let from = &self.writer.user;
+                    let from = &self.sender.user;
                     reader.mark_read(from, cursor, self.timeout).await?;
                     break;
                 }
             }
-            let receipt = writer.wait_status(&response, Status::Read, self.timeout);
+            let receipt = sender.wait_for_status(&response, Status::Read, self.timeout);
             receipt.await?;
             sleep(SEND_INTERVAL).await;
         }
-        writer.record_settled();
-        writer.close().await;
+        sender.record_settled();
+        sender.close().await;
         reader.close().await;
         record_drained(self.history, self.reader);
         Ok(())

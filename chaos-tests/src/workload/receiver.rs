@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the first entry, which may take several round trips of up to 400 ms on degraded
 /// links.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// A slow reader's window in entries, and its delay after each entry.
+/// A slow reader's receive window, in entries, and its delay after each entry.
 const SLOW_WINDOW: u32 = 8;
 const SLOW_DELAY: Duration = Duration::from_millis(4);
 /// Number of entries that a slow reader receives per session.
@@ -50,8 +50,8 @@ pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) 
             break;
         }
     }
-    // After a failure, the device is not drained. At the deadline, however, the history must show
-    // what is missing.
+    // Do not record the device as drained after a failure, unless the deadline has passed. In that
+    // case the checker must report the missing messages.
     if result.is_ok() || shared.time_left().is_zero() {
         record_drained(&shared.history, device);
     }
@@ -59,7 +59,7 @@ pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) 
     result.with_context(|| format!("device {} of {}", device.device, device.user))?;
     if received < accepted {
         bail!(
-            "device {} of {} has {received} of {accepted} entries at the deadline",
+            "device {} of {} had received only {received} of {accepted} entries by the deadline",
             device.device,
             device.user
         );
@@ -72,7 +72,7 @@ fn is_complete(shared: &SharedState, device: &Credentials, state: &DeviceState) 
         && state.seen.len() as u64 >= shared.accepted_for(&device.user)
 }
 
-/// Connects, receives some entries, and goes offline. May leave entries unacked, but only if the
+/// Connects, receives some entries, and goes offline. May leave entries unacked, but only if this
 /// session received new entries.
 async fn run_session(
     shared: &SharedState,
@@ -125,13 +125,13 @@ async fn run_session(
             client.ack_no_wait(cursor);
         }
     }
-    let has_new = state.seen.len() > seen_before;
-    if shared.misbehave && has_new && rng.random_bool(0.2) {
+    let has_new_entries = state.seen.len() > seen_before;
+    if shared.misbehave && has_new_entries && rng.random_bool(0.2) {
         // Simulate a crash, which loses the outstanding acks.
         drop(client);
         return Ok(());
     }
-    let skip_final_ack = has_new && rng.random_bool(0.3);
+    let skip_final_ack = has_new_entries && rng.random_bool(0.3);
     if let (false, Some(cursor)) = (skip_final_ack, last_delivered) {
         client.ack(cursor, shared.time_left()).await?;
         state.acked = state.acked.max(Some(cursor));
@@ -140,8 +140,8 @@ async fn run_session(
     Ok(())
 }
 
-/// Returns the next item, or `None` if no item arrives within `max_wait` or if no more items are
-/// expected after `last_delivered`, the last entry delivered in this session.
+/// Returns the next queue item. Returns `None` if nothing arrives within `max_wait`, or if nothing
+/// more is expected after `last_delivered`, the last entry delivered in this session.
 async fn next_incoming(
     shared: &SharedState,
     client: &RecordingClient,
@@ -150,10 +150,10 @@ async fn next_incoming(
     last_delivered: Option<Cursor>,
     max_wait: Duration,
 ) -> Option<Incoming> {
-    let mut senders_left = shared.active_senders.subscribe();
+    let mut active_senders = shared.active_senders.subscribe();
     let finished = async {
-        // The watch's sender lives as long as the shared state.
-        let _ = senders_left.wait_for(|remaining| *remaining == 0).await;
+        // This cannot fail, because the channel's sending half lives as long as the shared state.
+        let _ = active_senders.wait_for(|remaining| *remaining == 0).await;
         if !is_complete(shared, device, state) || last_delivered < state.cursor {
             std::future::pending::<()>().await;
         }

@@ -24,13 +24,13 @@ use crate::recording_client::RecordingClient;
 const BODY_BYTES_MAX: usize = 200;
 /// Maximum number of recipients per device in a continuous workload.
 const RECIPIENTS_MAX: usize = 4;
-/// Maximum number of messages per client in a continuous workload, before the next client replaces
-/// it.
+/// Maximum number of messages that a client sends in a continuous workload before the next client
+/// replaces it.
 const CLIENT_MESSAGES_MAX: usize = 1_500;
 /// Fraction of messages in a continuous workload that are resent after being accepted.
 const RESEND_PROBABILITY: f64 = 0.01;
 
-/// Sends all messages. Returns the number of entries received, which is always 0.
+/// Sends all messages. Returns the number of entries received, which is always 0 for a sender.
 pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
     let result = send_all(shared, index, device).await;
     shared
@@ -45,13 +45,13 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
     let config = shared.config;
     let recipients = choose_recipients(shared, device);
     let mut closing_clients = FuturesUnordered::new();
-    for client in 0..config.clients {
+    for client_number in 0..config.clients {
         if shared.is_stopped() {
             break;
         }
         let recording_client =
             RecordingClient::connect(&shared.history, shared.servers.options(device).watch())?;
-        let share = if shared.misbehave {
+        let message_count = if shared.misbehave {
             rng.random_range(1..=CLIENT_MESSAGES_MAX)
         } else {
             config.messages / config.clients
@@ -63,8 +63,8 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
                 &recording_client,
                 seed,
                 &recipients,
-                client,
-                share
+                client_number,
+                message_count
             ));
             loop {
                 tokio::select! {
@@ -111,54 +111,62 @@ fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> 
     recipients
 }
 
-/// Sends `count` messages to random recipients and returns the responses to the accepted messages.
+/// Sends `count` messages to random recipients and returns the responses for those that were
+/// accepted.
 async fn send_pipelined(
     shared: &SharedState,
     recording_client: &RecordingClient,
     seed: u64,
     recipients: &[String],
-    client: usize,
+    client_number: usize,
     count: usize,
 ) -> Result<Vec<SendResult>> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut responses = Vec::new();
     let mut in_flight = FuturesUnordered::new();
     let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
-    let share = (shared.config.pipeline / recipients.len()).max(1);
+    let pipeline_share = (shared.config.pipeline_depth / recipients.len()).max(1);
     let mut next_at = Instant::now();
     let mut number = 0;
     while number < count && !shared.is_stopped() {
         let candidates: Vec<&str> = recipients
             .iter()
             .map(String::as_str)
-            .filter(|to| pending.get(to).is_none_or(|pending| *pending < share))
+            .filter(|to| {
+                pending
+                    .get(to)
+                    .is_none_or(|pending| *pending < pipeline_share)
+            })
             .collect();
         let may_send = !candidates.is_empty();
         tokio::select! {
             Some((to, response)) = in_flight.next() => {
                 *pending.entry(to).or_default() -= 1;
-                responses.extend(count_accepted(shared, response?)?);
+                responses.extend(record_accepted(shared, response?)?);
             }
             () = sleep_until(next_at), if may_send => {
                 let to = candidates[rng.random_range(0..candidates.len())];
                 let mut body = vec![0; rng.random_range(1..=BODY_BYTES_MAX)];
                 rng.fill(&mut body[..]);
                 let resend = shared.misbehave && rng.random_bool(RESEND_PROBABILITY);
-                let id = format!("{client}-{number}");
+                let id = format!("{client_number}-{number}");
                 *pending.entry(to).or_default() += 1;
-                in_flight.push(async move { (to, send(shared, recording_client, to, &id, body, resend).await) });
+                in_flight.push(async move {
+                    (to, send(shared, recording_client, to, &id, body, resend).await)
+                });
                 number += 1;
                 next_at = next_send_time(shared, next_at);
             }
         }
     }
     while let Some((_, response)) = in_flight.next().await {
-        responses.extend(count_accepted(shared, response?)?);
+        responses.extend(record_accepted(shared, response?)?);
     }
     Ok(responses)
 }
 
-/// Returns the time for the next send. Does not burst to catch up after a delay.
+/// Returns the time of the next send. After a delay, the sender resumes at its normal rate rather
+/// than catching up with a burst.
 fn next_send_time(shared: &SharedState, previous: Instant) -> Instant {
     let now = Instant::now();
     match shared.rate {
@@ -177,12 +185,12 @@ async fn send(
 ) -> Result<SendResult> {
     let pending = recording_client.send(to, id, body.clone(), None).await?;
     let response = recording_client
-        .wait_response(pending, shared.time_left())
+        .wait_for_response(pending, shared.time_left())
         .await?;
     if resend && response.is_accepted() {
         let pending = recording_client.send(to, id, body, None).await?;
         let resend_response = recording_client
-            .wait_response(pending, shared.time_left())
+            .wait_for_response(pending, shared.time_left())
             .await?;
         ensure!(
             resend_response.message_ref == response.message_ref,
@@ -194,7 +202,7 @@ async fn send(
     Ok(response)
 }
 
-fn count_accepted(shared: &SharedState, response: SendResult) -> Result<Option<SendResult>> {
+fn record_accepted(shared: &SharedState, response: SendResult) -> Result<Option<SendResult>> {
     if !response.is_accepted() {
         bail!("{} was rejected: {:?}", response.id, response.error);
     }
@@ -209,7 +217,7 @@ async fn wait_for_receipts(
     responses: &[SendResult],
 ) -> Result<()> {
     let waits = responses.iter().map(|response| {
-        recording_client.wait_status(response, Status::Delivered, shared.time_left())
+        recording_client.wait_for_status(response, Status::Delivered, shared.time_left())
     });
     try_join_all(waits).await?;
     recording_client.record_settled();

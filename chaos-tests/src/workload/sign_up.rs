@@ -1,5 +1,5 @@
-//! Users who sign up, guess PINs, and link and lose devices. The invariants are checked against the
-//! responses that the users receive.
+//! Users who sign up, guess PINs, link devices and lose them. The invariants are checked against
+//! the responses that the users receive.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -19,14 +19,14 @@ const PIN_ATTEMPTS_MAX: usize = 5;
 /// Maximum number of SMS messages per phone number in 24 hours.
 const DAILY_SMS_MAX: usize = 10;
 
-/// Timeout for each wait, including recovery from a fault.
+/// Timeout for each step, including the time to recover from a fault.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 /// Delay between rounds.
 const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of rounds.
 const ROUNDS_MAX: usize = 200;
 /// Number of accounts created concurrently.
-const OWNERS: usize = 4;
+const CONCURRENT_SIGN_UPS: usize = 4;
 
 /// Minimum numbers of accounts, wrong PINs, linked devices and rejected PIN requests for a run to
 /// be meaningful.
@@ -35,16 +35,16 @@ const WRONG_PINS_MIN: usize = 2 * PIN_ATTEMPTS_MAX;
 const LINKED_DEVICES_MIN: usize = 5;
 const REJECTED_REQUESTS_MIN: usize = 2;
 
-/// Users who do not have an account yet.
+/// A workload of new users who sign up.
 #[derive(Debug)]
 pub struct SignUpWorkload<'a> {
-    /// The inbox for their SMS messages.
+    /// The inbox that receives the users' SMS messages.
     pub sms_inbox: &'a SmsInbox,
-    /// The nodes, for sessions.
+    /// The nodes that sessions connect to.
     pub servers: &'a Servers,
     /// One client per source network. There are more than `DAILY_SMS_MAX` networks.
     pub clients: Vec<Accounts>,
-    /// Number of phone numbers used so far.
+    /// Counter for generating unique phone numbers.
     pub next_number: AtomicU32,
 }
 
@@ -69,7 +69,8 @@ impl SignUpWorkload<'_> {
     }
 
     async fn run_users(&self, stop: &watch::Receiver<bool>) -> Result<()> {
-        let owners = (0..OWNERS).map(|_| repeat(stop, async || self.run_account_lifecycle().await));
+        let owners = (0..CONCURRENT_SIGN_UPS)
+            .map(|_| repeat(stop, async || self.run_account_lifecycle().await));
         let (owners, wrong_pin_count, rejected_count) = futures::try_join!(
             async { try_join_all(owners).await.context("account owner") },
             async {
@@ -83,7 +84,9 @@ impl SignUpWorkload<'_> {
         )?;
         let accounts: Vec<Account> = owners.into_iter().flatten().collect();
         for account in &accounts {
-            self.check(account).await.context("after all faults")?;
+            self.check_account(account)
+                .await
+                .context("final account check after all faults")?;
         }
         let sms_count = self.sms_inbox.max_sms_per_phone();
         ensure!(
@@ -112,8 +115,8 @@ impl SignUpWorkload<'_> {
         format!("+49151{number:08}")
     }
 
-    /// Requests a PIN and receives it. Returns `None` if the response was lost; the caller then
-    /// abandons the phone number, because it may receive more than one PIN.
+    /// Requests a PIN and waits for its SMS. Returns `None` if the response was lost; the caller
+    /// then abandons the phone number, because the number may receive more than one PIN.
     async fn request_pin(&self, phone: &str, index: usize) -> Result<Option<(PinRequest, String)>> {
         // Use a different network each time, because a network must wait between requests for the
         // same number.
@@ -136,16 +139,16 @@ impl SignUpWorkload<'_> {
             device,
             revoked: Vec::new(),
         };
-        self.check(&account).await?;
-        if let Some(linked) = self.link(&account.device).await? {
-            self.remove(&account.device, &linked).await?;
+        self.check_account(&account).await?;
+        if let Some(linked) = self.link_device(&account.device).await? {
+            self.remove_device(&account.device, &linked).await?;
             account.revoked.push(linked);
         }
         if let Some(new_device) = self.register(&phone, "new-phone", 1).await? {
             let replaced = std::mem::replace(&mut account.device, new_device);
             account.revoked.push(replaced);
         }
-        self.check(&account).await?;
+        self.check_account(&account).await?;
         Ok(Some(account))
     }
 
@@ -167,9 +170,9 @@ impl SignUpWorkload<'_> {
     }
 
     /// Submits the same link code from several devices concurrently and returns the device that was
-    /// added. Returns `None` if an earlier, seemingly lost request to create a code was applied
-    /// late and replaced this code.
-    async fn link(&self, owner: &Credentials) -> Result<Option<Credentials>> {
+    /// added. Returns `None` if this code was replaced because an earlier request to create a code,
+    /// which appeared to be lost, was applied late.
+    async fn link_device(&self, owner: &Credentials) -> Result<Option<Credentials>> {
         let client = &self.clients[0];
         let code = client
             .create_link_code(owner)
@@ -181,7 +184,7 @@ impl SignUpWorkload<'_> {
             key: Credentials::generate_key(),
             ..owner.clone()
         });
-        let linking = devices.into_iter().map(|device| async {
+        let link_attempts = devices.into_iter().map(|device| async {
             let response = client.link_device(&owner.user, &code, &device.device_name, &device.key);
             let added = response.await?.ok();
             anyhow::Ok(added.map(|added| Credentials {
@@ -189,29 +192,38 @@ impl SignUpWorkload<'_> {
                 ..device
             }))
         });
-        let linked = try_join_all(linking).await?;
+        let linked = try_join_all(link_attempts).await?;
         let mut linked: Vec<Credentials> = linked.into_iter().flatten().collect();
-        ensure!(linked.len() <= 1, "one code added {} devices", linked.len());
+        ensure!(
+            linked.len() <= 1,
+            "a single link code added {} devices",
+            linked.len()
+        );
         self.check_devices(owner, 1 + linked.len()).await?;
         Ok(linked.pop())
     }
 
     /// Removes a device that has open sessions.
-    async fn remove(&self, owner: &Credentials, device: &Credentials) -> Result<()> {
+    async fn remove_device(&self, owner: &Credentials, device: &Credentials) -> Result<()> {
         let options = self.servers.options(device);
         let sessions = [
             Client::connect(options.clone())?,
             Client::connect(options.attach(AttachOptions::default()))?,
         ];
         for session in &sessions {
-            with_timeout(STEP_TIMEOUT, "a linked device's session", session.ready()).await??;
+            with_timeout(
+                STEP_TIMEOUT,
+                "a linked device's session to be ready",
+                session.ready(),
+            )
+            .await??;
         }
         let removal = self.clients[0].remove_device(owner, &device.device_name);
         removal.await?.map_err(rejection_error)?;
         for session in &sessions {
             let end_reason = with_timeout(
                 STEP_TIMEOUT,
-                "the end of a removed device's session",
+                "a removed device's session to close",
                 session.ended(),
             );
             let end_reason = end_reason.await?;
@@ -224,7 +236,7 @@ impl SignUpWorkload<'_> {
     }
 
     /// Checks that exactly one device of an account can log in.
-    async fn check(&self, account: &Account) -> Result<()> {
+    async fn check_account(&self, account: &Account) -> Result<()> {
         self.check_devices(&account.device, 1).await?;
         for device in &account.revoked {
             let response = self.clients[0].list_devices(device).await?;
@@ -234,16 +246,16 @@ impl SignUpWorkload<'_> {
             );
             ensure!(
                 is_revoked,
-                "a revoked device could call the service: {response:?}"
+                "a call from a revoked device was not rejected: {response:?}"
             );
             let client = Client::connect(self.servers.options(device))?;
             let ready = with_timeout(
                 STEP_TIMEOUT,
-                "the rejection of a revoked device",
+                "a revoked device to be rejected",
                 client.ready(),
             )
             .await?;
-            ensure!(ready.is_err(), "a revoked device logged in");
+            ensure!(ready.is_err(), "a revoked device was able to log in");
         }
         Ok(())
     }
@@ -284,12 +296,16 @@ impl SignUpWorkload<'_> {
             wrong_pin_count <= PIN_ATTEMPTS_MAX,
             "one PIN request allowed {wrong_pin_count} attempts"
         );
-        let last = submit(correct_pin).await?;
-        ensure!(last == Code::PinExpired, "the correct PIN got {last:?}");
+        let final_code = submit(correct_pin).await?;
+        ensure!(
+            final_code == Code::PinExpired,
+            "expected the correct PIN to have expired, got {final_code:?}"
+        );
         Ok(Some(wrong_pin_count))
     }
 
-    /// Requests a PIN for the same number from every network. Returns the number of rejections.
+    /// Requests a PIN for the same phone number from every network. Returns the number of
+    /// rejections.
     async fn flood_pin_requests(&self) -> Result<Option<usize>> {
         let phone = self.new_phone_number();
         let requests = self.clients.iter().map(|client| {
@@ -306,7 +322,7 @@ impl SignUpWorkload<'_> {
         let accepted = self.clients.len() - rejections.len();
         ensure!(
             accepted <= DAILY_SMS_MAX,
-            "{accepted} requests were accepted"
+            "{accepted} PIN requests were accepted for one phone number"
         );
         Ok(Some(rejections.len()))
     }

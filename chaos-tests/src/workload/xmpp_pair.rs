@@ -1,4 +1,4 @@
-//! One user sends messages to another, and both use only XMPP. Their connections break, they
+//! One user sends messages to another, and both use only XMPP. Their connections drop, they
 //! reconnect to other nodes, and the sender resends unacked messages. Every acked message must
 //! arrive, in order.
 
@@ -18,16 +18,16 @@ use crate::xmpp_client::{Account, XmppClient, attribute};
 /// Interval between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of unacked messages.
-const WINDOW: u64 = 100;
+const UNACKED_MESSAGES_MAX: u64 = 100;
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time that a client stays connected to one node.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(40);
-/// Maximum number of messages that the receiver reads before its connection breaks.
+/// Maximum number of messages that the receiver reads before it drops its connection.
 const CONNECTION_MESSAGES_MAX: u64 = 1_000;
 /// Minimum number of messages for a run to be meaningful.
 const MESSAGES_MIN: u64 = 100;
-/// Prefix of message ids. It makes them long enough for the server to use as its own ids.
+/// Prefix of message ids. It makes the ids long enough for the server to adopt them as its own.
 const ID_PREFIX: &str = "talk-0123456789-";
 
 /// The two XMPP users.
@@ -67,13 +67,13 @@ impl XmppPair {
     /// Fails if a message is lost, arrives out of order, or does not arrive in time.
     pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<u64> {
         let total = watch::Sender::new(None);
-        let sending = async {
-            let sent_count = self.send(stop).await.context("the sender")?;
+        let send_task = async {
+            let sent_count = self.send(stop).await.context("the sender failed")?;
             total.send_replace(Some(sent_count));
             Ok(())
         };
-        let receiving = async { self.receive(&total).await.context("the receiver") };
-        let ((), received) = futures::try_join!(sending, receiving)?;
+        let receive_task = async { self.receive(&total).await.context("the receiver failed") };
+        let ((), received) = futures::try_join!(send_task, receive_task)?;
         ensure!(
             received >= MESSAGES_MIN,
             "only {received} messages were received"
@@ -133,12 +133,14 @@ impl XmppPair {
             if is_stopped && progress.acked == progress.next {
                 return client.send_raw("</stream:stream>").await;
             }
-            let may_send = !is_stopped && progress.next - progress.acked < WINDOW;
+            let may_send = !is_stopped && progress.next - progress.acked < UNACKED_MESSAGES_MAX;
             tokio::select! {
                 element = client.read_element() => {
                     let element = element?;
                     if element.starts_with("<a ") {
-                        let count: u64 = attribute(&element, "h").context("the ack has no count")?.parse()?;
+                        let count: u64 = attribute(&element, "h")
+                            .context("the ack is missing its `h` attribute")?
+                            .parse()?;
                         progress.acked = progress.acked.max(first + count);
                     } else if element.starts_with("<message") && element.contains("type='error'") {
                         bail!("rejected: {element}");
@@ -176,7 +178,7 @@ impl XmppPair {
             sleep(RECONNECT_DELAY).await;
             if let Some(out_of_order) = progress.out_of_order {
                 bail!(
-                    "message {out_of_order} arrived, but {} did not",
+                    "message {out_of_order} arrived before message {}",
                     progress.next
                 );
             }
@@ -196,7 +198,7 @@ impl XmppPair {
         Ok(progress.next)
     }
 
-    /// Receives over one connection, which breaks before the last messages are acked.
+    /// Receives over one connection, and drops it without acking the last messages.
     async fn receive_session(
         &self,
         attempt: usize,

@@ -1,5 +1,5 @@
-//! Measures the figures in `docs/BACKUPS.md`: backup and restore throughput, and message latency
-//! during a backup.
+//! Measures the numbers quoted in `docs/BACKUPS.md`: backup and restore throughput, and message
+//! latency during a backup.
 
 use std::fs;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ async fn send(client: &Client, to: &str, bytes: usize) -> Result<()> {
 
 /// Sends at a fixed rate while `work` runs, and prints the latency from each message's scheduled
 /// time to its acceptance.
-async fn measure<T>(
+async fn measure_latency<T>(
     label: &str,
     client: &Arc<Client>,
     users: &[String],
@@ -59,7 +59,7 @@ async fn measure<T>(
     };
     let output = tokio::select! {
         output = work => output,
-        () = load => unreachable!("a cycle never ends"),
+        () = load => unreachable!("cycle() never ends"),
     };
     let mut latencies = sends
         .join_all()
@@ -102,8 +102,9 @@ async fn large_backup_under_load_is_restored() -> Result<()> {
 
     let backups = Backups::create(&cluster).await?;
     for label in ["first backup", "second backup, without new files"] {
-        measure("no backup", &client, &users, sleep(BASELINE_DURATION)).await?;
-        let output = measure(label, &client, &users, backups.run(&["backup"], &[])).await??;
+        measure_latency("no backup", &client, &users, sleep(BASELINE_DURATION)).await?;
+        let output =
+            measure_latency(label, &client, &users, backups.run(&["backup"], &[])).await??;
         print!("{}", output.expect(cli_runner::OK)?.stdout);
     }
     cluster.local.kill_all().await?;

@@ -13,9 +13,9 @@ const SEED: u64 = 7;
 const KILLS: usize = 20;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The contract holds for all users even if any node can die at any moment. Runs the seeded
+/// The contract holds for all users, whichever node dies and whenever it dies. Runs the seeded
 /// workload, including receipts, in rounds. Each round kills a random node with SIGKILL after a
-/// random fraction of a second, then restarts it.
+/// random delay of less than a second, then restarts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contract_holds_under_twenty_kills() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
@@ -33,7 +33,7 @@ async fn contract_holds_under_twenty_kills() -> Result<()> {
         let config = WorkloadConfig {
             seed: SEED + round as u64,
             messages: 400,
-            pipeline: 32,
+            pipeline_depth: 32,
             clients: 4,
             timeout: Duration::from_secs(90),
         };
@@ -47,12 +47,12 @@ async fn contract_holds_under_twenty_kills() -> Result<()> {
             cluster.kill(victim).await?;
             cluster.restart(victim).await
         };
-        with_timeout(ROUND_TIMEOUT, "a round", async {
+        with_timeout(ROUND_TIMEOUT, "the round to finish", async {
             futures::try_join!(load, kill)
         })
         .await?
         .with_context(|| {
-            format!("seed {SEED}, round {round}, kill of node {victim} after {delay:?}")
+            format!("seed {SEED}, round {round}, node {victim} killed after {delay:?}")
         })?;
         cluster
             .check()

@@ -3,10 +3,10 @@
 //! Run by `cargo xtask test --full`. `ROOST_BIN` names the binary under test.
 
 mod backup_performance;
-mod group_outage;
 mod kills;
 mod openapi;
 mod push_outage;
 mod queue_memory;
 mod saturation;
 mod trace;
+mod unreachable_group_member;

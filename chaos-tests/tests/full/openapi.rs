@@ -29,7 +29,8 @@ assert get_message_status.sync("user:42", "a/1", client=client).status == "accep
         --checks all --exclude-checks positive_data_acceptance --suppress-health-check too_slow
 "#;
 
-/// A generated client works, and a fuzzer finds no response that fails or deviates from the spec.
+/// A generated client works, and a fuzzer cannot trigger a server error or a response that deviates
+/// from the spec.
 #[tokio::test]
 async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;

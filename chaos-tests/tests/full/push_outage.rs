@@ -11,18 +11,18 @@ use roost_local::SmsSink;
 
 const PHONES: usize = 100;
 const OUTAGE_DURATION: Duration = Duration::from_secs(600);
-/// Maximum number of calls per phone during the outage. A node makes five attempts, then backs off
-/// for 30 s.
+/// Maximum number of push service calls per phone during the outage. A node makes five attempts,
+/// then backs off for 30 s.
 const CALLS_MAX: usize = 100;
 /// Timeout for the last phone to be notified once the service is back.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(90);
-/// Period in which no phone may be notified again.
+/// Time to wait to confirm that no duplicate notifications arrive.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// No push notification is lost during a ten-minute outage of the push service, the service is not
-/// flooded during or after the outage, and each phone is notified once. A webhook rejects all calls
-/// for ten minutes while each of 100 offline phones has a message queued.
+/// Push notifications survive a ten-minute outage of the push service, the service is not flooded
+/// during or after the outage, and each phone is notified once. A webhook rejects all calls for ten
+/// minutes while each of 100 offline phones has a message queued.
 #[tokio::test]
 async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -44,7 +44,7 @@ async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
             .set_push_target(PushService::Webhook, &phone.user)
             .await?;
         let request = ann.send(&phone.user, "Are you there?", SendOptions::default());
-        with_timeout(TIMEOUT, "the message is accepted", request)
+        with_timeout(TIMEOUT, "the message to be accepted", request)
             .await??
             .await?;
         pending.insert(phone.user);

@@ -28,11 +28,11 @@ async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
         }
     }
     let mut baselines_kib = Vec::new();
-    for k in 1..=3 {
-        let idle_kib = cluster.memory_kib(k)?;
+    for node in 1..=3 {
+        let idle_kib = cluster.memory_kib(node)?;
         ensure!(
             idle_kib < IDLE_KIB_MAX,
-            "node {k} uses {idle_kib} KiB when idle"
+            "node {node} uses {idle_kib} KiB when idle"
         );
         baselines_kib.push(idle_kib);
     }
@@ -55,16 +55,19 @@ async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
     for number in 0..SENDERS {
         for index in 0..RECIPIENTS_PER_SENDER {
             cluster
-                .wait_queued(&recipient(number, index), ENTRIES as u64)
+                .wait_for_queue_length(&recipient(number, index), ENTRIES as u64)
                 .await?;
         }
     }
 
-    for (k, idle_kib) in (1..=3).zip(baselines_kib) {
-        let peak = cluster.peak_memory_kib(k)?;
-        let growth = peak.saturating_sub(idle_kib);
-        println!("node {k}: {idle_kib} KiB idle, {peak} KiB peak, {growth} KiB growth");
-        ensure!(growth < GROWTH_KIB_MAX, "node {k} grew by {growth} KiB");
+    for (node, idle_kib) in (1..=3).zip(baselines_kib) {
+        let peak_kib = cluster.peak_memory_kib(node)?;
+        let growth_kib = peak_kib.saturating_sub(idle_kib);
+        println!("node {node}: {idle_kib} KiB idle, {peak_kib} KiB peak, {growth_kib} KiB growth");
+        ensure!(
+            growth_kib < GROWTH_KIB_MAX,
+            "the memory usage of node {node} grew by {growth_kib} KiB"
+        );
     }
     cluster.finish().await
 }

@@ -1,9 +1,9 @@
 //! Leader stability under a load that saturates all CPUs.
 //!
-//! Measured on two CPUs with 32 shards: no leader changes, even with ten other processes competing
-//! for CPU time. Leaders do change after bootstrap: a shard's first leader is arbitrary, and
-//! leadership is transferred to its preferred node a few seconds later. The test waits for these
-//! transfers before it starts the load.
+//! In measurements on two CPUs with 32 shards, there were no leader changes, even with ten other
+//! processes competing for CPU time. Leaders do change after bootstrap: a shard's first leader is
+//! arbitrary, and leadership is transferred to its preferred node a few seconds later. The test
+//! waits for these transfers before it starts the load.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const SENDERS: usize = 8;
 const SHARDS: u32 = 32;
 /// Number of messages in flight per sender.
-const PIPELINE: usize = 256;
+const PIPELINE_DEPTH: usize = 256;
 const BODY_BYTES: usize = 256;
 const LOAD_DURATION: Duration = Duration::from_secs(25);
 /// Timeout for all shards to be led by their preferred nodes, before the load starts.
@@ -30,15 +30,15 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const STABLE_PERIOD: Duration = Duration::from_secs(10);
 /// Minimum number of shards that each node leads. Each of the three nodes leads a third of the
 /// shards, including the meta shard.
-const LEADERS_PER_NODE: usize = SHARDS as usize / 3;
-/// Maximum number of leader changes under load. A busy machine may stall for longer than any
-/// timeout.
-const CHANGES_MAX: usize = SHARDS as usize / 4;
+const LED_SHARDS_MIN: usize = SHARDS as usize / 3;
+/// Maximum number of leader changes under load. A few are tolerated because a busy machine may
+/// stall for longer than any timeout.
+const LEADER_CHANGES_MAX: usize = SHARDS as usize / 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Text that a node logs when one of its replicas becomes leader.
-const ELECTED_LOG_MARKER: &str = " leads ";
+const ELECTED_LOG_MARKER: &str = "became leader";
 
-/// A saturated cluster keeps its leaders and loses no messages. Eight senders send pipelined
+/// A saturated cluster keeps its leaders and does not lose messages. Eight senders send pipelined
 /// messages to eight offline users for 25 s. Leader changes are counted in the nodes' logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saturated_nodes_keep_their_leaders() -> Result<()> {
@@ -59,11 +59,12 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         pairs.push((sender, receiver));
     }
     let admin = cluster.admin()?;
-    // The initial leaders may be balanced by chance, but leadership is still transferred.
+    // Also wait for a stable period: the initial leaders may be balanced by chance, and leadership
+    // is transferred even then.
     let last_change = Cell::new((0, Instant::now()));
     poll_until(
         SETTLE_TIMEOUT,
-        "leaders are balanced and stable",
+        "leaders to be balanced and stable",
         async || {
             let mut led_shards = BTreeMap::new();
             for shard in admin.status().await?.shards {
@@ -73,11 +74,11 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
             if elections != last_change.get().0 {
                 last_change.set((elections, Instant::now()));
             }
-            let is_even = led_shards.len() == 3
+            let is_balanced = led_shards.len() == 3
                 && led_shards
                     .values()
-                    .all(|led_shards| *led_shards >= LEADERS_PER_NODE);
-            Ok((is_even && last_change.get().1.elapsed() >= STABLE_PERIOD).then_some(()))
+                    .all(|led_shards| *led_shards >= LED_SHARDS_MIN);
+            Ok((is_balanced && last_change.get().1.elapsed() >= STABLE_PERIOD).then_some(()))
         },
     )
     .await?;
@@ -94,7 +95,10 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         record_drained(&cluster.history, receiver);
         listener.close().await;
     }
-    ensure!(changes <= CHANGES_MAX, "{changes} leader changes");
+    ensure!(
+        changes <= LEADER_CHANGES_MAX,
+        "too many leader changes: {changes}"
+    );
     cluster.finish().await
 }
 
@@ -104,13 +108,13 @@ async fn send_load(cluster: &TestCluster, from: &Credentials, to: &Credentials) 
     let mut in_flight = FuturesUnordered::new();
     let (mut sent, mut accepted) = (0, 0);
     loop {
-        while in_flight.len() < PIPELINE && Instant::now() < deadline {
+        while in_flight.len() < PIPELINE_DEPTH && Instant::now() < deadline {
             sent += 1;
             let body = vec![b'x'; BODY_BYTES];
             let pending = sender
                 .send(&to.user, &format!("m-{sent}"), body, None)
                 .await?;
-            in_flight.push(sender.wait_response(pending, TIMEOUT));
+            in_flight.push(sender.wait_for_response(pending, TIMEOUT));
         }
         let Some(response) = in_flight.next().await else {
             return Ok(accepted);
@@ -123,8 +127,8 @@ async fn send_load(cluster: &TestCluster, from: &Credentials, to: &Credentials) 
 
 fn count_elections(cluster: &TestCluster) -> Result<usize> {
     let mut elections = 0;
-    for k in 1..=3 {
-        elections += cluster.log(k)?.matches(ELECTED_LOG_MARKER).count();
+    for node in 1..=3 {
+        elections += cluster.log(node)?.matches(ELECTED_LOG_MARKER).count();
     }
     Ok(elections)
 }

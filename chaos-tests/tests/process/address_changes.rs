@@ -11,11 +11,11 @@ use roost_local::free_base_port;
 use serde_json::Value;
 
 use crate::data_dir_scanner::copy_tree;
-use crate::dev::{start, wait_for_nodes_to_exit};
+use crate::dev_cluster::{start, wait_for_nodes_to_exit};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 fn urls(base_port: u16) -> Vec<String> {
-    let ports = (1..=3).map(|k| base_port + k);
+    let ports = (1..=3).map(|node_number| base_port + node_number);
     ports
         .map(|port| format!("http://127.0.0.1:{port}"))
         .collect()
@@ -34,7 +34,7 @@ async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
     let expected = ports.map(|port| format!("127.0.0.1:{port}"));
     poll_until(
         STEP_TIMEOUT,
-        "the new addresses in the status",
+        "the new addresses to appear in the status",
         async || {
             let status = status(cli).await?;
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
@@ -55,33 +55,47 @@ async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
 /// over another node's former port.
 ///
 /// Runs `roost dev`, then reruns it on the same data with every port increased by one, so the nodes
-/// can find each other only by announcing themselves at `cluster.initial_nodes`. A message to an
-/// offline user must arrive, and the cluster record must be updated. The test then repeats this
-/// with previously unused ports.
+/// can find each other only by announcing themselves to the addresses in `cluster.initial_nodes`. A
+/// message to an offline user must arrive, and the cluster record must be updated. The test then
+/// repeats this with previously unused ports.
 #[tokio::test]
 async fn all_nodes_change_addresses_simultaneously() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let token = data_dir.join("admin.token");
-    // A range for four nodes also fits three nodes whose ports are shifted by one.
-    let first = free_base_port(4)?;
-    let mut dev_process = start(&data_dir, first, &["--shards", "4"]).await?;
-    let admin = urls(first + 250);
-    let cli = Cli::from_servers(&urls(first), &admin, directory.path(), token.clone())?;
+    // A port range for four nodes also fits three nodes whose ports are shifted by one.
+    let first_base_port = free_base_port(4)?;
+    let mut dev_process = start(&data_dir, first_base_port, &["--shards", "4"]).await?;
+    let admin = urls(first_base_port + 250);
+    let cli = Cli::from_servers(
+        &urls(first_base_port),
+        &admin,
+        directory.path(),
+        token.clone(),
+    )?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli_runner::OK)?;
     }
-    let mut epoch = wait_for_ports(&cli, [1, 2, 3].map(|k| first + k)).await?["epoch"].as_u64();
+    let mut epoch = wait_for_ports(
+        &cli,
+        [1, 2, 3].map(|node_number| first_base_port + node_number),
+    )
+    .await?["epoch"]
+        .as_u64();
     dev_process.kill().await?;
-    wait_for_nodes_to_exit(first).await?;
+    wait_for_nodes_to_exit(first_base_port).await?;
 
-    for (round, base_port) in [first + 1, free_base_port(3)?].into_iter().enumerate() {
+    for (round, base_port) in [first_base_port + 1, free_base_port(3)?]
+        .into_iter()
+        .enumerate()
+    {
         let mut dev_process = start(&data_dir, base_port, &[]).await?;
         let (servers, admin) = (urls(base_port), urls(base_port + 250));
         let cli = Cli::from_servers(&servers, &admin, directory.path(), token.clone())?;
         send_and_listen(&cli, &format!("round {round}")).await?;
-        let status = wait_for_ports(&cli, [1, 2, 3].map(|k| base_port + k)).await?;
+        let status =
+            wait_for_ports(&cli, [1, 2, 3].map(|node_number| base_port + node_number)).await?;
         ensure!(status["epoch"].as_u64() > epoch, "{status}");
         epoch = status["epoch"].as_u64();
         let version = &status["nodes"][0]["version"];
@@ -116,7 +130,7 @@ async fn one_node_changes_its_address() -> Result<()> {
     let new_port = free_base_port(2)? + 2;
     change_address(&mut cluster, new_port);
     cluster.local.node_mut(2).start()?;
-    let original_port = |k: u16| cluster.local.node(k).client_address().port();
+    let original_port = |node_number: u16| cluster.local.node(node_number).client_address().port();
     let mut ports = [original_port(1), new_port, original_port(3)];
     ports.sort_unstable();
     wait_for_ports(
@@ -149,7 +163,7 @@ async fn one_node_changes_its_address() -> Result<()> {
 /// Configures node 2 with its new address and the unchanged addresses of the other nodes.
 fn change_address(cluster: &mut TestCluster, client_port: u16) {
     let peer = format!("127.0.0.1:{}", client_port + 100);
-    let other_peers = [1, 3].map(|k| cluster.local.node(k).peer_address());
+    let other_peers = [1, 3].map(|node_number| cluster.local.node(node_number).peer_address());
     let toml = format!(
         "[listen]\nclient = \"127.0.0.1:{client_port}\"\npeer = \"{peer}\"\n\
          [cluster]\ninitial_nodes = [\"{}\", \"{peer}\", \"{}\"]\n",
@@ -158,8 +172,9 @@ fn change_address(cluster: &mut TestCluster, client_port: u16) {
     cluster.local.node_mut(2).overrides_mut().toml = toml;
 }
 
-/// A copy of a data directory never runs alongside the original, because both would vote. A node
-/// started from the copy on other ports exits with an error that gives the reason.
+/// A node started from a copy of a data directory must never run alongside the original node,
+/// because both would vote. Such a node, started on different ports, exits with an error that gives
+/// the reason.
 #[tokio::test]
 async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
@@ -191,13 +206,18 @@ async fn expect_startup_failure(config: &Path) -> Result<String> {
         .arg("--config")
         .arg(config)
         .kill_on_drop(true);
-    // Keep stdin open, because a test node exits when it is closed.
+    // Keep stdin open, because a test node exits when its stdin is closed.
     node.stdin(std::process::Stdio::piped());
     node.stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::piped());
     let mut node = node.spawn()?;
     let _stdin = node.stdin.take();
-    let output = with_timeout(STEP_TIMEOUT, "the copy to exit", node.wait_with_output()).await??;
+    let output = with_timeout(
+        STEP_TIMEOUT,
+        "the node with the copied data directory to exit",
+        node.wait_with_output(),
+    )
+    .await??;
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }

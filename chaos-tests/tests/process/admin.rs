@@ -31,28 +31,32 @@ async fn wait_for_new_token(file: &Path, old_token: &str) -> Result<String> {
     .await
 }
 
-/// Each rejected admin call has a stable code and reports whether it is retryable, as in a session.
-/// Starts with one of three nodes, which cannot serve yet, then starts the others and triggers each
-/// code.
+/// Each rejected admin call has a stable code and reports whether it is retryable, just like errors
+/// in a session. The test first starts one of three nodes, which cannot serve requests on its own,
+/// then starts the others and triggers each code.
 #[tokio::test]
 async fn each_rejection_has_a_stable_code() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
     cluster.local.node_mut(1).start()?;
     let early_admin = Admin::new(vec![cluster.local.node(1).admin_url()], "any")?;
-    let rejection = poll_until(STEP_TIMEOUT, "a node without a cluster", async || {
-        let rejection = expect_rejection(early_admin.status().await)?;
-        // Until the node is listening, the error comes from the client library.
-        let is_from_node = rejection.message.contains("is waiting for its cluster");
-        Ok(is_from_node.then_some(rejection))
-    });
+    let rejection = poll_until(
+        STEP_TIMEOUT,
+        "the node to report that it is waiting for its cluster",
+        async || {
+            let rejection = expect_rejection(early_admin.status().await)?;
+            // Until the node is listening, the error comes from the client library.
+            let is_from_node = rejection.message.contains("is waiting for its cluster");
+            Ok(is_from_node.then_some(rejection))
+        },
+    );
     let rejection = rejection.await?;
     ensure!(
         rejection.code == Code::Unavailable && rejection.retryable,
         "{rejection:?}"
     );
 
-    for k in [2, 3] {
-        cluster.local.node_mut(k).start()?;
+    for node in [2, 3] {
+        cluster.local.node_mut(node).start()?;
     }
     cluster.local.wait_ready().await?;
     let admin = cluster.admin()?;
@@ -145,7 +149,9 @@ async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
             ],
         "{log}"
     );
-    let name = lines[0]["account"].as_str().context("no account")?;
+    let name = lines[0]["account"]
+        .as_str()
+        .context("the audit log entry has no account field")?;
     ensure!(
         listing.contains(&format!("{ANN} {name} ")),
         "{name} not found in {listing}"
@@ -156,19 +162,24 @@ async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
 /// Recovering the meta shard does not reinstate a revoked token.
 ///
 /// The meta leader is killed, the token is rotated, and the other two replicas are lost. A fourth
-/// node, which has no replica, recovers the shard from the former leader.
+/// node, which does not hold a meta replica, recovers the shard from the former leader's stale
+/// replica.
 #[tokio::test]
 async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(4).shards(1).exclusive()).await?;
-    let holders = poll_until(STEP_TIMEOUT, "a leader of meta", async || {
-        Ok(cluster.meta_replica_nodes().await.ok())
-    });
-    let holders = holders.await?;
-    let [stale_node, second, third] = holders[..] else {
-        bail!("meta is on {holders:?}");
+    let meta_nodes = poll_until(
+        STEP_TIMEOUT,
+        "the meta shard to elect a leader",
+        async || Ok(cluster.meta_replica_nodes().await.ok()),
+    );
+    let meta_nodes = meta_nodes.await?;
+    let [stale_node, second, third] = meta_nodes[..] else {
+        bail!("expected the meta shard on three nodes, found {meta_nodes:?}");
     };
-    let fourth = (1..=4).find(|k| !holders.contains(k));
-    let fourth = cluster.local.node(fourth.context("no fourth node")?);
+    let fourth = (1..=4).find(|node| !meta_nodes.contains(node));
+    let fourth = cluster
+        .local
+        .node(fourth.context("every node holds a meta replica")?);
     let (url, file) = (fourth.admin_url(), fourth.admin_token_file());
     let roost = Cli::new(&cluster.local, cluster.directory())?
         .with_admin_server(&url)
@@ -185,7 +196,7 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
 
     let lost = format!("node-{second},node-{third}");
     let recover = ["shard", "recover", "all", "--lost", &lost];
-    poll_until(STEP_TIMEOUT, "a recovery", async || {
+    poll_until(STEP_TIMEOUT, "the shard recovery to succeed", async || {
         let args = [&recover[..], &["--accept-data-loss"]].concat();
         Ok((roost.run(&args).await?.code == cli_runner::OK).then_some(()))
     })
@@ -195,7 +206,7 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
         let admin = Admin::new(vec![url.clone()], &token)?;
         poll_until(
             STEP_TIMEOUT,
-            "the recovered state, using the new token",
+            "the node to report the recovery when queried with the new token",
             async || {
                 let status = admin.status().await.ok();
                 Ok(status.filter(|status| !status.recoveries.is_empty()))

@@ -1,4 +1,5 @@
-//! `roost backup` and `roost restore`. The `backup-restore` chaos scenario runs both under load.
+//! Tests for `roost backup` and `roost restore`. The `backup-restore` chaos scenario runs both
+//! under load.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ fn setup() -> Setup {
     Setup::nodes(1).shards(2)
 }
 
-pub(crate) fn account(cluster: &TestCluster, device: &Credentials) -> Result<AccountClient> {
+pub(crate) fn account_client(cluster: &TestCluster, device: &Credentials) -> Result<AccountClient> {
     Ok(Accounts::new(cluster.local.client_urls())?.login(device)?)
 }
 
@@ -36,21 +37,21 @@ pub(crate) async fn upload(
 ) -> Result<File> {
     let path = cluster.directory().join("video.mp4");
     fs::write(&path, file_content(bytes))?;
-    Ok(account(cluster, from)?
+    Ok(account_client(cluster, from)?
         .upload(&path, BOB, |_, _| ())
         .await?)
 }
 
 async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -> Result<()> {
     let client = Client::connect(cluster.client_options(from))?;
-    let sent = async {
+    let response_future = async {
         client
             .send(to, text.to_owned(), SendOptions::default())
             .await?
             .await
     };
     ensure!(
-        with_timeout(STEP_TIMEOUT, "a response", sent)
+        with_timeout(STEP_TIMEOUT, "a response", response_future)
             .await??
             .is_accepted()
     );
@@ -78,7 +79,7 @@ async fn receive(
     let client = Client::connect(options)?;
     let (mut entries, mut texts) = (client.entries(), Vec::new());
     loop {
-        let incoming = with_timeout(STEP_TIMEOUT, last, entries.next())
+        let incoming = with_timeout(STEP_TIMEOUT, &format!("message {last:?}"), entries.next())
             .await?
             .context("the client has stopped")?;
         if let Incoming::Delivery(delivery) = &incoming {
@@ -118,9 +119,10 @@ fn list_objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
     test_cluster::list_files(&Path::new(&backups.location).join(directory))
 }
 
-/// A restore brings back queued messages, and `--replay` reapplies later removals. A device misses
-/// no new message even though it has seen seqs beyond the backup. Restoring the same backup again
-/// must not reuse the seqs assigned after the first restore.
+/// A restore brings back queued messages, and `--replay` reapplies removals made after the backup.
+/// A device receives every new message, even if it has already seen seqs higher than those in the
+/// backup. Restoring the same backup again must not reuse the seqs assigned after the first
+/// restore.
 #[tokio::test]
 async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -192,12 +194,12 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
         cursors.insert(0, cursor);
         ensure!(texts == [new_text], "{texts:?}");
         ensure!(receive(&cluster, &carol, &[], "waits").await?.0 == ["waits"]);
-        let saved_path = account(&cluster, &bob)?
+        let saved_path = account_client(&cluster, &bob)?
             .download(ANN, &file, cluster.directory(), |_, _| ())
             .await?;
         ensure!(
             fs::read(saved_path)? == file_content(FILE_BYTES),
-            "the file has changed"
+            "the file differs from the original"
         );
     }
     // The restored cluster continues the old cluster's series of backups.
@@ -226,24 +228,24 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
         .expect(cli_runner::OK)?;
     let target = TestCluster::prepare(setup(), |config| config)?;
     let node = target.local.node(1);
-    let parts = [
+    let objects = [
         list_objects(&backups, "backups")?,
         list_objects(&backups, "files")?,
     ]
     .concat();
     ensure!(
-        parts.len() == 4,
-        "expected two shards, a file and the manifest: {parts:?}"
+        objects.len() == 4,
+        "expected two shards, a file and the manifest: {objects:?}"
     );
-    for part in parts {
-        let original = fs::read(&part)?;
+    for object in objects {
+        let original = fs::read(&object)?;
         let mut corrupt_bytes = original.clone();
         corrupt_bytes[original.len() / 2] ^= 1;
         for is_missing in [false, true] {
             if is_missing {
-                fs::remove_file(&part)?
+                fs::remove_file(&object)?
             } else {
-                fs::write(&part, &corrupt_bytes)?
+                fs::write(&object, &corrupt_bytes)?
             }
             let output = backups
                 .run(&["backup", "verify"], &[])
@@ -251,7 +253,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
                 .expect(cli_runner::REJECTED)?;
             let (text, name) = (
                 output.stdout + &output.stderr,
-                part.strip_prefix(&backups.location)?,
+                object.strip_prefix(&backups.location)?,
             );
             ensure!(
                 text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
@@ -266,7 +268,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
                 "the failed restore wrote files"
             );
         }
-        fs::write(&part, original)?;
+        fs::write(&object, original)?;
     }
     backups
         .run(&["backup", "verify"], &[])
@@ -278,7 +280,9 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
         .expect(cli_runner::USAGE)?;
     // One corrupt file does not prevent restoring the accounts and messages.
     fs::write(
-        list_objects(&backups, "files")?.pop().context("no file")?,
+        list_objects(&backups, "files")?
+            .pop()
+            .context("the repository has no files")?,
         "x",
     )?;
     let output = backups
@@ -286,7 +290,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
         .await?
         .expect(cli_runner::OK)?;
     ensure!(
-        output.stdout.contains("1 files are MISSING"),
+        output.stdout.contains("1 file is MISSING"),
         "{}",
         output.stdout
     );
@@ -300,8 +304,8 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
 }
 
 /// A file is copied only once, and is deleted from the repository along with the last backup that
-/// references it. A backup run from a newly bootstrapped cluster, or with a different key, never
-/// deletes existing backups.
+/// references it. Running a backup from a newly bootstrapped cluster, or with a different key,
+/// never deletes existing backups.
 #[tokio::test]
 async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -311,15 +315,18 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     );
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     let backups = Backups::create(&cluster).await?;
-    let write = async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
-    write(&backups).await?.expect(cli_runner::OK)?;
-    let copy = list_objects(&backups, "files")?.pop().context("no file")?;
+    let run_backup =
+        async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
+    run_backup(&backups).await?.expect(cli_runner::OK)?;
+    let copy = list_objects(&backups, "files")?
+        .pop()
+        .context("the repository has no files")?;
     let ciphertext = fs::read(&copy)?;
-    write(&backups).await?.expect(cli_runner::OK)?;
+    run_backup(&backups).await?.expect(cli_runner::OK)?;
     ensure!(fs::read(&copy)? == ciphertext, "the file was copied again");
-    account(&cluster, &bob)?.release(ANN, &file).await?;
+    account_client(&cluster, &bob)?.release(ANN, &file).await?;
     for files in [1, 0] {
-        write(&backups).await?.expect(cli_runner::OK)?;
+        run_backup(&backups).await?.expect(cli_runner::OK)?;
         ensure!(list_objects(&backups, "files")?.len() == files);
     }
     let list = async || {
@@ -338,11 +345,11 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
         key_file: Backups::create(&cluster).await?.key_file,
         ..backups.clone()
     };
-    write(&other_key).await?.expect(cli_runner::REJECTED)?;
+    run_backup(&other_key).await?.expect(cli_runner::REJECTED)?;
     cluster.kill(1).await?;
     fs::remove_dir_all(cluster.local.node(1).data_dir())?;
     cluster.restart(1).await?;
-    write(&backups).await?.expect(cli_runner::REJECTED)?;
+    run_backup(&backups).await?.expect(cli_runner::REJECTED)?;
     ensure!(list().await? == listing);
     cluster.finish().await
 }
@@ -355,14 +362,14 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     upload(&cluster, &ann, FILE_BYTES).await?;
-    let (first, copy) = (
+    let (backups, copy) = (
         Backups::create(&cluster).await?,
         cluster.directory().join("copied.token"),
     );
     fs::copy(cluster.local.node(1).admin_token_file(), &copy)?;
     let attacker = Backups {
-        cli: first.cli.token(Some(copy)),
-        ..first.clone()
+        cli: backups.cli.token(Some(copy)),
+        ..backups.clone()
     };
     let output = attacker
         .run(&["backup"], &[])
@@ -374,13 +381,21 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
         output.stderr
     );
 
-    first.run(&["backup"], &[]).await?.expect(cli_runner::OK)?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
     fs::write(
-        list_objects(&first, "files")?.pop().context("no file")?,
+        list_objects(&backups, "files")?
+            .pop()
+            .context("the repository has no files")?,
         "corrupt",
     )?;
-    first.run(&["backup"], &[]).await?.expect(cli_runner::OK)?;
-    first
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
+    backups
         .run(&["backup", "verify"], &[])
         .await?
         .expect(cli_runner::OK)?;
@@ -390,31 +405,31 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
         fs::remove_file(file)?;
     }
     for code in [cli_runner::UNAVAILABLE, cli_runner::OK] {
-        let output = first.run(&["backup"], &[]).await?.expect(code)?;
+        let output = backups.run(&["backup"], &[]).await?.expect(code)?;
         ensure!(
-            output.stdout.contains("1 files are MISSING"),
+            output.stdout.contains("1 file is MISSING"),
             "{}",
             output.stdout
         );
     }
-    first
+    backups
         .run(&["backup", "verify"], &[])
         .await?
         .expect(cli_runner::REJECTED)?;
     cluster.finish().await
 }
 
-/// Every audited account change is replayed or reported, based on its log position. The erasure of
-/// Ann's first account precedes the backup by only milliseconds, and must not affect her second
-/// account.
+/// Every account change in the audit log is either replayed or reported, based on its log position.
+/// Ann's first account is erased only milliseconds before the backup, and that erasure must not
+/// affect her second account.
 #[tokio::test]
 async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<()> {
     let mut cluster =
         TestCluster::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
     let backups = Backups::create(&cluster).await?;
-    let roost = async |args: &[&str]| backups.cli.run(args).await?.expect(cli_runner::OK);
+    let run_cli = async |args: &[&str]| backups.cli.run(args).await?.expect(cli_runner::OK);
     for service in ["moved", "closed"] {
-        roost(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
+        run_cli(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
     }
     cluster.add_device(ANN, "old").await?;
     cluster.admin()?.remove_account(ANN).await?;
@@ -423,8 +438,8 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
         .run(&["backup"], &[])
         .await?
         .expect(cli_runner::OK)?;
-    roost(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
-    roost(&["account", "webhook", "closed", "--off"]).await?;
+    run_cli(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
+    run_cli(&["account", "webhook", "closed", "--off"]).await?;
     for suspended in [true, false] {
         cluster.admin()?.suspend_account(ANN, suspended).await?;
     }
@@ -439,7 +454,9 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
             .await?
             .json()?
             .remove(0);
-        let lines = report["replay"].as_array().context("no report")?;
+        let lines = report["replay"]
+            .as_array()
+            .context("the output has no replay report")?;
         ensure!(lines.len() == fs::read_to_string(&log)?.lines().count());
         let flagged_lines = lines.iter().filter(|line| line["needs_attention"] == true);
         ensure!(
@@ -463,8 +480,9 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     cluster.finish().await
 }
 
-/// The operator first restores the wrong backup. That restore copies lines into the new audit log
-/// that predate the correct backup. They must not erase the account that was created later.
+/// The operator first restores the wrong backup, which copies old lines into the new audit log.
+/// These lines predate the correct backup, so replaying them in the second restore must not erase
+/// the account that was created after them.
 #[tokio::test]
 async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
@@ -481,13 +499,18 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
         .await?
         .expect(cli_runner::OK)?;
     let original_id = cluster.admin()?.status().await?.cluster_id;
-    for number in ["1", "2"] {
+    for backup_number in ["1", "2"] {
         let log = cluster.directory().join("admin.log");
         fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
         restore(
             &mut cluster,
             &backups,
-            &["--backup", number, "--replay", &log.to_string_lossy()],
+            &[
+                "--backup",
+                backup_number,
+                "--replay",
+                &log.to_string_lossy(),
+            ],
         )
         .await?;
     }
@@ -524,14 +547,14 @@ async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<
         .remove_account(ANN)
         .await
         .err()
-        .context("the command succeeded")?;
+        .context("the command unexpectedly succeeded")?;
     ensure!(error.to_string().contains("admin.log"), "{error}");
     send(&cluster, &ann, ANN, "the account still exists").await?;
     cluster.finish().await
 }
 
-/// The node that serves the backup command stays down longer than the total retry time for one
-/// file.
+/// A backup survives an outage of the node that serves it, even if the outage is longer than the
+/// total retry time for one file.
 #[tokio::test]
 async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Result<()> {
     let mut cluster =
@@ -566,8 +589,8 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     cluster.finish().await
 }
 
-/// Backups work with a bucket, and a restored cluster gets its own copy of each tiered file. The
-/// old cluster's copies are deleted only on request, and never while that cluster may still be
+/// Backups can be stored in a bucket, and a restored cluster gets its own copy of each tiered file.
+/// The old cluster's copies are deleted only on request, and never while that cluster may still be
 /// running.
 #[tokio::test]
 async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
@@ -583,9 +606,11 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
         test_cluster.add_device(BOB, "phone").await?,
     );
     let file = upload(&test_cluster, &ann, BYTES).await?;
-    poll_until(STEP_TIMEOUT, "the file is only in the bucket", async || {
-        Ok((count_copies(&test_cluster, &[1])? == 0).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the file to exist only in the bucket",
+        async || Ok((count_copies(&test_cluster, &[1])? == 0).then_some(())),
+    )
     .await?;
     let mut backups = Backups::create(&test_cluster).await?;
     backups.cli = backups.cli.env(bucket.env());
@@ -635,12 +660,12 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
         bucket.file_count().await? == 1,
         "the old cluster's copy was not deleted"
     );
-    let saved_path = account(&test_cluster, &bob)?
+    let saved_path = account_client(&test_cluster, &bob)?
         .download(ANN, &file, test_cluster.directory(), |_, _| ())
         .await?;
     ensure!(
         fs::read(saved_path)? == file_content(BYTES),
-        "the file has changed"
+        "the file differs from the original"
     );
     test_cluster.finish().await
 }
@@ -657,7 +682,7 @@ async fn restores_golden_backup() -> Result<()> {
     };
     let output = restore(&mut cluster, &backups, &[]).await?;
     ensure!(
-        output.stdout.contains("1 files") && output.stdout.contains("2 accounts"),
+        output.stdout.contains(", 1 file (") && output.stdout.contains("2 accounts"),
         "{}",
         output.stdout
     );
@@ -673,7 +698,7 @@ async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let mut args = vec![cluster.directory().display().to_string()];
     for user in [ANN, BOB] {
-        let code = account(&cluster, &cluster.add_device(user, "phone").await?)?
+        let code = account_client(&cluster, &cluster.add_device(user, "phone").await?)?
             .create_link_code()
             .await?;
         args.extend([user.to_owned(), code.code]);
@@ -690,9 +715,13 @@ async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
         input.write_all(format!("{step}\n").as_bytes()).await?;
         drop(input);
         ensure!(
-            with_timeout(STEP_TIMEOUT, step, child.wait())
-                .await??
-                .success(),
+            with_timeout(
+                STEP_TIMEOUT,
+                &format!("step `{step}` to finish"),
+                child.wait()
+            )
+            .await??
+            .success(),
             "step `{step}` failed"
         );
         Ok(())

@@ -1,4 +1,4 @@
-//! Wall clock skew on one node and on all nodes.
+//! Tests for wall clock skew on one node and on all nodes.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -23,14 +23,14 @@ const HOUR_S: i64 = 3_600;
 /// Tolerance for a message's timestamp on a busy machine, in seconds.
 const TOLERANCE_S: i64 = 600;
 
-/// If one node's clock is ten years ahead, no message expires, all clients are served, the offset
-/// is measured, and the node leads no shard.
+/// If one node's clock is ten years ahead, messages do not expire early, all clients are served,
+/// the offset is measured, and the node gives up leadership of all its shards.
 ///
 /// Messages are sent to two offline users before and after the node restarts with the skewed clock.
 /// Another node is then killed, so that the skewed node is needed for a quorum. Every message must
 /// be delivered, some through the skewed node.
 #[tokio::test]
-async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
+async fn clock_ten_years_ahead_does_not_expire_messages() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let offline_devices = [
@@ -77,16 +77,24 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
             .send_all(to, "through-right", &bodies, STEP_TIMEOUT)
             .await?;
     }
-    poll_until(STEP_TIMEOUT, "the node to lead no shard", async || {
-        let status = cluster.admin_via(1)?.status().await?;
-        let name = cluster.local.node(SKEWED_NODE).name();
-        let node = status.nodes.iter().find(|node| node.name == name);
-        let node = node.context("the status does not contain the node")?;
-        let mut leaders = status.shards.iter().map(|shard| &shard.leader);
-        let leads_no_shard = leaders.all(|leader| !leader.is_empty() && *leader != node.id);
-        Ok(leads_no_shard
-            .then(|| println!("the node leads no shard; warnings: {:?}", status.warnings)))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the node to step down from all shards",
+        async || {
+            let status = cluster.admin_via(1)?.status().await?;
+            let name = cluster.local.node(SKEWED_NODE).name();
+            let node = status.nodes.iter().find(|node| node.name == name);
+            let node = node.context("the node is missing from the cluster status")?;
+            let mut leaders = status.shards.iter().map(|shard| &shard.leader);
+            let has_stepped_down = leaders.all(|leader| !leader.is_empty() && *leader != node.id);
+            Ok(has_stepped_down.then(|| {
+                println!(
+                    "the node has stepped down from all shards; warnings: {:?}",
+                    status.warnings
+                )
+            }))
+        },
+    )
     .await?;
 
     cluster.kill(1).await?;
@@ -99,10 +107,10 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
             .send_all(to, "last", &bodies, STEP_TIMEOUT)
             .await?;
     }
-    for (device, k) in offline_devices.iter().zip([2, SKEWED_NODE]) {
+    for (device, node_number) in offline_devices.iter().zip([2, SKEWED_NODE]) {
         let listener = RecordingClient::listen(
             &cluster.history,
-            cluster.client_options_via(k, device),
+            cluster.client_options_via(node_number, device),
             None,
         )?;
         let deliveries = listener.receive(4 * MESSAGES, STEP_TIMEOUT).await?;
@@ -120,7 +128,7 @@ async fn clock_ten_years_ahead_expires_no_messages() -> Result<()> {
 #[tokio::test]
 async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
-    (1..=3).try_for_each(|k| clock_skew::prepare(&mut cluster, k))?;
+    (1..=3).try_for_each(|node_number| clock_skew::prepare(&mut cluster, node_number))?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -129,7 +137,7 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
             offset_seconds,
             drift_ms_per_second: 0,
         };
-        (1..=3).try_for_each(|k| skew.apply(cluster, k))
+        (1..=3).try_for_each(|node_number| skew.apply(cluster, node_number))
     };
     set_clocks(&cluster, HOUR_S)?;
     let client = poll_until(
@@ -148,7 +156,7 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
 
     let offset_seconds = poll_until(
         STEP_TIMEOUT,
-        "the shard time offset in the metrics",
+        "the shard time offset to appear in the metrics",
         async || {
             let leader = cluster.leader_of(ANN).await?;
             let offset_seconds = cluster
@@ -157,12 +165,12 @@ async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<(
             Ok(offset_seconds.filter(|offset_seconds| *offset_seconds > 0.0))
         },
     );
-    println!("the shards are {} s ahead", offset_seconds.await?);
+    println!("shard time is {} s ahead", offset_seconds.await?);
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let status = cli.run(&["status"]).await?.expect(cli_runner::OK)?.stdout;
     ensure!(status.contains(" ahead | "), "{status}");
 
-    cluster.record_fault("kill -9 of all nodes");
+    cluster.record_fault("killing all nodes");
     cluster.local.kill_all().await?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
@@ -182,7 +190,8 @@ async fn wait_for_correct_timestamps(client: &RecordingClient) -> Result<()> {
     .await
 }
 
-/// Sends a message from a user to themselves, and returns how many seconds its timestamp is ahead.
+/// Sends a message from a user to themselves, and returns how far its timestamp is ahead of the
+/// real time, in seconds.
 async fn measure_skew_s(client: &RecordingClient) -> Result<i64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let prefix = format!("note-{}", now.as_millis());

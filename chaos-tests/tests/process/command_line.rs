@@ -1,4 +1,4 @@
-//! The CLI against one node: accounts, messages, receipts and exit codes.
+//! Tests for the CLI against a single node: accounts, messages, receipts and exit codes.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -72,7 +72,7 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
         "{received:?}"
     );
 
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     let args = [
         "listen",
         "--as",
@@ -92,7 +92,7 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
 ///
 /// While Ann's phone listens, it also sends a message and waits for *delivered*, then for *read*.
 /// The listening session must stay connected and print Bob's reply once. Resending the same ID
-/// returns the stored result and creates no second entry.
+/// returns the stored result without creating a second entry.
 #[tokio::test]
 async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -131,7 +131,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     let resend_result = send("delivered").await?;
     ensure!(
         resend_result["status"] == "read" && resend_result["seq"] == first["seq"],
-        "{resend_result} after {first}"
+        "the resend returned {resend_result}, but the first send returned {first}"
     );
     ensure!(
         bob_listener.json(STEP_TIMEOUT).await?["id"] == "a",
@@ -160,7 +160,8 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
     cluster.finish().await
 }
 
-/// A line that exceeds the body size limit is reported in order, and does not stop the other lines.
+/// A line that exceeds the body size limit is reported as rejected, in input order, and the other
+/// lines are still sent.
 #[tokio::test]
 async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -209,14 +210,14 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
         .expect(cli_runner::CREDENTIALS)?;
 
     let unreachable_cli = cli.with_server("http://127.0.0.1:9");
-    expect_one_error_line(
+    expect_single_error_line(
         &unreachable_cli
             .run(&send)
             .await?
             .expect(cli_runner::UNAVAILABLE)?,
     )?;
 
-    expect_one_error_line(
+    expect_single_error_line(
         &cli.run(&["send", "--as", ANN])
             .await?
             .expect(cli_runner::USAGE)?,
@@ -227,7 +228,7 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
 
     let add = ["account", "add", "+15550009", "--device", "phone"];
     let no_token = cli.token(None);
-    expect_one_error_line(&no_token.run(&add).await?.expect(cli_runner::CREDENTIALS)?)?;
+    expect_single_error_line(&no_token.run(&add).await?.expect(cli_runner::CREDENTIALS)?)?;
     let wrong_token = cluster.directory().join("wrong.token");
     fs::write(&wrong_token, "not the token")?;
     let wrong_token = cli.token(Some(wrong_token));
@@ -237,10 +238,10 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
         .expect(cli_runner::CREDENTIALS)?;
 
     corrupt_key(&cli)?;
-    expect_one_error_line(&cli.run(&send).await?.expect(cli_runner::CREDENTIALS)?)?;
+    expect_single_error_line(&cli.run(&send).await?.expect(cli_runner::CREDENTIALS)?)?;
     ensure!(
         cluster.queued_entries(BOB).await? == 0,
-        "a rejected send left an entry"
+        "a rejected message was queued"
     );
     cluster.finish().await
 }
@@ -283,7 +284,7 @@ async fn reports_wrong_server_address() -> Result<()> {
         ] {
             let output = misconfigured_cli.run_with_input(args, b"hello\n").await?;
             let output = output.expect(code).with_context(|| args.join(" "))?;
-            expect_one_error_line(&output)?;
+            expect_single_error_line(&output)?;
             ensure!(
                 output.stderr.contains(expected_text),
                 "{args:?}: {output:?}"
@@ -292,12 +293,12 @@ async fn reports_wrong_server_address() -> Result<()> {
     }
     ensure!(
         cluster.queued_entries(BOB).await? == 0,
-        "a message was sent"
+        "a message was unexpectedly sent"
     );
     cluster.finish().await
 }
 
-pub(crate) fn expect_one_error_line(output: &cli_runner::Output) -> Result<()> {
+pub(crate) fn expect_single_error_line(output: &cli_runner::Output) -> Result<()> {
     ensure!(
         output.stderr.trim().lines().count() == 1,
         "expected exactly one line: {}",
@@ -306,7 +307,7 @@ pub(crate) fn expect_one_error_line(output: &cli_runner::Output) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the first byte of Ann's key.
+/// Corrupts Ann's key by changing its first byte.
 fn corrupt_key(cli: &Cli) -> Result<()> {
     let file = cli.credentials_file(ANN, "phone");
     let mut credentials: Value = serde_json::from_slice(&fs::read(&file)?)?;
@@ -325,7 +326,9 @@ fn corrupt_key(cli: &Cli) -> Result<()> {
 async fn adds_lists_and_removes_accounts() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let token = cluster.local.node(1).admin_token_file();
-    let data = token.parent().context("no data directory")?;
+    let data = token
+        .parent()
+        .context("the token file has no parent directory")?;
     let mut files = vec![cli.credentials_file(ANN, "phone"), data.to_owned()];
     while let Some(file) = files.pop() {
         // The store may have deleted the file in the meantime.
@@ -351,7 +354,7 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
     for word in [ANN, BOB, "phone", "laptop"] {
         ensure!(listing.contains(word), "{word} is not in {listing}");
     }
-    // The user has two devices, and the command specifies neither.
+    // The user has two devices, and the command does not specify which one to use.
     let ambiguous_output = cli.run(&["send", "--as", ANN, "--to", BOB, "x"]).await?;
     ensure!(
         ambiguous_output.code != cli_runner::OK,
@@ -370,10 +373,10 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
         .await?
         .expect(cli_runner::OK)?
         .stdout;
-    ensure!(!listing.contains(BOB), "{BOB} is still in {listing}");
-    let to_removed = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
+    ensure!(!listing.contains(BOB), "{BOB} is still listed in {listing}");
+    let send_to_removed = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
     let lines = cli
-        .run(&to_removed)
+        .run(&send_to_removed)
         .await?
         .expect(cli_runner::REJECTED)?
         .json()?;
@@ -399,7 +402,7 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     killed_command.kill().await?;
     ensure!(
         !cli.credentials_file(ANN, "phone").exists(),
-        "the command received a response"
+        "the command unexpectedly received a response"
     );
     cli.run(&add).await?.expect(cli_runner::OK)?;
 
@@ -420,9 +423,9 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
         ensure!(remaining == 1, "{remaining} files remain for {user}");
     }
     // Repeating the command reports that the device exists, and changes nothing.
-    expect_one_error_line(&cli.run(&add).await?.expect(cli_runner::USAGE)?)?;
+    expect_single_error_line(&cli.run(&add).await?.expect(cli_runner::USAGE)?)?;
 
-    // Removal is idempotent. Afterwards, the name is free for a device with a different key.
+    // Removal is idempotent. Afterward, the name is free for a device with a different key.
     let remove = ["account", "remove", BOB, "--device", "phone"];
     let key = fs::read(cli.credentials_file(BOB, "phone"))?;
     for _ in 0..2 {
@@ -450,7 +453,7 @@ async fn device_count(cluster: &TestCluster, user: &str) -> Result<usize> {
 }
 
 async fn wait_for_devices(cluster: &TestCluster, user: &str, expected: usize) -> Result<()> {
-    poll_until(STEP_TIMEOUT, "a new device", async || {
+    poll_until(STEP_TIMEOUT, "the device to be created", async || {
         Ok((device_count(cluster, user).await? == expected).then_some(()))
     })
     .await
@@ -509,9 +512,9 @@ async fn forward(
     Ok(())
 }
 
-/// Every line is one message, regardless of its content, and does not affect other lines. Covers an
-/// empty line, a trailing carriage return, invalid UTF-8, lines too long for the server and for the
-/// reader, and a final line without a newline.
+/// Every input line becomes one message, regardless of its content, and does not affect other
+/// lines. Covers an empty line, a trailing carriage return, invalid UTF-8, a line too long for the
+/// server, a line too long for the CLI's input reader, and a final line without a newline.
 #[tokio::test]
 async fn every_input_line_is_one_message() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;

@@ -1,4 +1,5 @@
-//! File corruption: corrupt synced data is rejected, and a record torn by a crash is truncated.
+//! Tests for file corruption: corrupt synced data is rejected, and a record torn by a crash is
+//! truncated.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +20,7 @@ const BODY_BYTES: usize = 4 << 10;
 const MESSAGES: usize = 30;
 const CORRUPTION_KEYWORD: &str = "corrupt";
 const SHARDS: u32 = 4;
-const META: u32 = u32::MAX;
+const META_SHARD: u32 = u32::MAX;
 /// Settings that make a node flush memtables to table files and purge deleted messages from those
 /// files within seconds.
 const FAST_FLUSH_SETTINGS: &str = "[storage]\npurge_deadline_ms = 9000\n";
@@ -27,10 +28,10 @@ const FAST_FLUSH_SETTINGS: &str = "[storage]\npurge_deadline_ms = 9000\n";
 const READER: &str = "+15550004";
 /// Users who send and receive continuously.
 const BUSY_USERS: [&str; 3] = ["+15551001", "+15551002", "+15551003"];
-const LOAD: WorkloadConfig = WorkloadConfig {
+const WORKLOAD: WorkloadConfig = WorkloadConfig {
     seed: 11,
     messages: 600,
-    pipeline: 8,
+    pipeline_depth: 8,
     clients: 3,
     timeout: Duration::from_secs(120),
 };
@@ -92,11 +93,11 @@ impl Fixture {
 
     /// Checks that every user receives every message, then finishes the test.
     async fn verify_and_finish(self) -> Result<()> {
-        self.receive().await?;
+        self.receive_all().await?;
         self.cluster.finish().await
     }
 
-    async fn receive(&self) -> Result<()> {
+    async fn receive_all(&self) -> Result<()> {
         for device in &self.offline_devices {
             let listener = RecordingClient::listen(
                 &self.cluster.history,
@@ -113,19 +114,21 @@ impl Fixture {
     }
 
     /// Returns a workload that must succeed regardless of what happens to a node.
-    async fn load(&self) -> Result<impl Future<Output = Result<workload::Totals>> + use<>> {
+    async fn prepare_workload(
+        &self,
+    ) -> Result<impl Future<Output = Result<workload::Totals>> + use<>> {
         let mut participants = Vec::new();
         for user in BUSY_USERS {
             participants.push(self.cluster.add_device(user, "phone").await?);
         }
         let (history, servers) = (self.cluster.history.clone(), self.cluster.servers());
-        Ok(async move { workload::run(&history, &servers, &participants, LOAD).await })
+        Ok(async move { workload::run(&history, &servers, &participants, WORKLOAD).await })
     }
 
     /// Flips a bit in the middle of the synced part of a stopped node's write-ahead log. Returns
     /// the file and the offset.
-    fn flip_in_wal(&self, k: u16) -> Result<(PathBuf, u64)> {
-        let (wal, synced) = self.synced_wals[usize::from(k) - 1].clone();
+    fn flip_bit_in_wal(&self, node_number: u16) -> Result<(PathBuf, u64)> {
+        let (wal, synced) = self.synced_wals[usize::from(node_number) - 1].clone();
         let middle = synced / 2;
         let description = format!("flip one bit in {}", wal.display());
         self.cluster.record_fault(description);
@@ -134,33 +137,33 @@ impl Fixture {
     }
 
     /// Copies a stopped node's data directory.
-    fn copy(&self, k: u16) -> Result<PathBuf> {
-        let copy = self.cluster.directory().join(format!("copy-{k}"));
-        copy_tree(&self.cluster.local.node(k).data_dir(), &copy)?;
+    fn copy_data_dir(&self, node_number: u16) -> Result<PathBuf> {
+        let copy = self.cluster.directory().join(format!("copy-{node_number}"));
+        copy_tree(&self.cluster.local.node(node_number).data_dir(), &copy)?;
         Ok(copy)
     }
 
     /// Replaces a stopped node's data directory with a copy.
-    fn roll_back(&self, k: u16, copy: &Path) -> Result<()> {
+    fn roll_back(&self, node_number: u16, copy: &Path) -> Result<()> {
         self.cluster
-            .record_fault(format!("roll back node {k} to an old copy"));
-        let data_dir = self.cluster.local.node(k).data_dir();
+            .record_fault(format!("roll back node {node_number} to an old copy"));
+        let data_dir = self.cluster.local.node(node_number).data_dir();
         fs::remove_dir_all(&data_dir)?;
         fs::rename(copy, &data_dir).context("failed to move the copy")
     }
 
     /// Copies a node's data directory and restarts the node. Returns the copy once the meta shard
-    /// has recorded the start and more messages have been accepted.
-    async fn copy_and_keep_running(&mut self, k: u16) -> Result<PathBuf> {
-        self.cluster.kill(k).await?;
-        let copy = self.copy(k)?;
-        let before = self.cluster.log(k)?.len();
-        self.cluster.restart(k).await?;
+    /// has recorded the restart and more messages have been accepted.
+    async fn copy_and_keep_running(&mut self, node_number: u16) -> Result<PathBuf> {
+        self.cluster.kill(node_number).await?;
+        let copy = self.copy_data_dir(node_number)?;
+        let before = self.cluster.log(node_number)?.len();
+        self.cluster.restart(node_number).await?;
         poll_until(
             STEP_TIMEOUT,
-            "the meta shard to record the start",
+            "the meta shard to record the restart",
             async || {
-                let log = self.cluster.log(k)?;
+                let log = self.cluster.log(node_number)?;
                 Ok(log[before..]
                     .contains("updated this node's record")
                     .then_some(()))
@@ -172,12 +175,12 @@ impl Fixture {
     }
 
     /// Starts a node that must exit with an error that reports the corruption.
-    async fn expect_startup_failure(&mut self, k: u16) -> Result<()> {
-        let before = self.cluster.log(k)?.len();
-        let node = self.cluster.local.node_mut(k);
+    async fn expect_startup_failure(&mut self, node_number: u16) -> Result<()> {
+        let before = self.cluster.log(node_number)?.len();
+        let node = self.cluster.local.node_mut(node_number);
         node.start()?;
         let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
-        let log = self.cluster.log(k)?.split_off(before);
+        let log = self.cluster.log(node_number)?.split_off(before);
         ensure!(
             !status.success() && log.contains(CORRUPTION_KEYWORD),
             "{status}: {log}"
@@ -217,15 +220,19 @@ async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
         let synced_at = fs::metadata(data_dir.join("store/SYNCED"))?.modified()?;
         anyhow::Ok((wal, log.len(), log.modified()?, synced_at))
     };
-    poll_until(STEP_TIMEOUT, "a synced write-ahead log", async || {
-        let before = inspect()?;
-        tokio::time::sleep(QUIET_PERIOD).await;
-        let (wal, len, written_at, synced_at) = inspect()?;
-        let is_quiet = before == (wal.clone(), len, written_at, synced_at);
-        // A newly rotated log is newer than the last sync, but has no data to sync.
-        let is_synced = len == 0 || written_at <= synced_at;
-        Ok((is_quiet && is_synced).then_some((wal, len)))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the write-ahead log to be synced",
+        async || {
+            let before = inspect()?;
+            tokio::time::sleep(QUIET_PERIOD).await;
+            let (wal, len, written_at, synced_at) = inspect()?;
+            let is_quiet = before == (wal.clone(), len, written_at, synced_at);
+            // A newly rotated log is newer than the last sync, but has no data to sync.
+            let is_synced = len == 0 || written_at <= synced_at;
+            Ok((is_quiet && is_synced).then_some((wal, len)))
+        },
+    )
     .await
 }
 
@@ -238,7 +245,7 @@ async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     let mut fixture = Fixture::start_with(Setup::nodes(1), &[BOB, CAROL]).await?;
     fixture.send("second").await?;
     fixture.cluster.kill(VICTIM).await?;
-    let (wal, middle) = fixture.flip_in_wal(VICTIM)?;
+    let (wal, middle) = fixture.flip_bit_in_wal(VICTIM)?;
     fixture.expect_startup_failure(VICTIM).await?;
     fixture.expect_startup_failure(VICTIM).await?;
     flip_bit(&wal, middle)?;
@@ -252,7 +259,7 @@ async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
 async fn corrupt_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
-        fixture.flip_in_wal(victim).map(drop)
+        fixture.flip_bit_in_wal(victim).map(drop)
     })
     .await
 }
@@ -286,8 +293,9 @@ async fn lost_store_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// A node with an old copy of its data directory, such as a rolled-back virtual machine, has lost
-/// votes and messages. The other nodes reject it, and it is rebuilt. See [`check_rebuild`].
+/// A node that starts from an old copy of its data directory, such as a rolled-back virtual
+/// machine, has lost votes and messages. The other nodes reject it, and it is rebuilt. See
+/// [`check_rebuild`].
 #[tokio::test]
 async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
@@ -299,17 +307,17 @@ async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// A rollback is also detected when no running process remembers the node, because the meta shard
-/// has recorded the store's sync count at the node's last start.
+/// A rollback is detected even after all nodes have restarted and lost their in-memory state,
+/// because the meta shard records the store's sync count each time the node starts.
 #[tokio::test]
 async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         let copy = fixture.copy_and_keep_running(victim).await?;
-        fixture.cluster.record_fault("kill -9 of all");
+        fixture.cluster.record_fault("killing all nodes");
         fixture.cluster.local.kill_all().await?;
         fixture.roll_back(victim, &copy)?;
-        for k in (1..=3).filter(|k| *k != victim) {
-            fixture.cluster.local.node_mut(k).start()?;
+        for node_number in (1..=3).filter(|node_number| *node_number != victim) {
+            fixture.cluster.local.node_mut(node_number).start()?;
         }
         fixture.expect_startup_failure(victim).await
     })
@@ -322,7 +330,9 @@ async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
 async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture.cluster.local.kill_all().await?;
-    let copies: Vec<_> = (1..=3).map(|k| fixture.copy(k)).collect::<Result<_>>()?;
+    let copies: Vec<_> = (1..=3)
+        .map(|node_number| fixture.copy_data_dir(node_number))
+        .collect::<Result<_>>()?;
     fixture.cluster.local.start_all()?;
     fixture.cluster.local.wait_ready().await?;
     // Keep rolled-back messages out of the history, or the checker would report them as lost.
@@ -330,8 +340,8 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     let key = Credentials::generate_key();
     admin.add_device(READER, "phone", key).await?;
     fixture.cluster.local.kill_all().await?;
-    for (k, copy) in (1..=3).zip(&copies) {
-        fixture.roll_back(k, copy)?;
+    for (node_number, copy) in (1..=3).zip(&copies) {
+        fixture.roll_back(node_number, copy)?;
     }
     fixture.cluster.local.start_all()?;
     fixture.cluster.local.wait_ready().await?;
@@ -358,13 +368,17 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     let acked_bodies = BodyMarkers::new(&acked_bodies);
     check_rebuild(fixture, async |fixture, victim| {
         let data_dir = fixture.cluster.local.node(victim).data_dir();
-        poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
-            let is_in_tables = |markers: &BodyMarkers| {
-                let (rows, _) = markers.find(&data_dir)?;
-                anyhow::Ok(rows.iter().any(|piece| is_state_table(&piece.file)))
-            };
-            Ok((is_in_tables(&markers)? && is_in_tables(&acked_bodies)?).then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the queued rows to be flushed to table files",
+            async || {
+                let is_in_tables = |markers: &BodyMarkers| {
+                    let (rows, _) = markers.find(&data_dir)?;
+                    anyhow::Ok(rows.iter().any(|piece| is_state_table(&piece.file)))
+                };
+                Ok((is_in_tables(&markers)? && is_in_tables(&acked_bodies)?).then_some(()))
+            },
+        )
         .await?;
         fixture.cluster.kill(victim).await?;
         let (rows, _) = markers.find(&data_dir)?;
@@ -387,31 +401,31 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     .await
 }
 
-/// If every store is corrupt at the same time, no node can be rebuilt. No node serves requests,
-/// each node reports what the operator should do, and no data is deleted: the quarantined stores
-/// are unchanged, byte for byte, after two starts. The repair procedure in docs/RUNBOOK.md then
+/// If every store is corrupt at the same time, no node can be rebuilt. The nodes stop serving
+/// requests, report what the operator should do, and keep all data: the quarantined stores are
+/// unchanged, byte for byte, after two starts. The repair procedure in docs/RUNBOOK.md then
 /// recovers everything.
 #[tokio::test]
 async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     let mut fixture = Fixture::start().await?;
-    fixture.cluster.record_fault("kill -9 of all");
+    fixture.cluster.record_fault("killing all nodes");
     fixture.cluster.local.kill_all().await?;
     let data_dirs: Vec<_> = (1..=3)
-        .map(|k| fixture.cluster.local.node(k).data_dir())
+        .map(|node_number| fixture.cluster.local.node(node_number).data_dir())
         .collect();
-    let (mut bits, mut stores) = (Vec::new(), Vec::new());
-    for (k, data_dir) in (1..=3).zip(&data_dirs) {
-        bits.push(fixture.flip_in_wal(k)?);
+    let (mut flipped_bits, mut stores) = (Vec::new(), Vec::new());
+    for (node_number, data_dir) in (1..=3).zip(&data_dirs) {
+        flipped_bits.push(fixture.flip_bit_in_wal(node_number)?);
         stores.push(read_files(&data_dir.join("store"))?);
     }
     for _ in 0..2 {
         fixture.cluster.local.start_all()?;
-        for k in 1..=3 {
+        for node_number in 1..=3 {
             poll_until(
                 STEP_TIMEOUT,
-                "the readiness message of a node without a cluster",
+                "/readyz to report the recovery advice",
                 async || {
-                    let response = fixture.cluster.local.node(k).get("/readyz").await;
+                    let response = fixture.cluster.local.node(node_number).get("/readyz").await;
                     let has_advice =
                         |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
                     Ok(response
@@ -427,7 +441,7 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
             ensure!(quarantined == *before, "{} has changed", data_dir.display());
         }
     }
-    for (data_dir, (wal, middle)) in data_dirs.iter().zip(&bits) {
+    for (data_dir, (wal, middle)) in data_dirs.iter().zip(&flipped_bits) {
         let store = data_dir.join("store");
         fs::remove_dir_all(&store)?;
         fs::rename(data_dir.join("store.damaged"), &store)?;
@@ -450,7 +464,7 @@ async fn wiped_node_is_treated_as_new() -> Result<()> {
     fixture.cluster.local.node_mut(VICTIM).start()?;
     poll_until(
         STEP_TIMEOUT,
-        "the readiness message of a new node",
+        "/readyz to report that the node has a different disk",
         async || {
             let response = fixture.cluster.local.node(VICTIM).get("/readyz").await;
             let is_waiting = response
@@ -472,13 +486,13 @@ async fn check_rebuild(
 ) -> Result<()> {
     const VICTIM: u16 = 2;
     let mut before = Vec::new();
-    for shard in (0..SHARDS).chain([META]) {
+    for shard in (0..SHARDS).chain([META_SHARD]) {
         before.push((
             shard,
             replica_status(&fixture.cluster, shard, VICTIM).await?.0,
         ));
     }
-    let load = fixture.load().await?;
+    let load = fixture.prepare_workload().await?;
     let work = async {
         corrupt(&mut fixture, VICTIM).await?;
         fixture.send("without it").await?;
@@ -500,7 +514,7 @@ async fn check_rebuild(
             .join("store.damaged");
         poll_until(
             STEP_TIMEOUT,
-            "removal of the quarantined store",
+            "the quarantined store to be removed",
             async || Ok((!quarantined.exists()).then_some(())),
         )
         .await?;
@@ -510,11 +524,11 @@ async fn check_rebuild(
             "{log}"
         );
         fixture.send("with it again").await?;
-        fixture.receive().await?;
+        fixture.receive_all().await?;
         Ok(fixture)
     };
-    let (total, fixture) = futures::try_join!(load, work)?;
-    println!("concurrent load: {total:?}");
+    let (totals, fixture) = futures::try_join!(load, work)?;
+    println!("concurrent load: {totals:?}");
     fixture.cluster.finish().await
 }
 
@@ -525,7 +539,7 @@ async fn torn_unsynced_record_is_truncated() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture
         .cluster
-        .record_fault("kill -9 of all nodes, with torn records");
+        .record_fault("killing all nodes and leaving torn records");
     fixture.cluster.local.kill_all().await?;
     for node in fixture.cluster.local.nodes() {
         let mut wal = File::options()
@@ -558,8 +572,8 @@ async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
 }
 
 /// Restarts all nodes, which flushes an offline user's queue to table files. Under load, flips one
-/// bit in each piece of each queued row on one running node, and then lets the user listen. The
-/// leader reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
+/// bit in each piece of each queued row on one running node, and then connects the user. The leader
+/// reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
 async fn check_replica_replacement(on_leader: bool) -> Result<()> {
     let mut fixture = Fixture::start_for(&[BOB]).await?;
     let markers = BodyMarkers::new(&fixture.bodies);
@@ -585,22 +599,26 @@ async fn check_replica_replacement(on_leader: bool) -> Result<()> {
     .await?;
     fixture.bodies = random_bodies(MESSAGES, BODY_BYTES);
     fixture.send("later").await?;
-    fixture.cluster.record_fault("kill -9 of all");
+    fixture.cluster.record_fault("killing all nodes");
     fixture.cluster.local.kill_all().await?;
     fixture.cluster.local.start_all()?;
     fixture.cluster.local.wait_ready().await?;
-    let load = fixture.load().await?;
+    let load = fixture.prepare_workload().await?;
     let corrupt = async {
         let shard = fixture.cluster.shard_of(BOB);
         let leader = fixture.cluster.leader_of(BOB).await?;
         let victim = if on_leader { leader } else { leader % 3 + 1 };
         let (old_id, _) = replica_status(&fixture.cluster, shard, victim).await?;
         let data_dir = fixture.cluster.local.node(victim).data_dir();
-        let rows = poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
-            let (mut rows, _) = markers.find(&data_dir)?;
-            rows.retain(|piece| is_state_table(&piece.file));
-            Ok((!rows.is_empty()).then_some(rows))
-        });
+        let rows = poll_until(
+            STEP_TIMEOUT,
+            "the queued rows to be flushed to table files",
+            async || {
+                let (mut rows, _) = markers.find(&data_dir)?;
+                rows.retain(|piece| is_state_table(&piece.file));
+                Ok((!rows.is_empty()).then_some(rows))
+            },
+        );
         let rows: Vec<Piece> = rows.await?;
         let name = format!(
             "node {victim}: flip a bit at each of {} offsets",
@@ -610,7 +628,7 @@ async fn check_replica_replacement(on_leader: bool) -> Result<()> {
         for row in &rows {
             flip_bit(&row.file, row.offset)?;
         }
-        fixture.receive().await?;
+        fixture.receive_all().await?;
         let new_id = poll_until(STEP_TIMEOUT, "a new voting replica", async || {
             let (new_id, all_are_voters) = replica_status(&fixture.cluster, shard, victim).await?;
             Ok((all_are_voters && new_id != old_id).then_some(new_id))
@@ -621,16 +639,20 @@ async fn check_replica_replacement(on_leader: bool) -> Result<()> {
         );
         let log = fixture.cluster.log(victim)?;
         ensure!(log.contains("replica is corrupt; stopping it"), "{log}");
-        poll_until(STEP_TIMEOUT, "no corrupt replica to remain", async || {
-            let pending = fixture
-                .cluster
-                .metric(victim, "roost_replica_corrupt_replicas");
-            Ok((pending.await? == Some(0.0)).then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the corrupt replica to be removed",
+            async || {
+                let pending = fixture
+                    .cluster
+                    .metric(victim, "roost_replica_corrupt_replicas");
+                Ok((pending.await? == Some(0.0)).then_some(()))
+            },
+        )
         .await
     };
-    let (total, ()) = futures::try_join!(load, corrupt)?;
-    println!("concurrent load: {total:?}");
+    let (totals, ()) = futures::try_join!(load, corrupt)?;
+    println!("concurrent load: {totals:?}");
     fixture.cluster.finish().await
 }
 
@@ -642,20 +664,24 @@ fn is_state_table(file: &Path) -> bool {
         && fs::read(file).is_ok_and(|bytes| bytes.windows(NAME.len()).any(|window| window == NAME))
 }
 
-/// Returns the ID of node `k`'s replica of a shard, and whether all replicas of the shard are
+/// Returns the ID of the given node's replica of a shard, and whether all replicas of the shard are
 /// voters.
-async fn replica_status(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, bool)> {
+async fn replica_status(
+    cluster: &TestCluster,
+    shard: u32,
+    node_number: u16,
+) -> Result<(u64, bool)> {
     let status = cluster.admin()?.status().await?;
-    let name = cluster.local.node(k).name();
+    let name = cluster.local.node(node_number).name();
     let node = status.nodes.iter().find(|node| node.name == name);
-    let node = node.context("the status does not contain the node")?;
+    let node = node.context("the node is missing from the cluster status")?;
     let shard = status.shards.iter().find(|candidate| candidate.id == shard);
     let replicas = &shard
-        .context("the status does not contain the shard")?
+        .context("the shard is missing from the cluster status")?
         .replicas;
     let replica = replicas.iter().find(|replica| replica.node == node.id);
     let replica = replica
-        .context("the node has no replica of the shard")?
+        .context("the node does not have a replica of the shard")?
         .replica;
     let is_voter = |role: &str| matches!(role, "leader" | "follower" | "candidate");
     Ok((

@@ -17,7 +17,7 @@ use tokio::process::{Child, Command};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const RULES: &str = "dashboards/rules/roost.yaml";
-const TESTS: &str = "dashboards/rules/roost.test.yaml";
+const RULE_TESTS: &str = "dashboards/rules/roost.test.yaml";
 const RUNBOOK: &str = "docs/RUNBOOK.md";
 /// Name of the dashboard that has one panel per runbook section.
 const RUNBOOK_DASHBOARD: &str = "runbook";
@@ -118,21 +118,26 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
     Ok(())
 }
 
-/// Each alert fires when it should, and only then, according to `promtool` and the test series next
+/// Each alert fires when it should, and only then. Runs `promtool` on the test series stored next
 /// to the rules.
 #[tokio::test]
 async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
-    test.args(["test", "rules"]).arg(project_path(TESTS));
+    test.args(["test", "rules"]).arg(project_path(RULE_TESTS));
     test.kill_on_drop(true);
-    let output = with_timeout(STEP_TIMEOUT, "the rule tests", test.output()).await??;
+    let output = with_timeout(
+        STEP_TIMEOUT,
+        "promtool to finish the rule tests",
+        test.output(),
+    )
+    .await??;
     let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
         output.status.success(),
         "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let tests = read_file(TESTS)?;
+    let tests = read_file(RULE_TESTS)?;
     for alert in alerts(&read_file(RULES)?) {
         ensure!(
             tests.contains(&format!("alertname: {alert}\n")),
@@ -167,14 +172,14 @@ async fn every_query_returns_data() -> Result<()> {
             }
         }
     }
-    ensure!(queries.len() > 40, "only {} queries", queries.len());
+    ensure!(queries.len() > 40, "found only {} queries", queries.len());
     queries.extend(
         metric_names(&read_file(RULES)?)
             .into_iter()
             .map(|metric| (RULES.to_owned(), metric)),
     );
     for (source, query) in &queries {
-        let description = format!("{source} has no data: {query}");
+        let description = format!("a query in {source} to return data: {query}");
         poll_until(STEP_TIMEOUT, &description, async || {
             Ok((!prometheus.query(query).await?.is_empty()).then_some(()))
         })
@@ -211,13 +216,13 @@ async fn generate_load(cluster: &TestCluster) -> Result<()> {
         let pending = sender
             .send(BOB, &format!("m-{number}"), "hello", None)
             .await?;
-        let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+        let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
         let received = listener.receive(1, STEP_TIMEOUT).await?;
         let last = received.last().context("no message arrived")?.cursor();
         listener.ack(last, STEP_TIMEOUT).await?;
         listener.mark_read(ANN, last, STEP_TIMEOUT).await?;
         sender
-            .wait_status(&response, Status::Read, STEP_TIMEOUT)
+            .wait_for_status(&response, Status::Read, STEP_TIMEOUT)
             .await?;
     }
     let rejection = sender

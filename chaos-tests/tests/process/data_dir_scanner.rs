@@ -47,12 +47,12 @@ pub(crate) struct BodyMarkers {
     prefixes: Vec<bool>,
 }
 
-/// The location of a piece of a body.
+/// Location of a fragment of a message body in a file.
 #[derive(Debug)]
 pub(crate) struct Piece {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
-    pub(crate) body: usize,
+    pub(crate) body_index: usize,
 }
 
 impl BodyMarkers {
@@ -92,11 +92,15 @@ impl BodyMarkers {
                 }
                 if let Some(&body) = self.words.get(word) {
                     let (file, offset) = (file.clone(), offset as u64);
-                    pieces.push(Piece { file, offset, body });
+                    pieces.push(Piece {
+                        file,
+                        offset,
+                        body_index: body,
+                    });
                 }
             }
         }
-        let bodies = pieces.iter().map(|piece| piece.body).collect();
+        let bodies = pieces.iter().map(|piece| piece.body_index).collect();
         Ok((pieces, bodies))
     }
 }

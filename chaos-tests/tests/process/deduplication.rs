@@ -1,4 +1,4 @@
-//! Deduplication of a message ID that is sent repeatedly.
+//! Tests for deduplication when the same message ID is sent repeatedly.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
@@ -9,11 +9,11 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Sends a message with the ID `once` several times. Waits for each response, because the client
 /// library would hold back a second send until the first completes.
-async fn send_repeatedly(client: &RecordingClient, times: usize) -> Result<Vec<SendResult>> {
+async fn send_repeatedly(client: &RecordingClient, count: usize) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
-    for _ in 0..times {
+    for _ in 0..count {
         let pending = client.send(BOB, "once", "the same", None).await?;
-        responses.push(client.wait_response(pending, STEP_TIMEOUT).await?);
+        responses.push(client.wait_for_response(pending, STEP_TIMEOUT).await?);
     }
     Ok(responses)
 }
@@ -54,7 +54,7 @@ async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
     let message_ref = responses[0]
         .message_ref
         .context("the message was rejected")?;
-    ensure!(responses.len() == 100, "{} answers", responses.len());
+    ensure!(responses.len() == 100, "got {} responses", responses.len());
     ensure!(
         responses
             .iter()
@@ -63,7 +63,7 @@ async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
     );
 
     let last = first_client.send(BOB, "last", "another", None).await?;
-    first_client.wait_response(last, STEP_TIMEOUT).await?;
+    first_client.wait_for_response(last, STEP_TIMEOUT).await?;
     let listener = RecordingClient::listen(
         &cluster.history,
         cluster.client_options_via(other_nodes[1], &bob),

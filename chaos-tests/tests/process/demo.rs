@@ -1,4 +1,4 @@
-//! The introductory demo.
+//! Smoke test for the introductory demo.
 
 use std::process::Stdio;
 
@@ -13,7 +13,7 @@ use crate::STEP_TIMEOUT;
 async fn demo_succeeds() -> Result<()> {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_demo"));
     demo.stdin(Stdio::null()).kill_on_drop(true);
-    let output = with_timeout(2 * STEP_TIMEOUT, "the demo", demo.output()).await??;
+    let output = with_timeout(2 * STEP_TIMEOUT, "the demo to finish", demo.output()).await??;
     let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
         output.status.success() && stdout.trim_end().ends_with("nothing was lost"),

@@ -25,7 +25,7 @@ use roost_client::{
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::backups::{account, restore, upload};
+use crate::backups::{account_client, restore, upload};
 use crate::media::file_content;
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
@@ -49,7 +49,8 @@ struct DurableData {
     files: Vec<File>,
 }
 
-/// Events that the devices have observed, each as a user and a message text.
+/// Deliveries and delivery receipts that the devices have observed, each as a recipient and a
+/// message text.
 #[derive(Default)]
 struct Observations {
     arrived: Vec<(&'static str, String)>,
@@ -72,7 +73,7 @@ struct Fixture {
     ann: (Credentials, Arc<Client>),
     bob: Credentials,
     group: String,
-    /// While false, Bob's device reads nothing, so messages stay queued on the server.
+    /// While false, Bob's device stops reading, so messages stay queued on the server.
     is_reading: watch::Sender<bool>,
     observations: Arc<Mutex<Observations>>,
     durable: DurableData,
@@ -85,14 +86,14 @@ async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message() -> R
     let seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(Ok(0), |seed| seed.parse())?;
     let mut fixture = Fixture::new(seed + 1).await?;
     let mut steps = vec![Step::Recover];
-    for (step, times) in [
+    for (step, count) in [
         (Step::Backup, 8),
         (Step::FailedBackup, 2),
         (Step::Corrupt, 3),
         (Step::Prune, 3),
         (Step::Restore, 7),
     ] {
-        steps.extend(std::iter::repeat_n(step, times));
+        steps.extend(std::iter::repeat_n(step, count));
     }
     steps.shuffle(&mut fixture.rng);
     for (number, step) in steps.into_iter().enumerate() {
@@ -137,7 +138,7 @@ impl Fixture {
             watch: true,
             ..options(&devices[0])
         })?);
-        let group = account(&cluster, &devices[0])?
+        let group = account_client(&cluster, &devices[0])?
             .create_group("Team", vec![BOB.to_owned()])
             .await?;
         let mut repositories = Vec::new();
@@ -206,7 +207,7 @@ impl Fixture {
             &mut change.remove
         }
         .push(CAROL.to_owned());
-        account(&self.cluster, &self.ann.0)?
+        account_client(&self.cluster, &self.ann.0)?
             .change_group(change)
             .await?;
         for _ in 0..self.rng.random_range(2..8) {
@@ -222,21 +223,21 @@ impl Fixture {
         Ok(())
     }
 
-    /// Sends a message, and returns its text once accepted. A later delivery receipt is recorded
-    /// for `recipients`.
+    /// Sends a message, and returns its text once it is accepted. If a delivery receipt arrives
+    /// later, the message is recorded as reported delivered to `recipients`.
     async fn send(&mut self, to: String, recipients: &[&'static str]) -> Result<String> {
         self.sent_count += 1;
         let (client, text) = (
             Arc::clone(&self.ann.1),
             format!("{} to {to}", self.sent_count),
         );
-        let sent = async {
+        let response_future = async {
             client
                 .send(to, text.clone(), SendOptions::default())
                 .await?
                 .await
         };
-        let response = with_timeout(STEP_TIMEOUT, "a response", sent).await??;
+        let response = with_timeout(STEP_TIMEOUT, "a response", response_future).await??;
         ensure!(response.is_accepted(), "{response:?}");
         let receipts: Vec<_> = recipients
             .iter()
@@ -248,7 +249,7 @@ impl Fixture {
             if status.is_ok_and(|response| response.status == Status::Delivered) {
                 observations
                     .lock()
-                    .expect("lock is not poisoned")
+                    .expect("lock should not be poisoned")
                     .reported
                     .extend(receipts);
             }
@@ -262,7 +263,10 @@ impl Fixture {
             .run(&["backup"], &RETENTION)
             .await?
             .expect(cli_runner::OK)?;
-        let newest = list_backups(backups).await?.pop().context("no backup")?;
+        let newest = list_backups(backups)
+            .await?
+            .pop()
+            .context("the repository has no backups")?;
         ensure!(
             is_intact(backups, &newest).await?,
             "the new backup {newest} is corrupt"
@@ -274,7 +278,9 @@ impl Fixture {
     fn corrupt(&mut self, repository: &Path) -> Result<()> {
         let mut objects = test_cluster::list_files(repository)?;
         objects.sort();
-        let object = objects.choose(&mut self.rng).context("no object")?;
+        let object = objects
+            .choose(&mut self.rng)
+            .context("the repository is empty")?;
         let mut bytes = fs::read(object)?;
         if bytes.is_empty() || self.rng.random_bool(0.3) {
             return Ok(fs::remove_file(object)?);
@@ -298,8 +304,8 @@ impl Fixture {
     /// Grows the cluster to three nodes, lets node 1 fall behind, and then recovers from the loss
     /// of the other two nodes.
     async fn recover(&mut self) -> Result<()> {
-        for k in 2..=3 {
-            self.cluster.restart(k).await?;
+        for node_number in 2..=3 {
+            self.cluster.restart(node_number).await?;
         }
         let cluster = &self.cluster;
         let has_grown = async || {
@@ -308,16 +314,21 @@ impl Fixture {
                 .status()
                 .await
                 .is_ok_and(|status| status.moves.is_empty());
-            Ok((has_no_moves && cluster.has_replicas(3).await?).then_some(()))
+            Ok((has_no_moves && cluster.is_fully_replicated(3).await?).then_some(()))
         };
-        poll_until(STEP_TIMEOUT, "three replicas", has_grown).await?;
+        poll_until(
+            STEP_TIMEOUT,
+            "every shard to have three replicas",
+            has_grown,
+        )
+        .await?;
         self.cluster.kill(1).await?;
         let durable = self.durable.clone();
         self.generate_traffic().await?;
         self.durable = durable;
         self.cluster.local.kill_all().await?;
         self.cluster.local.node_mut(1).start()?;
-        let roost = &self.repositories[0].backups.cli;
+        let cli = &self.repositories[0].backups.cli;
         let args = [
             "shard",
             "recover",
@@ -326,8 +337,8 @@ impl Fixture {
             "node-2,node-3",
             "--accept-data-loss",
         ];
-        poll_until(STEP_TIMEOUT, "the recovery", async || {
-            Ok(roost.run(&args).await?.expect(cli_runner::OK).ok())
+        poll_until(STEP_TIMEOUT, "the shard recovery to succeed", async || {
+            Ok(cli.run(&args).await?.expect(cli_runner::OK).ok())
         })
         .await?;
         Ok(self.cluster.local.node_mut(1).wait_ready().await?)
@@ -356,7 +367,7 @@ impl Fixture {
     /// delivered.
     async fn check_delivery(&mut self) -> Result<()> {
         self.is_reading.send_replace(true);
-        let group = account(&self.cluster, &self.ann.0)?
+        let group = account_client(&self.cluster, &self.ann.0)?
             .group(&self.group)
             .await?;
         let is_member = |user: &&str| {
@@ -390,15 +401,15 @@ impl Fixture {
                 "message {text} was lost"
             );
         }
-        // A download releases the file.
+        // Downloading a file releases it, so each file can be checked only once.
         for file in &std::mem::take(&mut self.durable.files) {
-            let bob = account(&self.cluster, &self.bob)?;
+            let bob = account_client(&self.cluster, &self.bob)?;
             let saved_path = bob
                 .download(ANN, file, self.cluster.directory(), |_, _| ())
                 .await?;
             ensure!(
                 fs::read(&saved_path)? == file_content(FILE_BYTES),
-                "a file has changed"
+                "a file differs from the original"
             );
             fs::remove_file(saved_path)?;
         }
@@ -427,7 +438,9 @@ impl Fixture {
     }
 
     fn observations(&self) -> std::sync::MutexGuard<'_, Observations> {
-        self.observations.lock().expect("lock is not poisoned")
+        self.observations
+            .lock()
+            .expect("lock should not be poisoned")
     }
 }
 
@@ -446,7 +459,7 @@ async fn listen(
             let text = String::from_utf8_lossy(&delivery.envelope.body).into_owned();
             observations
                 .lock()
-                .expect("lock is not poisoned")
+                .expect("lock should not be poisoned")
                 .arrived
                 .push((user, text));
         }
@@ -454,7 +467,8 @@ async fn listen(
     }
 }
 
-/// Starts a backup, and kills it as soon as it has written an object. It may have finished by then.
+/// Starts a backup, and kills it as soon as it has written an object. The backup may already have
+/// finished by then.
 async fn interrupt_backup(backups: &Backups) -> Result<()> {
     let objects = || test_cluster::list_files(&Path::new(&backups.location).join("backups"));
     let (previous, key) = (objects()?, backups.key_file.display().to_string());
@@ -470,7 +484,12 @@ async fn interrupt_backup(backups: &Backups) -> Result<()> {
         }
         anyhow::Ok(())
     };
-    with_timeout(STEP_TIMEOUT, "the first object", has_written).await??;
+    with_timeout(
+        STEP_TIMEOUT,
+        "the backup to write its first object",
+        has_written,
+    )
+    .await??;
     if command.has_exited()? {
         Ok(())
     } else {

@@ -57,13 +57,15 @@ async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()
         let send = async |args: &[&str]| {
             let args = [&["send", "--as", ANN, "--to", to, "--json"], args].concat();
             let sent = run(&cli, &args).await?.json()?;
-            column(&sent, "seq")[0].as_u64().context("no seq")
+            column(&sent, "seq")[0]
+                .as_u64()
+                .context("the output has no seq")
         };
         let mistake = send(&["Oops"]).await?;
         let typo = send(&["Good mornign"]).await?;
         send(&["--delete", &mistake.to_string()]).await?;
         send(&["--edit", &typo.to_string(), "Good morning"]).await?;
-        cluster.wait_queued(BOB, entries).await?;
+        cluster.wait_for_queue_length(BOB, entries).await?;
         let listen = ["listen", "--as", BOB, "--count", "4", "--json"];
         let received = run(&cli, &listen).await?.json()?;
         ensure!(
@@ -86,8 +88,8 @@ async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()
             "{received:?}"
         );
     }
-    let foreign_delete = ["send", "--as", BOB, "--to", group.trim(), "--delete", "3"];
-    cli.run(&foreign_delete)
+    let delete_by_other_user = ["send", "--as", BOB, "--to", group.trim(), "--delete", "3"];
+    cli.run(&delete_by_other_user)
         .await?
         .expect(cli_runner::REJECTED)?;
     cluster.finish().await

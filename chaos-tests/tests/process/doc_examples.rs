@@ -35,8 +35,8 @@ pub(crate) fn project_root() -> PathBuf {
 }
 
 /// The Python examples in the protocol documentation work. The first example sends and receives two
-/// messages. The second, which needs no generated stubs, makes each documented call. Both trust
-/// only the node's certificate.
+/// messages. The second, which works without generated stubs, makes each documented call. Both
+/// trust only the node's certificate.
 #[tokio::test]
 async fn python_examples_send_listen_and_call() -> Result<()> {
     let python = Python::prepare().await?;
@@ -75,7 +75,7 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
         entry(2, "m-2", "How are you?"),
     ];
     ensure!(received == expected, "{received:?}");
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
 
     let call = async |args: &[&str]| {
         let args = [&server_args, args].concat();
@@ -96,7 +96,7 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
         session.contains("welcome") && session.contains("STATUS_ACCEPTED"),
         "{session}"
     );
-    cluster.wait_queued(BOB, 1).await?;
+    cluster.wait_for_queue_length(BOB, 1).await?;
     cluster.finish().await
 }
 
@@ -137,14 +137,17 @@ async fn javascript_example_sends_and_listens() -> Result<()> {
         client(&files[1], &["--count", "1"]),
     )?;
     ensure!(
-        matches!(&sent[..], [accepted, receipt] if accepted["seq"] == 1 && receipt["tick"] == "delivered"),
+        matches!(
+            &sent[..],
+            [accepted, receipt] if accepted["seq"] == 1 && receipt["receipt"] == "delivered"
+        ),
         "{sent:?}"
     );
     ensure!(
         matches!(&received[..], [entry] if entry["from"] == ANN && entry["body"] == "Good morning"),
         "{received:?}"
     );
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     cluster.finish().await
 }
 
@@ -191,10 +194,10 @@ async fn python_client_fails_over_to_another_node() -> Result<()> {
         }
         anyhow::Ok(listener.wait().await?)
     };
-    let status = with_timeout(2 * STEP_TIMEOUT, "the end of the client", listening).await??;
+    let status = with_timeout(2 * STEP_TIMEOUT, "the client to exit", listening).await??;
     ensure!(status.success(), "{status} after {} messages", seqs.len());
     ensure!(seqs.iter().copied().eq(1..=2 * HALF as u64), "{seqs:?}");
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     cluster.finish().await
 }
 
@@ -206,8 +209,8 @@ fn session_frames(credentials: &Path) -> Result<[String; 2]> {
     });
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     let send = json!({
-        "id": "try-1", "to": BOB, "producer_id": 7, "position": 1, "kind": "KIND_TEXT", "body": "aGVsbG8=",
-        "sent_at_ms": u64::try_from(now)?,
+        "id": "try-1", "to": BOB, "producer_id": 7, "position": 1, "kind": "KIND_TEXT",
+        "body": "aGVsbG8=", "sent_at_ms": u64::try_from(now)?,
     });
     Ok([
         json!({ "hello": hello }).to_string(),
@@ -237,7 +240,7 @@ fn documented_error_codes_match_the_schema() -> Result<()> {
         Some([format!("`{name}`"), number.to_owned(), class.to_owned()])
     });
     let codes: BTreeSet<[String; 3]> = codes.collect();
-    ensure!(codes.len() > 10, "found only {codes:?}");
+    ensure!(codes.len() > 10, "found too few error codes: {codes:?}");
     let text = fs::read_to_string(project_root().join("docs/PROTOCOL.md"))?;
     let (_, table) = text
         .split_once("| code | number |")
@@ -409,7 +412,7 @@ pub(crate) async fn run(command: &mut Command) -> Result<String> {
         .kill_on_drop(true);
     let output = with_timeout(
         INSTALL_TIMEOUT.max(STEP_TIMEOUT),
-        &description,
+        &format!("{description} to finish"),
         command.output(),
     )
     .await?;

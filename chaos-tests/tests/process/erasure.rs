@@ -1,4 +1,4 @@
-//! Account erasure: afterwards, no file contains the user's ID.
+//! Tests that erasing an account removes the user's ID from every file.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep};
 use crate::STEP_TIMEOUT;
 use crate::data_dir_scanner::list_files;
 
-/// The two phone numbers share no prefix, because table files use prefix compression for keys.
-const ERASED: &str = "+4915112345678";
-const OTHER: &str = "+33698765432";
+/// The two phone numbers must not share a prefix, because table files use prefix compression for
+/// keys.
+const ERASED_USER: &str = "+4915112345678";
+const OTHER_USER: &str = "+33698765432";
 /// Value of `storage.purge_deadline_ms` in this test.
 const PURGE_DEADLINE: Duration = Duration::from_secs(9);
 /// Interval between scans of all files.
@@ -39,8 +40,8 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
         PURGE_DEADLINE.as_millis()
     );
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive().toml(toml)).await?;
-    let erased = cluster.add_device(ERASED, "phone").await?;
-    let other = cluster.add_device(OTHER, "phone").await?;
+    let erased = cluster.add_device(ERASED_USER, "phone").await?;
+    let other = cluster.add_device(OTHER_USER, "phone").await?;
     let listen = |credentials| {
         let options = Options {
             watch: true,
@@ -49,8 +50,8 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
         RecordingClient::listen(&cluster.history, options, None)
     };
     let (erased_client, other_client) = (listen(&erased)?, listen(&other)?);
-    exchange(&erased_client, &other_client, ERASED, OTHER).await?;
-    exchange(&other_client, &erased_client, OTHER, ERASED).await?;
+    exchange(&erased_client, &other_client, ERASED_USER, OTHER_USER).await?;
+    exchange(&other_client, &erased_client, OTHER_USER, ERASED_USER).await?;
     for client in [erased_client, other_client] {
         client.close().await;
     }
@@ -60,20 +61,21 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
     for node in cluster.local.nodes() {
         ensure!(
             !files_with_number(&node.data_dir())?.is_empty(),
-            "no file of {} contains the user before the removal, so the scan proves nothing",
+            "the user was not found in any file of {} before the removal, so the scan proves \
+             nothing",
             node.name()
         );
     }
 
     let device = device(&erased);
     cluster.history.record(Event::DeviceRemoved { device });
-    cluster.admin()?.remove_account(ERASED).await?;
+    cluster.admin()?.remove_account(ERASED_USER).await?;
     wait_for_purge(&cluster, Instant::now()).await?;
 
-    for k in 1..=3 {
-        cluster.kill(k).await?;
-        cluster.restart(k).await?;
-        let matching_files = files_with_number(&cluster.local.node(k).data_dir())?;
+    for node_number in 1..=3 {
+        cluster.kill(node_number).await?;
+        cluster.restart(node_number).await?;
+        let matching_files = files_with_number(&cluster.local.node(node_number).data_dir())?;
         ensure!(
             matching_files.is_empty(),
             "{matching_files:?} still contain the user after a restart"
@@ -99,7 +101,7 @@ async fn exchange(
     receiver.ack(cursor, STEP_TIMEOUT).await?;
     receiver.mark_read(from, cursor, STEP_TIMEOUT).await?;
     sender
-        .wait_status(&responses[0], Status::Read, STEP_TIMEOUT)
+        .wait_for_status(&responses[0], Status::Read, STEP_TIMEOUT)
         .await?;
     loop {
         let receipt = with_timeout(STEP_TIMEOUT, "a read receipt", receipts.next()).await?;
@@ -111,8 +113,8 @@ async fn exchange(
     }
 }
 
-/// Waits until no file contains the user's number. A scan that starts after the deadline must find
-/// none.
+/// Waits until the user's number has been purged from all files. Fails if a scan that starts after
+/// the deadline still finds it.
 async fn wait_for_purge(cluster: &TestCluster, removed_at: Instant) -> Result<()> {
     loop {
         let elapsed = removed_at.elapsed();
@@ -152,8 +154,8 @@ fn files_with_number(directory: &Path) -> Result<Vec<PathBuf>> {
             Err(error) => return Err(error).with_context(|| file.display().to_string()),
         };
         if bytes
-            .windows(ERASED.len())
-            .any(|part| part == ERASED.as_bytes())
+            .windows(ERASED_USER.len())
+            .any(|part| part == ERASED_USER.as_bytes())
         {
             matching_files.push(file);
         }

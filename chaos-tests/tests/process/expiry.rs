@@ -1,4 +1,4 @@
-//! Messages that expire before they are delivered.
+//! Tests for messages that expire before they are delivered.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ async fn expiry_is_reported_to_sender_and_recipient() -> Result<()> {
         ("b", None),
     ] {
         let pending = sender.send(BOB, id, id, ttl).await?;
-        responses.push(sender.wait_response(pending, STEP_TIMEOUT).await?);
+        responses.push(sender.wait_for_response(pending, STEP_TIMEOUT).await?);
     }
     let expired = sender
-        .wait_status(&responses[1], Status::Delivered, STEP_TIMEOUT)
+        .wait_for_status(&responses[1], Status::Delivered, STEP_TIMEOUT)
         .await?;
     ensure!(expired.status == Status::Expired, "{expired:?}");
-    cluster.wait_queued(BOB, 2).await?;
+    cluster.wait_for_queue_length(BOB, 2).await?;
 
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     let (mut ids, mut skipped) = (Vec::new(), Vec::new());

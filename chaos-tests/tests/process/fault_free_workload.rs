@@ -1,4 +1,4 @@
-//! Many concurrent users, without faults.
+//! Tests a workload of many concurrent users, without injected faults.
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
@@ -24,7 +24,7 @@ async fn fault_free_workload_upholds_all_guarantees() -> Result<()> {
     let plan = WorkloadConfig {
         seed: 1,
         messages: 300,
-        pipeline: 32,
+        pipeline_depth: 32,
         clients: 3,
         timeout: STEP_TIMEOUT,
     };

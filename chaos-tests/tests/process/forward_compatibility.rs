@@ -1,4 +1,4 @@
-//! Forward compatibility: how this server handles clients of a later version.
+//! Tests for forward compatibility: how this server handles newer clients.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use crate::{ANN, STEP_TIMEOUT};
 
-/// A value that no enum defines.
+/// A value that is not defined in any enum.
 const UNKNOWN_ENUM_VALUE: i32 = 1_000;
 
 /// A `ClientFrame` that can carry fields unknown to this version.
@@ -53,13 +53,13 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
         key: ann.key,
         ..v1::Hello::default()
     }))?;
-    let (frames, sent) = futures::channel::mpsc::unbounded();
+    let (frames, outgoing_frames) = futures::channel::mpsc::unbounded();
     let channel = Channel::from_shared(cluster.local.node(1).client_url())?
         .connect()
         .await?;
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await?;
-    let request = tonic::Request::new(stream::iter([hello]).chain(sent));
+    let request = tonic::Request::new(stream::iter([hello]).chain(outgoing_frames));
     let path = PathAndQuery::from_static("/roost.v1.Messaging/Session");
     let responses = grpc.streaming(
         request,
@@ -67,13 +67,13 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
         tonic_prost::ProstCodec::<NewerFrame, ServerFrame>::default(),
     );
     let mut responses = responses.await?.into_inner();
-    let mut next = async || {
+    let mut next_frame = async || {
         with_timeout(STEP_TIMEOUT, "a frame", responses.message())
             .await??
             .and_then(|payload| payload.frame)
             .context("the session is closed")
     };
-    let Frame::Welcome(welcome) = next().await? else {
+    let Frame::Welcome(welcome) = next_frame().await? else {
         bail!("expected a welcome frame");
     };
 
@@ -90,9 +90,12 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
             sent_at_ms: welcome.server_time_ms,
             ..v1::Send::default()
         }))?)?;
-        let response = next().await?;
+        let response = next_frame().await?;
         ensure!(
-            matches!(&response, Frame::Send(payload) if payload.error.as_ref().map(v1::Error::code) == code),
+            matches!(
+                &response,
+                Frame::Send(payload) if payload.error.as_ref().map(v1::Error::code) == code
+            ),
             "{response:?}"
         );
     }
@@ -100,9 +103,13 @@ async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result
         unknown: true,
         ..NewerFrame::default()
     })?;
-    let goodbye = next().await?;
+    let goodbye = next_frame().await?;
     ensure!(
-        matches!(&goodbye, Frame::Goodbye(payload) if payload.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
+        matches!(
+            &goodbye,
+            Frame::Goodbye(payload)
+                if payload.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)
+        ),
         "{goodbye:?}"
     );
     cluster.finish().await

@@ -43,7 +43,7 @@ async fn readme_group_commands_work() -> Result<()> {
     );
     let expected = format!("delivered to 1 of 2: {BOB}\nread by 1 of 2: {BOB}\n");
     let query_receipts = ["group", "receipts", "--as", ANN, group, &seq];
-    roost_chaos_tests::test_cluster::poll_until(STEP_TIMEOUT, "Bob's ticks", async || {
+    roost_chaos_tests::test_cluster::poll_until(STEP_TIMEOUT, "Bob's receipts", async || {
         let output = run(&cli, &query_receipts).await?.stdout;
         Ok((output == expected).then_some(()))
     })
@@ -54,10 +54,7 @@ async fn readme_group_commands_work() -> Result<()> {
     let file = file.to_str().context("the path is not valid UTF-8")?;
     run(&cli, &["group", "avatar", "--as", ANN, group, file]).await?;
     let output = run(&cli, &["profile", "--as", CAROL, group]).await?;
-    ensure!(
-        output.stdout == "Friends\t8 bytes of avatar\n",
-        "{output:?}"
-    );
+    ensure!(output.stdout == "Friends\tavatar: 8 bytes\n", "{output:?}");
 
     run(&cli, &["group", "role", "--as", ANN, group, BOB, "owner"]).await?;
     run(&cli, &["group", "remove", "--as", ANN, group, ANN]).await?;
@@ -82,16 +79,16 @@ async fn readme_group_commands_work() -> Result<()> {
     cluster.finish().await
 }
 
-/// Number of messages that each writer sends.
+/// Number of messages that each sender sends.
 const MESSAGES: usize = 200;
 
 /// Sends messages one at a time, and returns the responses.
 async fn send_messages(client: &Client, group: &str) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
     for number in 0..MESSAGES {
-        let sending = client.send(group, format!("{number}"), SendOptions::default());
+        let send_future = client.send(group, format!("{number}"), SendOptions::default());
         responses.push(
-            with_timeout(STEP_TIMEOUT, "capacity to send a message", sending)
+            with_timeout(STEP_TIMEOUT, "capacity to send a message", send_future)
                 .await??
                 .await?,
         );
@@ -116,13 +113,13 @@ async fn receive_messages(
         let envelope = delivery.envelope;
         let seq = envelope
             .message_ref
-            .context("the group message has no message ref")?
+            .context("the group message has no `message_ref`")?
             .seq;
         ensure!(envelope.group == group, "{envelope:?}");
         let last = received.last_key_value().map_or(0, |(last, _)| *last);
         ensure!(
             seq > last,
-            "seq {seq} after {last}: duplicate or out of order"
+            "received seq {seq} after {last}: duplicate or out of order"
         );
         received.insert(seq, envelope.id);
     }
@@ -154,23 +151,23 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
             .attach(AttachOptions::default());
         Client::connect(options.watch())
     };
-    let writers = [connect(0)?, connect(1)?, connect(2)?];
+    let senders = [connect(0)?, connect(1)?, connect(2)?];
     let dave = cluster
         .client_options(&members[3])
         .attach(AttachOptions::default());
 
     let chat = async {
-        let writing = try_join_all(writers.iter().map(|writer| send_messages(writer, &group)));
-        let reading = writers
+        let sends = try_join_all(senders.iter().map(|sender| send_messages(sender, &group)));
+        let receives = senders
             .iter()
             .map(|client| receive_messages(client, &group, 2 * MESSAGES));
-        tokio::try_join!(writing, try_join_all(reading))
+        tokio::try_join!(sends, try_join_all(receives))
     };
     let kill = async {
         for victim in [&group[..], BOB] {
-            let k = cluster.leader_of(victim).await?;
-            cluster.kill(k).await?;
-            cluster.restart(k).await?;
+            let node_number = cluster.leader_of(victim).await?;
+            cluster.kill(node_number).await?;
+            cluster.restart(node_number).await?;
         }
         anyhow::Ok(())
     };
@@ -193,11 +190,17 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
         let mismatch = received
             .iter()
             .find(|(message_ref, id)| accepted.get(message_ref) != Some(id));
-        ensure!(mismatch.is_none(), "{mismatch:?} was not accepted there");
+        ensure!(
+            mismatch.is_none(),
+            "received {mismatch:?}, but that message was not accepted with that seq"
+        );
     }
-    let last = responses.last().context("nothing was sent")?;
+    let last = responses.last().context("no messages were sent")?;
     let receipts = accounts.login(&members[2])?;
-    let message_ref = last.message_ref.context("no message ref")?.seq;
+    let message_ref = last
+        .message_ref
+        .context("the response has no `message_ref`")?
+        .seq;
     let receipts = receipts.group_receipts(&group, message_ref).await?;
     if receipts.recipients != 3 || receipts.delivered_to.contains(&members[3].user) {
         bail!("unexpected receipts while Dave was offline: {receipts:?}");
@@ -205,7 +208,7 @@ async fn members_receive_each_message_once_across_failovers() -> Result<()> {
 
     let dave = Client::connect(dave)?;
     ensure!(receive_messages(&dave, &group, accepted.len()).await? == accepted);
-    let delivered = writers[2].wait_status(last, Status::Delivered);
+    let delivered = senders[2].wait_status(last, Status::Delivered);
     let delivered = with_timeout(STEP_TIMEOUT, "the delivery receipt", delivered).await??;
     ensure!(delivered.status == Status::Delivered, "{delivered:?}");
     cluster.finish().await

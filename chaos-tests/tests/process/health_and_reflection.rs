@@ -1,4 +1,5 @@
-//! Standard gRPC services on the client and admin ports: health checking and server reflection.
+//! Tests for the standard gRPC services on the client and admin ports: health checking and server
+//! reflection.
 
 use std::time::Duration;
 
@@ -32,20 +33,28 @@ async fn connect(url: String) -> Result<Channel> {
     .await
 }
 
-/// Waits until a watch reports this status.
+/// Waits until a health watch reports the expected status.
 async fn wait_for_status(
     watch: &mut tonic::Streaming<HealthCheckResponse>,
     expected: ServingStatus,
 ) -> Result<()> {
-    let reached = async {
+    let status_change = async {
         loop {
-            let message = watch.message().await?.context("the watch has ended")?;
+            let message = watch
+                .message()
+                .await?
+                .context("the health watch stream has ended")?;
             if message.status() == expected {
                 return Ok::<_, anyhow::Error>(());
             }
         }
     };
-    with_timeout(STEP_TIMEOUT, expected.as_str_name(), reached).await?
+    with_timeout(
+        STEP_TIMEOUT,
+        &format!("status {}", expected.as_str_name()),
+        status_change,
+    )
+    .await?
 }
 
 /// The standard health service reflects readiness, so a load balancer avoids nodes that are waiting
@@ -64,12 +73,12 @@ async fn health_service_follows_readiness() -> Result<()> {
         let initial_response = health.check(request()).await?.into_inner();
         ensure!(
             initial_response.status() == ServingStatus::NotServing,
-            "{service:?} is served by a node without a cluster"
+            "{service:?} does not report NOT_SERVING before the cluster has formed"
         );
         watches.push(health.watch(request()).await?.into_inner());
     }
-    for k in [2, 3] {
-        cluster.local.node_mut(k).start()?;
+    for node_number in [2, 3] {
+        cluster.local.node_mut(node_number).start()?;
     }
     cluster.local.wait_ready().await?;
     for watch in &mut watches {

@@ -1,4 +1,4 @@
-//! Interactive use of the CLI: `listen --no-ack` and `chat`.
+//! Tests for the interactive CLI commands `listen --no-ack` and `chat`.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli_runner;
@@ -7,7 +7,7 @@ use roost_chaos_tests::test_cluster::poll_until;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::command_line::{column, expect_one_error_line, start_with_users};
+use crate::command_line::{column, expect_single_error_line, start_with_users};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Returns the number of queued entries in the cluster, according to `status --json`.
@@ -21,8 +21,8 @@ async fn queued_entries(cli: &Cli) -> Result<u64> {
     entries.with_context(|| format!("no entry count in {status}"))
 }
 
-/// `listen --no-ack` removes no entries, whether it ends by `--count` or by Ctrl-C. A later plain
-/// `listen` receives the same entries, and empties the queue.
+/// `listen --no-ack` leaves entries in the queue, whether it is stopped by `--count` or by Ctrl-C.
+/// A later plain `listen` receives the same entries, and empties the queue.
 #[tokio::test]
 async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -31,20 +31,23 @@ async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
         .await?
         .expect(cli_runner::OK)?;
     let peek = ["listen", "--as", BOB, "--no-ack", "--json", "--count", "3"];
-    let first = cli.run(&peek).await?.expect(cli_runner::OK)?.json()?;
+    let first_run = cli.run(&peek).await?.expect(cli_runner::OK)?.json()?;
     ensure!(
-        column(&first, "body") == ["one", "two", "three"],
-        "{first:?}"
+        column(&first_run, "body") == ["one", "two", "three"],
+        "{first_run:?}"
     );
 
     let mut peek_process = cli.start(&["listen", "--as", BOB, "--no-ack", "--json"])?;
-    let mut second = Vec::new();
-    for _ in &first {
-        second.push(peek_process.json(STEP_TIMEOUT).await?);
+    let mut second_run = Vec::new();
+    for _ in &first_run {
+        second_run.push(peek_process.json(STEP_TIMEOUT).await?);
     }
     peek_process.interrupt()?;
     peek_process.finish(STEP_TIMEOUT).await?;
-    ensure!(second == first, "{second:?} after {first:?}");
+    ensure!(
+        second_run == first_run,
+        "the second run printed {second_run:?}, but the first printed {first_run:?}"
+    );
     ensure!(
         cluster.queued_entries(BOB).await? == 3,
         "an entry was removed"
@@ -53,12 +56,15 @@ async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
     ensure!(entries == 3, "the status reports {entries} entries");
 
     let listen = ["listen", "--as", BOB, "--json", "--count", "3"];
-    let third = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
-    ensure!(third == first, "{third:?} after {first:?}");
-    cluster.wait_queued(BOB, 0).await?;
+    let third_run = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
+    ensure!(
+        third_run == first_run,
+        "the third run printed {third_run:?}, but the first printed {first_run:?}"
+    );
+    cluster.wait_for_queue_length(BOB, 0).await?;
     poll_until(
         STEP_TIMEOUT,
-        "the status to report no entries",
+        "the status to report empty queues",
         async || Ok((queued_entries(&cli).await? == 0).then_some(())),
     )
     .await?;
@@ -110,12 +116,12 @@ async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
     let response = bob_send.json(STEP_TIMEOUT).await?;
     ensure!(response["status"] == "read", "{response}");
     bob_send.finish(STEP_TIMEOUT).await?;
-    cluster.wait_queued(ANN, 0).await?;
+    cluster.wait_for_queue_length(ANN, 0).await?;
     cluster.finish().await
 }
 
-/// Every line typed before `chat` exits, at EOF or `/quit`, is sent. Lines after `/quit` are not.
-/// If no server is reachable, the exit code reports the loss.
+/// `chat` sends every line typed before EOF or `/quit`, and ignores lines after `/quit`. If no
+/// server is reachable, the exit code shows that the lines were not sent.
 #[tokio::test]
 async fn chat_sends_all_input_before_exiting() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
@@ -136,11 +142,11 @@ async fn chat_sends_all_input_before_exiting() -> Result<()> {
         column(&received, "body") == ["one", "two", "three", "four"],
         "{received:?}"
     );
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
 
     let unreachable_cli = cli.with_server("http://127.0.0.1:9");
     let failed_output = unreachable_cli.run_with_input(&chat, b"five\n").await?;
-    expect_one_error_line(&failed_output.expect(cli_runner::UNAVAILABLE)?)?;
+    expect_single_error_line(&failed_output.expect(cli_runner::UNAVAILABLE)?)?;
     cluster.finish().await
 }
 
@@ -156,7 +162,7 @@ async fn send_exits_when_its_session_closes() -> Result<()> {
     ensure!(sent["status"] == "accepted", "{sent}");
     let remove = ["account", "remove", ANN, "--device", "phone"];
     cli.run(&remove).await?.expect(cli_runner::OK)?;
-    poll_until(STEP_TIMEOUT, "the end of send", async || {
+    poll_until(STEP_TIMEOUT, "roost send to exit", async || {
         Ok(send.has_exited()?.then_some(()))
     })
     .await?;

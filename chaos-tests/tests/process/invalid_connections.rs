@@ -1,5 +1,4 @@
-//! Connections that do not come from Roost clients and that send nothing, send too slowly, or send
-//! invalid data.
+//! Tests for misbehaving connections that send nothing, send too slowly, or send invalid data.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,7 +24,7 @@ pub(crate) const PREFACE: &[u8] =
 /// The start of a request that is never completed.
 const PARTIAL_REQUEST: &[u8] = b"GET /readyz HTTP/1.1\r\nhost: ";
 
-/// The behavior of an invalid client until the node closes its connection.
+/// Behavior of a misbehaving client until the node closes its connection.
 #[derive(Clone, Copy, Debug)]
 enum Behavior {
     /// Sends these bytes immediately, and then nothing.
@@ -68,8 +67,8 @@ async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
     .await
 }
 
-/// Every port closes connections that are silent, stall midway, or send too slowly, while an older
-/// session keeps working.
+/// Every port closes connections that send nothing, stall midway, or send too slowly, while an
+/// existing session keeps working.
 #[tokio::test]
 async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -96,7 +95,7 @@ async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     });
     futures::future::try_join_all(connections).await?;
     let pending = client.send(&bob.user, "m-1", "still here", None).await?;
-    let response = client.wait_response(pending, STEP_TIMEOUT).await?;
+    let response = client.wait_for_response(pending, STEP_TIMEOUT).await?;
     ensure!(response.is_accepted(), "{response:?}");
     cluster.finish().await
 }
@@ -104,7 +103,7 @@ async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
 /// Opens a session on `channel`, sends a hello followed by `frame`, and returns the error in the
 /// node's goodbye. The bytes of `frame` are encoded as field 1, the same field that holds the
 /// hello.
-pub(crate) async fn goodbye_after(
+pub(crate) async fn send_and_expect_goodbye(
     channel: Channel,
     device: &Credentials,
     frame: Vec<u8>,
@@ -124,10 +123,10 @@ pub(crate) async fn goodbye_after(
     let request = tonic::Request::new(frames);
     let mut responses = client.streaming(request, method, codec).await?.into_inner();
     loop {
-        let response = with_timeout(STEP_TIMEOUT, "a goodbye", responses.message()).await??;
-        let response = response.context("the session ended without a goodbye")?;
+        let response = with_timeout(STEP_TIMEOUT, "a goodbye frame", responses.message()).await??;
+        let response = response.context("the session ended without a goodbye frame")?;
         if let Some(Frame::Goodbye(goodbye)) = response.frame {
-            return goodbye.error.context("the goodbye has no reason");
+            return goodbye.error.context("the goodbye frame has no error");
         }
     }
 }
@@ -143,12 +142,14 @@ async fn reports_undecodable_frame_to_the_client() -> Result<()> {
         (vec![0xff; 4], Code::Invalid),
         (vec![0; 9 << 20], Code::TooLarge),
     ] {
-        let error = goodbye_after(channel.clone(), &ann, frame).await?;
+        let error = send_and_expect_goodbye(channel.clone(), &ann, frame).await?;
         ensure!(error.code() == code && !error.retryable, "{error:?}");
     }
-    poll_until(STEP_TIMEOUT, "the decoding error in the log", async || {
-        Ok(cluster.log(1)?.contains("cannot be decoded").then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the decoding error to be logged",
+        async || Ok(cluster.log(1)?.contains("cannot be decoded").then_some(())),
+    )
     .await?;
     cluster.finish().await
 }

@@ -1,4 +1,4 @@
-//! Nodes killed with SIGKILL: one at a time under load, and all simultaneously.
+//! Tests that kill nodes with SIGKILL: one at a time under load, and all simultaneously.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli_runner;
-use roost_chaos_tests::cli_runner::{Cli, Running};
+use roost_chaos_tests::cli_runner::{Cli, RunningCommand};
 use roost_chaos_tests::history::{ClientId, Digest, Event, MessageRef};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, device, with_timeout};
@@ -29,7 +29,7 @@ async fn any_node_serves_any_client() -> Result<()> {
         let pending = client
             .send(BOB, &format!("through-{sender}"), "hello", None)
             .await?;
-        client.wait_response(pending, STEP_TIMEOUT).await?;
+        client.wait_for_response(pending, STEP_TIMEOUT).await?;
         let listener = RecordingClient::listen(
             &cluster.history,
             cluster.client_options_via(receiver, &bob),
@@ -71,10 +71,10 @@ async fn accepted_messages_survive_killing_all_nodes() -> Result<()> {
     try_join_all(
         pending
             .into_iter()
-            .map(|pending| sender.wait_response(pending, STEP_TIMEOUT)),
+            .map(|pending| sender.wait_for_response(pending, STEP_TIMEOUT)),
     )
     .await?;
-    cluster.record_fault("kill -9 all");
+    cluster.record_fault("killing all nodes");
     cluster.local.kill_all().await?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
@@ -133,7 +133,7 @@ async fn no_message_is_accepted_without_quorum() -> Result<()> {
 
 /// Number of lines that each `roost send` reads from stdin.
 const LINES: usize = 2_600;
-/// Number of batches in the load. A node is killed in the middle of each batch but the last.
+/// Number of batches in the load. A node is killed in the middle of each batch except the last.
 const BATCHES: usize = 4;
 /// Timeout for the senders, measured from their start.
 const SENDER_TIMEOUT: &str = "170s";
@@ -186,13 +186,13 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
                     .count();
             listen(client, expected, received.clone())
         });
-    let mut loads = Vec::new();
+    let mut sender_processes = Vec::new();
     for (number, (user, name, to)) in senders.iter().enumerate() {
         let credentials = sender_devices
             .iter()
             .find(|device| device.user == *user && device.device_name == *name)
-            .context("a sender has no account")?;
-        loads.push(Load {
+            .context("no credentials found for a sender")?;
+        sender_processes.push(SenderProcess {
             cli: cli.clone(),
             history: cluster.history.clone(),
             credentials: credentials.clone(),
@@ -205,14 +205,14 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     }
     let total = LINES * senders.len() + 3 * LINES; // Bob's messages are delivered to two devices.
     let load = async {
-        let all = futures::try_join!(
-            try_join_all(loads.into_iter().map(Load::run)),
+        let result = futures::try_join!(
+            try_join_all(sender_processes.into_iter().map(SenderProcess::run)),
             try_join_all(listeners)
         );
-        all.map(drop)
+        result.map(drop)
     };
     let kills = kill_in_turn(&mut cluster, &released_lines, received.subscribe(), total);
-    with_timeout(LOAD_TIMEOUT, "the load", async {
+    with_timeout(LOAD_TIMEOUT, "the load to finish", async {
         futures::try_join!(load, kills)
     })
     .await??;
@@ -222,8 +222,8 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     cluster.finish().await
 }
 
-/// Releases the load batch by batch. Kills a node in the middle of each batch, and restarts it
-/// during the next.
+/// Releases the input lines to the senders one batch at a time. Kills a node in the middle of each
+/// batch, and restarts it during the next.
 async fn kill_in_turn(
     cluster: &mut TestCluster,
     released_lines: &watch::Sender<usize>,
@@ -231,19 +231,21 @@ async fn kill_in_turn(
     total: usize,
 ) -> Result<()> {
     let batch_lines = LINES / BATCHES;
-    for k in 1..=3 {
-        let batches = usize::from(k);
+    for node_number in 1..=3 {
+        let batches = usize::from(node_number);
         released_lines.send_replace(batch_lines * batches);
-        let half = total / BATCHES * batches - total / BATCHES / 2;
-        received.wait_for(|received| *received >= half).await?;
+        let batch_midpoint = total / BATCHES * batches - total / BATCHES / 2;
+        received
+            .wait_for(|received| *received >= batch_midpoint)
+            .await?;
         let in_flight = total / BATCHES * batches - *received.borrow();
         ensure!(
             in_flight > 0,
-            "no message was in flight when node {k} was about to be killed"
+            "no message was in flight when node {node_number} was about to be killed"
         );
-        cluster.kill(k).await?;
+        cluster.kill(node_number).await?;
         released_lines.send_replace(batch_lines * batches + batch_lines / 2);
-        cluster.restart(k).await?;
+        cluster.restart(node_number).await?;
     }
     released_lines.send_replace(LINES);
     Ok(())
@@ -273,7 +275,7 @@ async fn listen(
 }
 
 /// One `roost send` process, which is fed lines on stdin as the test releases them.
-struct Load {
+struct SenderProcess {
     cli: Cli,
     history: roost_chaos_tests::history::History,
     credentials: Credentials,
@@ -284,7 +286,7 @@ struct Load {
     released_lines: watch::Receiver<usize>,
 }
 
-impl Load {
+impl SenderProcess {
     async fn run(self) -> Result<()> {
         let client_id = self.history.start_client(&device(&self.credentials), None);
         let lines = self.text[self.lines.clone()].to_vec();
@@ -337,7 +339,7 @@ impl Load {
         &self,
         client_id: ClientId,
         count: usize,
-        process: &mut Running,
+        process: &mut RunningCommand,
     ) -> Result<()> {
         for number in 1..=count {
             let response = process.json(LOAD_TIMEOUT).await?;

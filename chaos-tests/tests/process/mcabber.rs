@@ -1,4 +1,4 @@
-//! Interoperability with mcabber, an XMPP client for the terminal.
+//! Tests interoperability with mcabber, a terminal XMPP client.
 
 use std::fs;
 use std::process::Stdio;
@@ -60,7 +60,7 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     )?;
     let command = format!("say_to {BOB}@localhost Good evening\n");
     // Retry, because commands are lost until the client has logged in.
-    let received = poll_until(STEP_TIMEOUT, "a message of mcabber", async || {
+    let received = poll_until(STEP_TIMEOUT, "a message from mcabber", async || {
         if path("commands").exists() {
             fs::write(path("commands"), &command)?;
         }
@@ -80,10 +80,14 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
         .send_all(ANN, "answer", &[response], STEP_TIMEOUT)
         .await?;
     let log = path("log").join(format!("{BOB}@localhost"));
-    poll_until(STEP_TIMEOUT, "the reply in mcabber's log", async || {
-        let log = fs::read_to_string(&log).unwrap_or_default();
-        Ok(log.contains("The same to you").then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the reply to appear in mcabber's log",
+        async || {
+            let log = fs::read_to_string(&log).unwrap_or_default();
+            Ok(log.contains("The same to you").then_some(()))
+        },
+    )
     .await?;
     cluster.finish().await
 }

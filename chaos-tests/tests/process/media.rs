@@ -1,4 +1,4 @@
-//! Uploads and downloads of images and other files.
+//! Tests for uploading and downloading images and other files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,13 +34,13 @@ pub(crate) fn file_content(bytes: usize) -> Vec<u8> {
 }
 
 /// Directory with sample media: a photo and a video.
-pub(crate) const PHOTOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/photos/");
+pub(crate) const SAMPLE_MEDIA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/photos/");
 
 /// Counts the user files on these nodes' disks, including every copy.
 pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
     let mut count = 0;
-    for k in nodes {
-        let media = cluster.local.node(*k).data_dir().join("media");
+    for node_number in nodes {
+        let media = cluster.local.node(*node_number).data_dir().join("media");
         if media.exists() {
             count += test_cluster::list_files(&media)?.len();
         }
@@ -48,15 +48,15 @@ pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize
     Ok(count)
 }
 
-/// The file commands in the README work as described, and no node retains a file that all
-/// recipients have saved.
+/// The file commands in the README work as described, and a file is deleted from the nodes once all
+/// recipients have saved it.
 #[tokio::test]
 async fn cli_sends_and_saves_files() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let save_dir = cluster.directory().join("saved");
     fs::create_dir(&save_dir)?;
     for (name, text) in [("coffee.jpg", "Look!"), ("coffee.mp4", "")] {
-        let path = format!("{PHOTOS}{name}");
+        let path = format!("{SAMPLE_MEDIA_DIR}{name}");
         let send = ["send", "--as", ANN, "--to", BOB, "--file", &path, text];
         cli.run(&send).await?.expect(cli_runner::OK)?;
     }
@@ -75,8 +75,12 @@ async fn cli_sends_and_saves_files() -> Result<()> {
         "{received:?}"
     );
     for name in ["coffee.jpg", "coffee.mp4"] {
-        let is_identical = fs::read(save_dir.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
-        ensure!(is_identical, "{name} has changed");
+        let is_identical =
+            fs::read(save_dir.join(name))? == fs::read(format!("{SAMPLE_MEDIA_DIR}{name}"))?;
+        ensure!(
+            is_identical,
+            "the saved copy of {name} differs from the original"
+        );
     }
     ensure!(
         count_copies(&cluster, &[1])? == 0,
@@ -105,7 +109,7 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     let on_progress = |_, _| started.notify_one();
     let upload = with_timeout(
         STEP_TIMEOUT * 2,
-        "an upload",
+        "the upload to finish",
         ann.upload(&path, BOB, on_progress),
     );
     let (file, ()) = tokio::try_join!(
@@ -121,7 +125,12 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     let unauthorized_download = carol
         .download(ANN, &file, directory.path(), |_, _| ())
         .await;
-    let is_not_found = |error: &Error| matches!(error, Error::Rejected(rejection) if rejection.code == Code::NotFound);
+    let is_not_found = |error: &Error| {
+        matches!(
+            error,
+            Error::Rejected(rejection) if rejection.code == Code::NotFound
+        )
+    };
     ensure!(
         unauthorized_download.as_ref().is_err_and(is_not_found),
         "{unauthorized_download:?}"
@@ -131,15 +140,19 @@ async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     let on_progress = |_, _| started.notify_one();
     let bob = accounts.login(&users[1])?;
     let download = bob.download(ANN, &file, directory.path(), on_progress);
-    let download = with_timeout(STEP_TIMEOUT * 2, "a download", download);
-    let (saved, ()) = tokio::try_join!(
+    let download = with_timeout(STEP_TIMEOUT * 2, "the download to finish", download);
+    let (saved_path, ()) = tokio::try_join!(
         async { Ok(download.await??) },
         kill_during_transfer(&mut cluster, 2, &started)
     )?;
-    ensure!(saved.ends_with("video (2).mp4"), "{}", saved.display());
     ensure!(
-        fs::read(saved)? == file_content(BYTES),
-        "the file has changed"
+        saved_path.ends_with("video (2).mp4"),
+        "{}",
+        saved_path.display()
+    );
+    ensure!(
+        fs::read(saved_path)? == file_content(BYTES),
+        "the file differs from the original"
     );
 
     let remaining = fs::read_dir(directory.path())?.count();
@@ -198,7 +211,7 @@ async fn send_request(
     body: &[u8],
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
-    let login = device.map_or_else(String::new, |device| {
+    let authorization = device.map_or_else(String::new, |device| {
         let pair = format!(
             "{}/{}:{}",
             device.user,
@@ -212,7 +225,7 @@ async fn send_request(
     } else {
         format!("Content-Length: {}\r\n", body.len())
     };
-    let text = format!("{head}\r\nHost: x\r\nConnection: close\r\n{login}{length}\r\n");
+    let text = format!("{head}\r\nHost: x\r\nConnection: close\r\n{authorization}{length}\r\n");
     stream.write_all(text.as_bytes()).await?;
     stream.write_all(body).await?;
     Ok(stream)
@@ -239,7 +252,7 @@ async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
         .filter_map(|line| line.split_once(": "));
     let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()));
     Ok((
-        status.context("no status")?,
+        status.context("the HTTP response has no status code")?,
         headers.collect(),
         response[end + 4..].to_vec(),
     ))
@@ -279,14 +292,14 @@ async fn rejects_hostile_uploads() -> Result<()> {
         ),
     ] {
         let (status, _, _) = web_request(&cluster, device, head, b"").await?;
-        ensure!(status == expected, "{head}: {status}");
+        ensure!(status == expected, "{head}: unexpected status {status}");
     }
     let create =
         "POST /media HTTP/1.1\r\nUpload-Length: 5\r\nUpload-Metadata: filetype dGV4dC9odG1s";
     let (status, headers, _) = web_request(&cluster, device, create, b"").await?;
     let location = headers
         .get("location")
-        .context("no location header")?
+        .context("missing Location header")?
         .clone();
     ensure!(status == 201, "{status}");
     let patch = |offset: u64| {
@@ -301,7 +314,10 @@ async fn rejects_hostile_uploads() -> Result<()> {
         (5, b"", 403),
     ] {
         let (status, _, _) = web_request(&cluster, device, &patch(offset), body).await?;
-        ensure!(status == expected, "{offset} {body:?}: {status}");
+        ensure!(
+            status == expected,
+            "offset {offset}, body {body:?}: unexpected status {status}"
+        );
     }
     // A range request returns only the requested bytes.
     let range = format!("GET {location} HTTP/1.1\r\nRange: bytes=1-3");
@@ -323,11 +339,11 @@ async fn rejects_hostile_uploads() -> Result<()> {
     let (status, _, _) =
         web_request(&cluster, device, &format!("GET {location} HTTP/1.1"), b"").await?;
     ensure!(status == 404, "{status}");
-    // An upload that continues after its file was deleted leaves no bytes behind, because they
-    // would not count against any user's quota.
-    let announce = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
-    let (_, headers, _) = web_request(&cluster, device, announce, b"").await?;
-    let location = headers.get("location").context("no location header")?;
+    // An upload that continues after its file was deleted must not leave data on disk, because that
+    // data would not count against any user's quota.
+    let create_large = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
+    let (_, headers, _) = web_request(&cluster, device, create_large, b"").await?;
+    let location = headers.get("location").context("missing Location header")?;
     let patch = format!(
         "PATCH {location} HTTP/1.1\r\n{CONTENT_TYPE}\r\nUpload-Offset: 0\r\nContent-Length: 3000000"
     );
@@ -356,9 +372,11 @@ async fn rejects_hostile_uploads() -> Result<()> {
     // The node may respond and close the connection before it has received everything.
     let _ = upload.write_all(&[1; 2_700_000]).await;
     drop(upload);
-    poll_until(STEP_TIMEOUT, "an empty disk", async || {
-        Ok((count_copies(&cluster, &[1])? == 0).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the partial upload to be deleted",
+        async || Ok((count_copies(&cluster, &[1])? == 0).then_some(())),
+    )
     .await?;
 
     let forged_file = File {
@@ -377,8 +395,8 @@ async fn rejects_hostile_uploads() -> Result<()> {
     cluster.finish().await
 }
 
-/// XMPP-only apps can exchange images with native clients: they upload through a slot, and receive
-/// a native client's file as a link.
+/// XMPP-only apps can exchange images with native clients: they request an upload slot (XEP-0363),
+/// and receive a native client's file as a URL.
 #[tokio::test]
 async fn xmpp_clients_exchange_files() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -405,8 +423,9 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     let service = app.read_until("max-file-size").await?;
     ensure!(service.contains("category='store'"), "{service}");
 
-    let slot_request = "<iq type='get' id='slot' to='upload.localhost'><request xmlns='urn:xmpp:http:upload:0' \
-         filename='caf&#xe9; 1.png' size='5' content-type='image/png'/></iq>";
+    let slot_request = "<iq type='get' id='slot' to='upload.localhost'><request \
+         xmlns='urn:xmpp:http:upload:0' filename='caf&#xe9; 1.png' size='5' \
+         content-type='image/png'/></iq>";
     app.send_raw(slot_request).await?;
     let slot = app.read_until("</slot>").await?;
     let urls: Vec<&str> = slot
@@ -414,10 +433,13 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         .filter(|text| text.starts_with("http"))
         .collect();
     let [put, get] = urls[..] else {
-        anyhow::bail!("no slot: {slot}");
+        anyhow::bail!("expected PUT and GET URLs in the upload slot: {slot}");
     };
     let link = get;
-    let (put, get) = (path(put).context("a URL")?, path(get).context("a URL")?);
+    let (put, get) = (
+        path(put).context("invalid URL")?,
+        path(get).context("invalid URL")?,
+    );
     ensure!(get.ends_with("/caf%C3%A9%201.png"), "{get}");
     for (head, body, expected) in [
         (format!("GET {get} HTTP/1.1"), &b""[..], 404),
@@ -427,7 +449,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         (format!("PUT {put} HTTP/1.1"), b"HELLO", 403),
     ] {
         let (status, _, _) = web_request(&cluster, None, &head, body).await?;
-        ensure!(status == expected, "{head}: {status}");
+        ensure!(status == expected, "{head}: unexpected status {status}");
     }
     let (status, headers, body) =
         web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
@@ -449,15 +471,17 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     )?;
     let mut entries = client.entries();
     let options = SendOptions::default().kind(Kind::File);
-    let sending = client.send(BOB, file.encode_to_vec(), options);
-    with_timeout(STEP_TIMEOUT, "capacity to send the message", sending)
+    let send_future = client.send(BOB, file.encode_to_vec(), options);
+    with_timeout(STEP_TIMEOUT, "capacity to send the message", send_future)
         .await??
         .await?;
     let received = app.read_until("</url>").await?;
     let url = received
         .split(['<', '>'])
         .find(|text| text.starts_with("http"));
-    let url = url.and_then(path).context("no link")?;
+    let url = url
+        .and_then(path)
+        .context("the message does not contain a URL")?;
     let (status, _, body) =
         web_request(&cluster, None, &format!("GET {url} HTTP/1.1"), b"").await?;
     ensure!(
@@ -466,7 +490,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     );
 
     // Ann's client saves the app's file. The file must remain available, because the app may have
-    // only the link.
+    // kept only the URL.
     app.send_raw(&format!(
         "<message type='chat' to='{ANN}@localhost'><body>{link}</body>\
          <x xmlns='jabber:x:oob'><url>{link}</url></x></message>"
@@ -476,12 +500,15 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     let Some(Incoming::Delivery(delivery)) = incoming else {
         anyhow::bail!("expected a message, got {incoming:?}");
     };
-    let file = message_file(&delivery.envelope).context("no file")?;
+    let file = message_file(&delivery.envelope).context("the message does not contain a file")?;
     let account = accounts.login(&ann)?;
-    let saved = account.download(BOB, &file, cluster.directory(), |_, _| ());
-    ensure!(fs::read(with_timeout(STEP_TIMEOUT, "a download", saved).await??)? == b"hello");
+    let saved_path = account.download(BOB, &file, cluster.directory(), |_, _| ());
+    ensure!(
+        fs::read(with_timeout(STEP_TIMEOUT, "the download to finish", saved_path).await??)?
+            == b"hello"
+    );
     let (status, _, _) = web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
-    ensure!(status == 200, "the app's image is missing: {status}");
+    ensure!(status == 200, "the app's image is missing: status {status}");
     client.close().await;
     cluster.finish().await
 }
@@ -509,7 +536,7 @@ impl Bucket {
             address: format!("127.0.0.1:{port}"),
         };
         let create = format!("PUT /{} HTTP/1.1", Self::NAME);
-        poll_until(STEP_TIMEOUT, "an S3 server", async || {
+        poll_until(STEP_TIMEOUT, "the S3 server to start", async || {
             let response = http_request(&bucket.address, None, &create, b"").await;
             Ok(response
                 .is_ok_and(|(status, ..)| status == 200)
@@ -535,14 +562,14 @@ impl Bucket {
 
     /// Sets the variables from [`Self::env`] on all nodes.
     pub(crate) fn configure(&self, cluster: &mut TestCluster) {
-        for k in 1..=cluster.local.nodes().len() as u16 {
+        for node_number in 1..=cluster.local.nodes().len() as u16 {
             let variables = self
                 .env()
                 .into_iter()
                 .map(|(name, value)| (name.into(), value.into()));
             cluster
                 .local
-                .node_mut(k)
+                .node_mut(node_number)
                 .overrides_mut()
                 .env
                 .extend(variables);
@@ -553,10 +580,7 @@ impl Bucket {
     pub(crate) async fn file_count(&self) -> Result<usize> {
         let list = format!("GET /{}?list-type=2&prefix=roost/ HTTP/1.1", Self::NAME);
         let (status, _, listing) = http_request(&self.address, None, &list, b"").await?;
-        ensure!(
-            status == 200,
-            "the bucket does not list its files: {status}"
-        );
+        ensure!(status == 200, "failed to list the bucket: status {status}");
         let listing = String::from_utf8_lossy(&listing);
         Ok(listing.matches("<Key>").count() - listing.matches("/heartbeat</Key>").count())
     }
@@ -569,7 +593,10 @@ impl Bucket {
             Self::NAME
         );
         let (status, ..) = http_request(&self.address, None, &delete, b"").await?;
-        ensure!(status == 204, "the heartbeat was not deleted: {status}");
+        ensure!(
+            status == 204,
+            "failed to delete the heartbeat: status {status}"
+        );
         Ok(())
     }
 
@@ -585,11 +612,11 @@ impl Bucket {
     }
 }
 
-/// Uploads never wait for the bucket, and no message refers to a lost file. While the bucket is
-/// down, requests for files that exist only in the bucket get status 503.
+/// Uploads never wait for the bucket, and a message never refers to a lost file. While the bucket
+/// is down, requests for files that exist only in the bucket get status 503.
 ///
 /// A file uploaded during an outage is readable. Once the bucket is back up, the file moves from
-/// the disks to the bucket, which serves it until Bob saves it and it is deleted.
+/// the disks to the bucket. It is served from there until Bob saves it, and is then deleted.
 #[tokio::test]
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
@@ -612,7 +639,7 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     let ann = accounts.login(&ann)?;
     let file = with_timeout(
         STEP_TIMEOUT,
-        "an upload",
+        "the upload to finish",
         ann.upload(&video, BOB, |_, _| ()),
     )
     .await??;
@@ -621,12 +648,20 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
         let (status, _, body) = web_request(&cluster, Some(&bob), &get, b"").await?;
         anyhow::Ok(status == 200 && body == file_content(BYTES))
     };
-    ensure!(is_readable().await?, "the file is not there");
+    ensure!(
+        is_readable().await?,
+        "the file cannot be read while the bucket is down"
+    );
     bucket.set_running(true)?;
-    poll_until(STEP_TIMEOUT, "the file is only in the bucket", async || {
-        let is_moved = bucket.file_count().await? == 1 && count_copies(&cluster, &[1, 2, 3])? == 0;
-        Ok(is_moved.then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the file to exist only in the bucket",
+        async || {
+            let is_moved =
+                bucket.file_count().await? == 1 && count_copies(&cluster, &[1, 2, 3])? == 0;
+            Ok(is_moved.then_some(()))
+        },
+    )
     .await?;
     ensure!(
         is_readable().await?,
@@ -642,12 +677,12 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     bucket.set_running(true)?;
     let bob = accounts.login(&bob)?;
     let download = bob.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved = with_timeout(STEP_TIMEOUT, "a download", download).await??;
+    let saved_path = with_timeout(STEP_TIMEOUT, "the download to finish", download).await??;
     ensure!(
-        fs::read(saved)? == file_content(BYTES),
-        "the file has changed"
+        fs::read(saved_path)? == file_content(BYTES),
+        "the file differs from the original"
     );
-    poll_until(STEP_TIMEOUT, "an empty bucket", async || {
+    poll_until(STEP_TIMEOUT, "the bucket to be empty", async || {
         Ok((bucket.file_count().await? == 0).then_some(()))
     })
     .await?;

@@ -1,4 +1,4 @@
-//! Membership changes: adding nodes, removing them, and losing them permanently.
+//! Tests for membership changes: adding nodes, removing them, and losing them permanently.
 
 use std::fs;
 
@@ -10,8 +10,8 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeo
 use roost_client::{AttachOptions, Client, Incoming};
 use serde_json::Value;
 
-use crate::dev::{dev_command, start, wait_for_nodes_to_exit};
-use crate::media::{PHOTOS, count_copies};
+use crate::dev_cluster::{dev_command, start, wait_for_nodes_to_exit};
+use crate::media::{SAMPLE_MEDIA_DIR, count_copies};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Returns the nodes as listed by `roost node list --json`.
@@ -24,7 +24,7 @@ async fn list_nodes(cli: &Cli) -> Result<Vec<Value>> {
 async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> {
     poll_until(
         STEP_TIMEOUT,
-        &format!("replicas on {names:?}"),
+        &format!("replicas to converge on {names:?}"),
         async || {
             let nodes = list_nodes(cli).await?;
             let mut actual: Vec<&str> = nodes
@@ -33,7 +33,7 @@ async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> 
                 .collect();
             actual.sort_unstable();
             let replicas = nodes.iter().filter_map(|node| node["replicas"].as_u64());
-            let is_stable = |node: &Value| node["ready"] == true && node["arriving"] == 0;
+            let is_stable = |node: &Value| node["ready"] == true && node["incoming"] == 0;
             let has_converged =
                 nodes.iter().all(is_stable) && replicas.sum::<u64>() == 3 * (shards + 1);
             Ok((actual == names && has_converged).then_some(()))
@@ -43,8 +43,8 @@ async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> 
 }
 
 async fn send(cli: &Cli, text: &str) -> Result<()> {
-    let sent = cli.run(&["send", "--as", ANN, "--to", BOB, text]).await?;
-    sent.expect(cli_runner::OK)?;
+    let output = cli.run(&["send", "--as", ANN, "--to", BOB, text]).await?;
+    output.expect(cli_runner::OK)?;
     Ok(())
 }
 
@@ -68,8 +68,8 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
-    let urls = |first: u16| -> Vec<String> {
-        let ports = (1..=3).map(|k| first + k);
+    let urls = |base: u16| -> Vec<String> {
+        let ports = (1..=3).map(|node_number| base + node_number);
         ports.map(|port| format!("127.0.0.1:{port}")).collect()
     };
     let token = data_dir.join("admin.token");
@@ -101,8 +101,8 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
     dev_process.kill().await?;
     wait_for_nodes_to_exit(base_port).await?;
 
-    // The first node loses its disk. It restarts with an empty disk, and waits to replace its
-    // previous membership.
+    // The first node loses its disk. It restarts with an empty disk, and waits to replace the old
+    // member with the same name.
     fs::remove_dir_all(data_dir.join("node-1"))?;
     let dev_process = dev_command(&data_dir, base_port, &[])?.spawn()?;
     expect_messages(&cli, &["to one node"]).await?;
@@ -121,11 +121,11 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     let setup = Setup::nodes(4).shards(4).exclusive();
     let setup = setup.toml("[storage]\npurge_deadline_ms = 60000");
     let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(3))?;
-    for k in 1..=3 {
-        cluster.local.node_mut(k).start()?;
+    for node_number in 1..=3 {
+        cluster.local.node_mut(node_number).start()?;
     }
-    for k in 1..=3 {
-        cluster.local.node_mut(k).wait_ready().await?;
+    for node_number in 1..=3 {
+        cluster.local.node_mut(node_number).wait_ready().await?;
     }
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
@@ -133,7 +133,7 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
         cli.run(&add).await?.expect(cli_runner::OK)?;
     }
     send(&cli, "to three nodes").await?;
-    let photo = format!("{PHOTOS}coffee.jpg");
+    let photo = format!("{SAMPLE_MEDIA_DIR}coffee.jpg");
     let send_photo = ["send", "--as", ANN, "--to", BOB, "--file", &photo, ""];
     cli.run(&send_photo).await?.expect(cli_runner::OK)?;
     cluster.local.node_mut(4).start()?;
@@ -146,7 +146,10 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
         .expect(cli_runner::OK)?;
     ensure!(output.stdout.contains("has left"), "{}", output.stdout);
     let copies = count_copies(&cluster, &[2, 3, 4])?;
-    ensure!(copies == 3, "{copies} copies of the photograph");
+    ensure!(
+        copies == 3,
+        "expected 3 copies of the photo, found {copies}"
+    );
     poll_until(
         STEP_TIMEOUT,
         "the removed node to report its removal",
@@ -164,7 +167,9 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
 
     cluster.local.node_mut(1).start()?;
     let error = cluster.local.node_mut(1).wait_ready().await.err();
-    let error = error.context("the removed node is ready")?.to_string();
+    let error = error
+        .context("the removed node unexpectedly became ready")?
+        .to_string();
     ensure!(error.contains("has left its cluster"), "{error}");
     cluster.finish().await
 }
@@ -184,16 +189,16 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
         }
         Ok(texts)
     };
-    with_timeout(STEP_TIMEOUT, last, receive).await?
+    with_timeout(STEP_TIMEOUT, &format!("message {last:?}"), receive).await?
 }
 
-/// After losing a majority of its disks, the cluster continues with the remaining data, but only on
-/// an administrator's command. Nothing that is sent afterwards is lost.
+/// After losing a majority of its disks, the cluster can continue with the remaining data, but only
+/// if an administrator requests a recovery. Messages sent afterward are not lost.
 ///
-/// Bob's phone is offline, and Bob's tablet has a message that node 1 lacks when the other two
-/// nodes are lost. Recovery is rejected if the lost nodes are not named, or if a named node is
-/// still running. Afterwards, the phone receives the queued message, both devices receive all new
-/// messages, and the lost nodes cannot rejoin.
+/// When nodes 2 and 3 are lost, Bob's phone is offline, and Bob's tablet has received a message
+/// that node 1 does not have. Recovery is rejected if the lost nodes are not named, or if a named
+/// node is still running. Afterward, the phone receives the queued message, both devices receive
+/// all new messages, and the lost nodes cannot rejoin.
 #[tokio::test]
 async fn recovers_from_losing_a_majority() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).exclusive()).await?;
@@ -216,8 +221,8 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
     };
     let lost_args = ["--lost", "node-2,node-3"];
     for (shard, lost_args, reason) in [
-        ("0", &[][..], "needs no recovery"),
-        ("meta", &lost_args[..], "node-2 is responding"),
+        ("0", &[][..], "does not need recovery"),
+        ("meta", &lost_args[..], "node-2 is still responding"),
     ] {
         let rejection = recover(shard, lost_args)
             .await?
@@ -231,12 +236,12 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
     cluster.kill(3).await?;
     cluster.local.node_mut(1).start()?;
 
-    let report = poll_until(STEP_TIMEOUT, "node 1 answers", async || {
+    let report = poll_until(STEP_TIMEOUT, "node 1 to respond", async || {
         let report = recover("all", &[&lost_args[..], &["--dry-run"]].concat()).await?;
         Ok((report.code == cli_runner::OK).then_some(report.stdout))
     })
     .await?;
-    let loss_warnings = report.matches("loses what was accepted after").count();
+    let loss_warnings = report.matches("loses everything accepted after").count();
     ensure!(loss_warnings == 3, "{report}");
     for shard in ["0", "meta"] {
         let rejection = recover(shard, &[]).await?.expect(cli_runner::REJECTED)?;
@@ -256,7 +261,9 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
 
     cluster.local.node_mut(2).start()?;
     let error = cluster.local.node_mut(2).wait_ready().await.err();
-    let error = error.context("the lost node is ready")?.to_string();
+    let error = error
+        .context("the lost node unexpectedly became ready")?
+        .to_string();
     ensure!(error.contains("has left its cluster"), "{error}");
     cluster.finish().await
 }
@@ -269,29 +276,33 @@ async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let cli = cli.with_admin_server(cluster.local.node(1).admin_url());
     cluster.add_device(ANN, "phone").await?;
-    for k in [2, 3] {
-        cluster.kill(k).await?;
+    for node_number in [2, 3] {
+        cluster.kill(node_number).await?;
     }
-    for k in [2, 3] {
-        let node = cluster.local.node_mut(k);
+    for node_number in [2, 3] {
+        let node = cluster.local.node_mut(node_number);
         fs::remove_dir_all(node.data_dir().join("store"))?;
         node.start()?;
     }
     let recover = ["shard", "recover", "all", "--accept-data-loss"];
     let advice = "stop these nodes and repeat the command with --lost node-2,node-3";
-    poll_until(STEP_TIMEOUT, advice, async || {
-        let output = cli.run(&recover).await?;
-        let text = output.stdout + &output.stderr;
-        ensure!(!text.contains("needs no recovery"), "{text}");
-        Ok(text.contains(advice).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        &format!("the advice {advice:?}"),
+        async || {
+            let output = cli.run(&recover).await?;
+            let text = output.stdout + &output.stderr;
+            ensure!(!text.contains("does not need recovery"), "{text}");
+            Ok(text.contains(advice).then_some(()))
+        },
+    )
     .await?;
 
-    for k in [2, 3] {
-        cluster.kill(k).await?;
+    for node_number in [2, 3] {
+        cluster.kill(node_number).await?;
     }
     let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
-    poll_until(STEP_TIMEOUT, "a recovery", async || {
+    poll_until(STEP_TIMEOUT, "the shard recovery to succeed", async || {
         Ok((cli.run(&recover).await?.code == cli_runner::OK).then_some(()))
     })
     .await?;

@@ -26,7 +26,10 @@ pub(crate) struct Backend(Ed25519KeyPair);
 
 impl Backend {
     pub(crate) fn new(seed: u8) -> Self {
-        Self(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("32 bytes"))
+        Self(
+            Ed25519KeyPair::from_seed_unchecked(&[seed; 32])
+                .expect("the seed should be 32 bytes long"),
+        )
     }
 
     /// Writes this backend's public key as the only key in the JWKS file.
@@ -70,24 +73,31 @@ fn now_seconds() -> i64 {
 }
 
 /// An HTTP API client that authenticates with a service account token.
-pub(crate) struct Api<'a>(pub(crate) &'a TestCluster, pub(crate) String);
+pub(crate) struct ApiClient<'a>(pub(crate) &'a TestCluster, pub(crate) String);
 
-impl Api<'_> {
-    /// Sends a request such as `PUT users/42` to node `k`, retrying on status 503. Fails unless the
-    /// response has the given `status`.
-    pub(crate) async fn call(&self, k: u16, call: &str, body: Value, status: u16) -> Result<Value> {
+impl ApiClient<'_> {
+    /// Sends a request such as `PUT users/42` to the given node, retrying on status 503. Fails
+    /// unless the response has the given `status`.
+    pub(crate) async fn call(
+        &self,
+        node_number: u16,
+        call: &str,
+        body: Value,
+        status: u16,
+    ) -> Result<Value> {
         let Self(cluster, token) = self;
-        let url = cluster.local.node(k).web_url();
+        let url = cluster.local.node(node_number).web_url();
         let address = url.trim_start_matches("http://").parse()?;
         let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
         let request = format!(
             "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (actual, response) = poll_until(STEP_TIMEOUT, call, async || {
-            Ok(Some(exchange(address, &request).await?).filter(|(actual, _)| *actual != 503))
-        })
-        .await?;
+        let (actual, response) =
+            poll_until(STEP_TIMEOUT, &format!("a response to {call}"), async || {
+                Ok(Some(exchange(address, &request).await?).filter(|(actual, _)| *actual != 503))
+            })
+            .await?;
         ensure!(
             actual == status,
             "{call}: expected {status}, got {actual}: {response}"
@@ -100,7 +110,7 @@ impl Api<'_> {
 pub(crate) struct Webhook(TcpListener);
 
 /// A webhook call. Dropping it without a response makes it fail.
-pub(crate) struct Call {
+pub(crate) struct WebhookCall {
     pub(crate) request: String,
     pub(crate) messages: Vec<Value>,
     stream: TcpStream,
@@ -119,12 +129,12 @@ impl Webhook {
         ))
     }
 
-    pub(crate) async fn next(&self) -> Result<Call> {
+    pub(crate) async fn next(&self) -> Result<WebhookCall> {
         loop {
             let (stream, _) =
                 with_timeout(STEP_TIMEOUT, "a webhook call", self.0.accept()).await??;
             // A killed node can leave a call incomplete.
-            if let Ok(call) = Call::read(stream).await {
+            if let Ok(call) = WebhookCall::read(stream).await {
                 return Ok(call);
             }
         }
@@ -135,7 +145,7 @@ impl Webhook {
     }
 }
 
-impl Call {
+impl WebhookCall {
     async fn read(mut stream: TcpStream) -> Result<Self> {
         let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
         while !head.ends_with("\r\n\r\n") {
@@ -146,7 +156,7 @@ impl Call {
         }
         let mut lines = head.lines();
         let length = lines.find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.context("no content-length header")?.parse()?];
+        let mut body = vec![0; length.context("missing Content-Length header")?.parse()?];
         reader.read_exact(&mut body).await?;
         let mut call: Value = serde_json::from_slice(&body)?;
         Ok(Self {
@@ -183,7 +193,7 @@ impl Bot {
             .spawn()
             .context("this test requires python3")?;
         let is_open = async || Ok(TcpStream::connect(address).await.ok());
-        poll_until(STEP_TIMEOUT, "the bot to listen", is_open).await?;
+        poll_until(STEP_TIMEOUT, "the bot to accept connections", is_open).await?;
         Ok(Self { process, address })
     }
 
@@ -208,6 +218,9 @@ async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
     let (head, body) = response
         .split_once("\r\n\r\n")
         .context("incomplete HTTP response")?;
-    let status = head.split(' ').nth(1).context("no status")?;
+    let status = head
+        .split(' ')
+        .nth(1)
+        .context("the HTTP response has no status code")?;
     Ok((status.parse()?, body.to_owned()))
 }

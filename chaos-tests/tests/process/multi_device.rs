@@ -1,4 +1,5 @@
-//! Multiple devices per user: an entry is retained until every device has acknowledged it.
+//! Tests for multiple devices per user: an entry is retained until every device has acknowledged
+//! it.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
@@ -17,9 +18,9 @@ async fn receive_and_ack(cluster: &TestCluster, device: &Credentials, count: usi
     Ok(())
 }
 
-/// An offline device keeps its own entries in the queue, but does not delay other devices. The
-/// first device to acknowledge a message triggers the sender's delivery receipt. No entries are
-/// retained for a removed device, and a new device receives only messages sent after it was added.
+/// Entries stay queued for an offline device, but do not delay the other devices. The first device
+/// to acknowledge a message triggers the sender's delivery receipt. Entries are not retained for a
+/// removed device, and a new device receives only messages sent after it was added.
 #[tokio::test]
 async fn entries_are_retained_until_every_device_acks() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -33,12 +34,12 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
         let pending = sender
             .send(BOB, &format!("m-{number}"), "hello", None)
             .await?;
-        responses.push(sender.wait_response(pending, STEP_TIMEOUT).await?);
+        responses.push(sender.wait_for_response(pending, STEP_TIMEOUT).await?);
     }
     receive_and_ack(&cluster, &phone, 3).await?;
     for response in &responses {
         let response = sender
-            .wait_status(response, Status::Delivered, STEP_TIMEOUT)
+            .wait_for_status(response, Status::Delivered, STEP_TIMEOUT)
             .await?;
         ensure!(response.status == Status::Delivered, "{response:?}");
     }
@@ -47,11 +48,11 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
         "the laptop's entries were removed"
     );
     receive_and_ack(&cluster, &laptop, 3).await?;
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
 
     let tablet = cluster.add_device(BOB, "tablet").await?;
     let pending = sender.send(BOB, "m-4", "hello", None).await?;
-    sender.wait_response(pending, STEP_TIMEOUT).await?;
+    sender.wait_for_response(pending, STEP_TIMEOUT).await?;
     receive_and_ack(&cluster, &phone, 1).await?;
     receive_and_ack(&cluster, &laptop, 1).await?;
     ensure!(
@@ -59,7 +60,7 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
         "the tablet's entry was removed"
     );
     cluster.remove_device(&tablet).await?;
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     let removed_client =
         RecordingClient::listen(&cluster.history, cluster.client_options(&tablet), None)?;
     let error = removed_client.client().ended().await;
@@ -74,9 +75,10 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
     cluster.finish().await
 }
 
-/// Messages sent from one device reach the user's other device once and in order, even though that
-/// device is offline and the shard leader dies. Each copy has the message ref that the sender
-/// received. The queue is then empty, although the sending device has acknowledged nothing.
+/// Messages sent from one device reach the user's other device once and in order, even if that
+/// device is offline and the shard leader dies. Each copy has the `message_ref` that was returned
+/// to the sender. The queue is then empty, even though the sending device has not acknowledged
+/// anything.
 #[tokio::test]
 async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     const MESSAGES: usize = 100;
@@ -89,7 +91,7 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     for number in 1..=MESSAGES {
         let id = format!("m-{number}");
         let pending = sender.send(BOB, &id, "hello", None).await?;
-        let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+        let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
         sent.push((id, response.message_ref));
     }
     let leader = cluster.leader_of(ANN).await?;
@@ -117,14 +119,14 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
             }
         }
     };
-    let last = with_timeout(STEP_TIMEOUT, "the copies", receive_copies).await??;
+    let last = with_timeout(STEP_TIMEOUT, "copies of the sent messages", receive_copies).await??;
     ensure!(copies == sent, "{copies:?}");
     listener.ack(last, STEP_TIMEOUT).await?;
-    cluster.wait_queued(ANN, 0).await?;
+    cluster.wait_for_queue_length(ANN, 0).await?;
     cluster.finish().await
 }
 
-/// A removed device is disconnected from every node, regardless of the kind of session and of which
+/// A removed device is disconnected from every node, regardless of the kind of session and which
 /// node is the leader.
 ///
 /// The device has a send-only session and a watching session on each node. In one round, its shard
@@ -137,19 +139,24 @@ async fn removed_device_is_disconnected_from_every_node() -> Result<()> {
     for leader_dies in [false, true] {
         let stolen_device = cluster.add_device(ANN, "stolen").await?;
         let mut sessions = Vec::new();
-        for k in 1..=3 {
-            let watch_options = cluster.client_options_via(k, &stolen_device).watch();
-            for options in [cluster.client_options_via(k, &stolen_device), watch_options] {
+        for node_number in 1..=3 {
+            let watch_options = cluster
+                .client_options_via(node_number, &stolen_device)
+                .watch();
+            for options in [
+                cluster.client_options_via(node_number, &stolen_device),
+                watch_options,
+            ] {
                 let client = RecordingClient::connect(&cluster.history, options)?;
                 let id = format!("{leader_dies}-{}", sessions.len());
                 let pending = client.send(BOB, &id, "mine", None).await?;
                 ensure!(
                     client
-                        .wait_response(pending, STEP_TIMEOUT)
+                        .wait_for_response(pending, STEP_TIMEOUT)
                         .await?
                         .is_accepted()
                 );
-                sessions.push((k, client));
+                sessions.push((node_number, client));
             }
         }
         let leader = cluster.leader_of(ANN).await?;
@@ -157,13 +164,16 @@ async fn removed_device_is_disconnected_from_every_node() -> Result<()> {
         if leader_dies {
             cluster.kill(leader).await?;
             // Each client is configured with only one node.
-            sessions.retain(|(k, _)| *k != leader);
+            sessions.retain(|(node_number, _)| *node_number != leader);
         }
-        for (k, client) in &sessions {
+        for (node_number, client) in &sessions {
             let error =
                 with_timeout(STEP_TIMEOUT, "a session to close", client.client().ended()).await?;
             let is_unauthenticated = matches!(error, roost_client::Error::Unauthenticated(_));
-            ensure!(is_unauthenticated, "through node {k}: {error}");
+            ensure!(
+                is_unauthenticated,
+                "unexpected error from node {node_number}: {error}"
+            );
         }
     }
     cluster.finish().await

@@ -1,7 +1,8 @@
-//! A node behind real nginx and HAProxy processes, using the configurations in `deploy/`.
+//! Tests for a node behind real nginx and HAProxy processes, using the configurations in `deploy/`.
 //!
 //! Clients connect from different loopback addresses. A second PIN request for the same number is
-//! rejected only if it comes from the same address, which reveals the address that the node sees.
+//! rejected only if it comes from the same address, so the result shows which client address the
+//! node sees.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -90,7 +91,7 @@ async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let stream = TcpStream::connect(deployment.xmpp).await?;
     let features = exchange(stream, format!("{HEADER}</stream:stream>").as_bytes()).await?;
     ensure!(features.contains("<starttls"), "{features}");
-    poll_until(STEP_TIMEOUT, "a message of the canary", async || {
+    poll_until(STEP_TIMEOUT, "a canary message", async || {
         let canary_count = deployment
             .cluster
             .metric(1, "roost_canary_delay_seconds_count");
@@ -134,7 +135,7 @@ impl Deployment {
         cluster.local.wait_ready().await?;
         let base_port = roost_local::free_base_port(4)?;
         let [web, grpc, xmpp, xmpps] =
-            [1, 2, 3, 4].map(|k| (Ipv4Addr::LOCALHOST, base_port + k).into());
+            [1, 2, 3, 4].map(|offset| (Ipv4Addr::LOCALHOST, base_port + offset).into());
         Ok(Self {
             certificate: cluster.directory().join("tls.crt"),
             cluster,
@@ -155,7 +156,7 @@ impl Deployment {
             .web_url()
             .rsplit('/')
             .next()
-            .context("a URL")?
+            .context("invalid URL")?
             .parse()?;
         let mut text = self.bundled_config.clone();
         for (public_port, proxy, node_port, node) in [
@@ -164,10 +165,13 @@ impl Deployment {
             (5222, self.xmpp, 5222, node.xmpp_address()),
             (5223, self.xmpps, 5223, node.xmpps_address()),
         ] {
-            for k in 1..=3 {
-                text = text.replace(&format!("10.0.0.{k}:{node_port}"), &node.to_string());
+            for node_number in 1..=3 {
+                text = text.replace(
+                    &format!("10.0.0.{node_number}:{node_port}"),
+                    &node.to_string(),
+                );
             }
-            // The second listener gets an IPv4 address too, because this host may have no IPv6.
+            // Give the IPv6 listener an IPv4 address too, because this host may not support IPv6.
             text = text
                 .replace(
                     &format!("[::]:{public_port}"),
@@ -193,12 +197,16 @@ impl Deployment {
         let proxy = command.kill_on_drop(true).spawn();
         let mut proxy =
             proxy.context("this test requires nginx and HAProxy; see CONTRIBUTING.md")?;
-        poll_until(STEP_TIMEOUT, "the proxy to listen", async || {
-            ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
-            let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
-            let connect = TcpStream::connect;
-            Ok(tokio::try_join!(connect(web), connect(grpc), connect(xmpps)).ok())
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the proxy to accept connections",
+            async || {
+                ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
+                let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
+                let connect = TcpStream::connect;
+                Ok(tokio::try_join!(connect(web), connect(grpc), connect(xmpps)).ok())
+            },
+        )
         .await?;
         Ok(proxy)
     }
@@ -209,7 +217,7 @@ impl Deployment {
         self.check_grpc_sessions(&ann, &bob).await?;
         self.check_public_urls(&ann).await?;
         self.check_client_addresses().await?;
-        let account = Account::add(&self.accounts(self.grpc)?, &ann).await?;
+        let account = Account::add(&self.accounts_client(self.grpc)?, &ann).await?;
         let mut xmpp = XmppClient::log_in_tls(self.xmpps, &self.certificate, &account).await?;
         xmpp.bind().await
     }
@@ -222,7 +230,7 @@ impl Deployment {
         let history = &self.cluster.history;
         let sender = RecordingClient::connect(history, options(from))?;
         let pending = sender.send(BOB, "m-1", "through the proxy", None).await?;
-        let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+        let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
         ensure!(response.is_accepted(), "{response:?}");
         let receiver = RecordingClient::listen(history, options(to), None)?;
         receiver.receive(1, STEP_TIMEOUT).await?;
@@ -263,7 +271,9 @@ impl Deployment {
                 "location: /chat/media/",
             ),
         ] {
-            let response = self.https([127, 0, 0, 2], request, headers, &[]).await?;
+            let response = self
+                .https_request([127, 0, 0, 2], request, headers, &[])
+                .await?;
             ensure!(
                 response.contains(expected),
                 "{request}: {expected} not found in {response}"
@@ -275,26 +285,28 @@ impl Deployment {
     /// Checks that the node sees each client's real address. Each HTTP request also has a different
     /// forged `X-Forwarded-For` header.
     async fn check_client_addresses(&self) -> Result<()> {
-        for (k, (source, is_granted)) in (1..).zip(PIN_REQUESTS) {
-            let accounts = self.accounts(relay(source, self.grpc).await?)?;
+        for (request_number, (source, is_granted)) in (1..).zip(PIN_REQUESTS) {
+            let accounts = self.accounts_client(relay(source, self.grpc).await?)?;
             let result = accounts.request_pin("+4915100000001").await;
             ensure!(
                 result.is_ok() == is_granted,
-                "gRPC request {k}: {:?}",
+                "gRPC request {request_number}: {:?}",
                 result.err()
             );
 
             let message = RequestPinRequest {
                 phone: "+4915100000002".to_owned(),
-                secret: vec![k; 32].into(),
+                secret: vec![request_number; 32].into(),
                 ..RequestPinRequest::default()
             };
             let length = u32::try_from(message.encoded_len())?.to_be_bytes();
             let body = [&[0][..], &length[..], &message.encode_to_vec()[..]].concat();
             let request = "POST /chat/roost.accounts.v1.Accounts/RequestPin";
-            let headers =
-                format!("Content-Type: application/grpc-web\r\nX-Forwarded-For: 192.0.2.{k}\r\n");
-            let response = self.https(source, request, &headers, &body).await?;
+            let headers = format!(
+                "Content-Type: application/grpc-web\r\nX-Forwarded-For: \
+                 192.0.2.{request_number}\r\n"
+            );
+            let response = self.https_request(source, request, &headers, &body).await?;
             let status = if is_granted {
                 "grpc-status:0"
             } else {
@@ -302,19 +314,19 @@ impl Deployment {
             };
             ensure!(
                 response.replace(' ', "").contains(status),
-                "HTTP request {k}: {response}"
+                "HTTP request {request_number}: {response}"
             );
         }
         Ok(())
     }
 
-    fn accounts(&self, server: SocketAddr) -> Result<Accounts> {
+    fn accounts_client(&self, server: SocketAddr) -> Result<Accounts> {
         let accounts = Accounts::new(vec![format!("https://{server}")])?;
         Ok(accounts.trust(Trust::File(self.certificate.clone())))
     }
 
     /// Sends a request from the address `source`, and returns the response in lowercase.
-    async fn https(
+    async fn https_request(
         &self,
         source: [u8; 4],
         request: &str,

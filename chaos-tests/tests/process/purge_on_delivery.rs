@@ -1,4 +1,4 @@
-//! Deletion on delivery: once every device has received a message, it is purged from all files.
+//! Tests that a message is purged from all files once every device has received it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,11 +48,17 @@ async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
     rejoin_via_snapshot(&mut cluster, &markers).await?;
 
     receive_and_ack(&cluster, &phone).await?;
-    for k in 1..=3 {
-        let count = "roost_storage_purge_latency_seconds_count";
-        let before = cluster.metric(k, count).await?.unwrap_or_default();
-        poll_until(STEP_TIMEOUT, "removals of deleted rows", async || {
-            let purge_count = cluster.metric(k, count).await?.unwrap_or_default();
+    for node_number in 1..=3 {
+        let metric_name = "roost_storage_purge_latency_seconds_count";
+        let before = cluster
+            .metric(node_number, metric_name)
+            .await?
+            .unwrap_or_default();
+        poll_until(STEP_TIMEOUT, "deleted rows to be purged", async || {
+            let purge_count = cluster
+                .metric(node_number, metric_name)
+                .await?
+                .unwrap_or_default();
             Ok((purge_count - before >= PURGES_MIN).then_some(()))
         })
         .await?;
@@ -82,47 +88,60 @@ async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
 /// Starts the offline node once the other nodes hold the bodies only in their queues, so that it
 /// receives them in a snapshot.
 async fn rejoin_via_snapshot(cluster: &mut TestCluster, markers: &BodyMarkers) -> Result<()> {
-    let other_nodes = || (1..=3).filter(|k| *k != OFFLINE_NODE);
-    let log_bytes = async |k| {
-        let bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
+    let other_nodes = || (1..=3).filter(|node_number| *node_number != OFFLINE_NODE);
+    let log_bytes = async |node_number| {
+        let bytes = cluster.metric(node_number, "roost_raft_log_bytes").await?;
         anyhow::Ok(bytes.unwrap_or_default())
     };
-    // Check the logs first, because the files also briefly hold a single copy of each body when
-    // only the log has been written.
-    for k in other_nodes() {
-        poll_until(STEP_TIMEOUT, "bodies in the log", async || {
-            Ok((log_bytes(k).await? >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
-        })
+    // Wait for the bodies to reach the Raft log first. The files also hold exactly one copy of each
+    // body for a moment when only the log has been written, which would satisfy the next check too
+    // early.
+    for node_number in other_nodes() {
+        poll_until(
+            STEP_TIMEOUT,
+            "the bodies to reach the Raft log",
+            async || {
+                Ok((log_bytes(node_number).await? >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
+            },
+        )
         .await?;
     }
-    for k in other_nodes() {
-        poll_until(STEP_TIMEOUT, "bodies only in the queue", async || {
-            let (matches, _) = markers.find(&cluster.local.node(k).data_dir())?;
-            let is_purged = log_bytes(k).await? < BODY_BYTES as f64;
-            Ok((is_purged && matches.len() == markers.len()).then_some(()))
-        })
+    for node_number in other_nodes() {
+        poll_until(
+            STEP_TIMEOUT,
+            "the bodies to remain only in the queue",
+            async || {
+                let (matches, _) = markers.find(&cluster.local.node(node_number).data_dir())?;
+                let is_purged = log_bytes(node_number).await? < BODY_BYTES as f64;
+                Ok((is_purged && matches.len() == markers.len()).then_some(()))
+            },
+        )
         .await?;
     }
     cluster.restart(OFFLINE_NODE).await?;
-    poll_until(STEP_TIMEOUT, "a snapshot with the bodies", async || {
-        let counter = async |name| {
-            anyhow::Ok(
-                cluster
-                    .metric(OFFLINE_NODE, name)
-                    .await?
-                    .unwrap_or_default(),
-            )
-        };
-        let is_installed = counter("roost_raft_installed_snapshots_total").await? > 0.0;
-        let received_bytes = counter("roost_raft_received_snapshot_bytes_total").await?;
-        Ok((is_installed && received_bytes >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the node to install a snapshot with the bodies",
+        async || {
+            let counter = async |name| {
+                anyhow::Ok(
+                    cluster
+                        .metric(OFFLINE_NODE, name)
+                        .await?
+                        .unwrap_or_default(),
+                )
+            };
+            let is_installed = counter("roost_raft_installed_snapshots_total").await? > 0.0;
+            let received_bytes = counter("roost_raft_received_snapshot_bytes_total").await?;
+            Ok((is_installed && received_bytes >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
+        },
+    )
     .await?;
     Ok(())
 }
 
-/// Waits until no file contains a piece of a body. A scan that starts after the deadline must find
-/// none.
+/// Waits until all fragments of the bodies have been purged from all files. Fails if a scan that
+/// starts after the deadline still finds one.
 async fn wait_for_purge(markers: &BodyMarkers, directory: &Path, acked_at: Instant) -> Result<()> {
     loop {
         let elapsed = acked_at.elapsed();

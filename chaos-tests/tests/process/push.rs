@@ -1,4 +1,4 @@
-//! Push notifications for offline devices.
+//! Tests for push notifications to offline devices.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -23,9 +23,10 @@ async fn send_to_bob(ann: &Client, urgent: bool) -> Result<SendResult> {
     Ok(response.await?)
 }
 
-/// An offline device gets one push notification, fetches its messages, and gets another for the
-/// next message, even if the push service fails for a while. A final urgent message proves that no
-/// extra notification preceded it.
+/// An offline device gets one push notification, fetches its messages, and gets another
+/// notification for the next message, even if the push service fails temporarily. The test ends
+/// with an urgent message: its notification must arrive next, which proves that no extra
+/// notification was sent.
 #[tokio::test]
 async fn offline_device_receives_push_notifications() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -87,7 +88,15 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
     );
     send_to_bob(&ann, false).await?;
     send_to_bob(&ann, true).await?;
-    ensure!(with_timeout(STEP_TIMEOUT, "a call", sink.next_push()).await? == notification(true));
+    ensure!(
+        with_timeout(
+            STEP_TIMEOUT,
+            "the urgent push notification",
+            sink.next_push()
+        )
+        .await?
+            == notification(true)
+    );
     ann.close().await;
     cluster.finish().await
 }

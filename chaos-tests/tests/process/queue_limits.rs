@@ -1,4 +1,5 @@
-//! Queue limits: which messages are rejected, and how the conversation continues afterwards.
+//! Tests for queue limits: which messages are rejected, and how the conversation continues
+//! afterward.
 
 use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
@@ -11,7 +12,7 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const QUEUE_ENTRIES_MAX: usize = 50;
 /// Maximum number of entries from one sender: the first eighth of the queue, plus half of the rest.
-const SHARE: usize = 28;
+const SENDER_QUOTA: usize = 28;
 
 async fn send_pipelined(
     sender: &RecordingClient,
@@ -24,7 +25,7 @@ async fn send_pipelined(
     try_join_all(
         pending
             .into_iter()
-            .map(|pending| sender.wait_response(pending, STEP_TIMEOUT)),
+            .map(|pending| sender.wait_for_response(pending, STEP_TIMEOUT)),
     )
     .await
 }
@@ -46,7 +47,7 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
 
     let responses = send_pipelined(&sender, 0..80).await?;
-    let (accepted, rejected) = responses.split_at(SHARE);
+    let (accepted, rejected) = responses.split_at(SENDER_QUOTA);
     ensure!(
         seqs(accepted) == (1..=28).collect::<Vec<u64>>(),
         "{:?}",
@@ -63,13 +64,13 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     }
 
     let carol = cluster.add_device(CAROL, "phone").await?;
-    let friend = RecordingClient::connect(&cluster.history, cluster.client_options(&carol))?;
-    ensure!(seqs(&send_pipelined(&friend, 0..1).await?) == [29]);
+    let other_sender = RecordingClient::connect(&cluster.history, cluster.client_options(&carol))?;
+    ensure!(seqs(&send_pipelined(&other_sender, 0..1).await?) == [29]);
 
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
-    let deliveries = listener.receive(SHARE + 1, STEP_TIMEOUT).await?;
+    let deliveries = listener.receive(SENDER_QUOTA + 1, STEP_TIMEOUT).await?;
     listener
-        .ack(deliveries[SHARE].cursor(), STEP_TIMEOUT)
+        .ack(deliveries[SENDER_QUOTA].cursor(), STEP_TIMEOUT)
         .await?;
     let responses = send_pipelined(&sender, 80..100).await?;
     ensure!(
@@ -127,7 +128,7 @@ async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
             STEP_TIMEOUT,
         )
         .await?;
-    cluster.wait_queued(BOB, 0).await?;
+    cluster.wait_for_queue_length(BOB, 0).await?;
     for device in [&phone, &tablet] {
         record_drained(&cluster.history, device);
     }

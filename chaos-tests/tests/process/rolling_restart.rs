@@ -1,4 +1,4 @@
-//! Rolling restart: each node in turn is stopped and restarted under load.
+//! Tests for a rolling restart, in which each node in turn is stopped and restarted under load.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::{BOB, CAROL, STEP_TIMEOUT};
 
 const SENDERS: [&str; 3] = ["+15550011", "+15550012", "+15550013"];
-/// Interval between a sender's messages, which gives a steady load without a huge history.
+/// Interval between a sender's messages. It is chosen to give a steady load without producing a
+/// huge history.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
 /// Time allowed for a node to stop: 10 s to drain, plus the time to exit on a busy machine.
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(20);
@@ -26,7 +27,7 @@ const MESSAGES_PER_ACK: usize = 50;
 /// Disconnect reason for a drained session.
 const DRAIN_REASON: &str = "REDIRECT";
 
-/// The senders' load on the cluster, which runs until it is stopped.
+/// Background traffic from the senders, which runs until it is stopped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     accepted: watch::Sender<usize>,
@@ -48,47 +49,52 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
         cluster.add_device(CAROL, "phone").await?,
     ];
     let load = Load::default();
-    let mut sending = Vec::new();
+    let mut send_tasks = Vec::new();
     for device in &senders {
         let client = RecordingClient::connect(&cluster.history, cluster.client_options(device))?;
-        sending.push(load.clone().send(client));
+        send_tasks.push(load.clone().run_sender(client));
     }
     let totals = [watch::Sender::new(None), watch::Sender::new(None)];
-    let mut receiving = Vec::new();
+    let mut receive_tasks = Vec::new();
     for (device, total) in listeners.iter().zip(&totals) {
         let client =
             RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
-        receiving.push(receive(client, total.subscribe()));
+        receive_tasks.push(receive(client, total.subscribe()));
     }
     // Connect one client to each node. It must disconnect only when redirected.
     let mut pinned_clients = Vec::new();
-    for k in 1..=3 {
-        let user = format!("+1555002{k}");
+    for node_number in 1..=3 {
+        let user = format!("+1555002{node_number}");
         let device = cluster.add_device(&user, "phone").await?;
         pinned_clients.push(RecordingClient::listen(
             &cluster.history,
-            cluster.client_options_via(k, &device),
+            cluster.client_options_via(node_number, &device),
             None,
         )?);
     }
     let restarts = async {
-        for (k, client) in (1..=3).zip(&pinned_clients) {
+        for (node_number, client) in (1..=3).zip(&pinned_clients) {
             load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
-            restart(&mut cluster, k, client).await?;
+            restart(&mut cluster, node_number, client).await?;
         }
         load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
         load.stop();
         Ok::<_, anyhow::Error>(())
     };
-    let sending = async {
-        let sent = try_join_all(sending).await?;
+    let send_tasks = async {
+        let sent = try_join_all(send_tasks).await?;
         for (to, total) in totals.iter().enumerate() {
             total.send_replace(Some(sent.iter().map(|sent| sent[to]).sum()));
         }
         Ok(())
     };
-    let all = async { futures::try_join!(sending, try_join_all(receiving), restarts) };
-    with_timeout(4 * STEP_TIMEOUT, "the load and three restarts", all).await??;
+    let all_tasks = async { futures::try_join!(send_tasks, try_join_all(receive_tasks), restarts) };
+    with_timeout(
+        4 * STEP_TIMEOUT,
+        "the load and three restarts to finish",
+        all_tasks,
+    )
+    .await??;
     for device in &listeners {
         record_drained(&cluster.history, device);
     }
@@ -97,11 +103,15 @@ async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
 
 /// Stops a node with SIGTERM and restarts it. Its client must be redirected and immediately connect
 /// to another node.
-async fn restart(cluster: &mut TestCluster, k: u16, client: &RecordingClient) -> Result<()> {
+async fn restart(
+    cluster: &mut TestCluster,
+    node_number: u16,
+    client: &RecordingClient,
+) -> Result<()> {
     client.client().ready().await?;
     let mut events = client.client().events();
-    cluster.record_fault(format!("SIGTERM to node {k}"));
-    let node = cluster.local.node_mut(k);
+    cluster.record_fault(format!("sending SIGTERM to node {node_number}"));
+    let node = cluster.local.node_mut(node_number);
     let name = node.name().to_owned();
     let reconnect = async {
         let mut reason = String::new();
@@ -121,14 +131,20 @@ async fn restart(cluster: &mut TestCluster, k: u16, client: &RecordingClient) ->
         with_timeout(STEP_TIMEOUT, "a reconnect", reconnect)
     );
     let status = exit_result?;
-    ensure!(status.code() == Some(0), "node {k}: {status}");
+    ensure!(
+        status.code() == Some(0),
+        "node {node_number} did not exit cleanly: {status}"
+    );
     let (reason, new_node) = reconnect??;
     ensure!(
         reason.contains(DRAIN_REASON),
         "the client was not redirected: {reason}"
     );
-    ensure!(new_node != name, "the client reconnected to {name}");
-    cluster.restart(k).await
+    ensure!(
+        new_node != name,
+        "the client reconnected to the stopping node {name}"
+    );
+    cluster.restart(node_number).await
 }
 
 impl Load {
@@ -136,8 +152,8 @@ impl Load {
     pub(crate) async fn wait_accepted(&self, count: usize) -> Result<()> {
         let mut accepted = self.accepted.subscribe();
         let target = *accepted.borrow() + count;
-        let reached = accepted.wait_for(|accepted| *accepted >= target);
-        with_timeout(STEP_TIMEOUT, "more accepted messages", reached).await??;
+        let target_reached = accepted.wait_for(|accepted| *accepted >= target);
+        with_timeout(STEP_TIMEOUT, "more messages to be accepted", target_reached).await??;
         Ok(())
     }
 
@@ -148,7 +164,7 @@ impl Load {
 
     /// Sends to both recipients at a steady rate until the load is stopped. Every message must be
     /// accepted. Returns the number sent to each recipient.
-    pub(crate) async fn send(self, client: RecordingClient) -> Result<[usize; 2]> {
+    pub(crate) async fn run_sender(self, client: RecordingClient) -> Result<[usize; 2]> {
         let mut ticker = interval(SEND_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut responses = futures::stream::FuturesUnordered::new();
@@ -162,7 +178,7 @@ impl Load {
                     sent[number % 2] += 1;
                     let id = format!("m-{number}");
                     let pending = client.send(to, &id, format!("message {number}"), None).await?;
-                    responses.push(client.wait_response(pending, STEP_TIMEOUT));
+                    responses.push(client.wait_for_response(pending, STEP_TIMEOUT));
                 }
                 Some(response) = responses.next() => {
                     let response = response?;
@@ -193,7 +209,11 @@ pub(crate) async fn receive(
                 let Incoming::Delivery(delivery) = incoming else {
                     anyhow::bail!("expected a message, got {incoming:?}");
                 };
-                ensure!(seen_cursors.insert(delivery.cursor()), "received twice: {:?}", delivery.cursor());
+                ensure!(
+                    seen_cursors.insert(delivery.cursor()),
+                    "duplicate delivery: {:?}",
+                    delivery.cursor()
+                );
                 if seen_cursors.len() % MESSAGES_PER_ACK == 0 {
                     client.ack_no_wait(delivery.cursor());
                 }

@@ -1,5 +1,5 @@
-//! Token login for an app's users, and the HTTP API and webhooks for its service accounts, as
-//! described in `docs/APPS.md`.
+//! Tests for token login by an app's users, and for the HTTP API and webhooks of its service
+//! accounts, as described in `docs/APPS.md`.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use roost_proto::v1::{Code, Relation};
 use serde_json::{Value, json};
 
 use crate::doc_examples::project_root;
-use crate::mock_app_backend::{Api, BOT_FILE, Backend, Bot, Call, Webhook};
+use crate::mock_app_backend::{ApiClient, BOT_FILE, Backend, Bot, Webhook, WebhookCall};
 use crate::xmpp_replies_and_edits::relating_to;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
@@ -37,15 +37,15 @@ async fn set_webhook(cluster: &TestCluster, service: &str, url: &str) -> Result<
     run_account_command(cluster, &format!("webhook {service} {url}"), cli_runner::OK).await
 }
 
-async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<Api<'a>> {
+async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<ApiClient<'a>> {
     let token = run_account_command(cluster, &format!("token {args}"), cli_runner::OK).await?;
-    Ok(Api(cluster, token))
+    Ok(ApiClient(cluster, token))
 }
 
-/// Logs in on node `k` with a device whose name and key are derived from `device`.
+/// Logs in on the given node with a device whose name and key are derived from `device`.
 async fn log_in(
     cluster: &TestCluster,
-    k: u16,
+    node_number: u16,
     token: &str,
     device: u8,
 ) -> Result<Result<Credentials, Code>> {
@@ -54,7 +54,8 @@ async fn log_in(
         device_name: format!("browser-{device}"),
         key: vec![device; 32].into(),
     };
-    let mut accounts = AccountsClient::connect(cluster.local.node(k).client_url()).await?;
+    let mut accounts =
+        AccountsClient::connect(cluster.local.node(node_number).client_url()).await?;
     poll_until(STEP_TIMEOUT, "the login response", async || {
         Ok(match accounts.token_login(request.clone()).await {
             Ok(response) => Some(Ok(Credentials {
@@ -98,26 +99,29 @@ async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
 
 /// Sends each of these numbers as a message, and returns the last response.
 async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Result<SendResult> {
-    let mut sent = Vec::new();
+    let mut pending = Vec::new();
     for number in numbers {
         let text = number.to_string();
-        sent.push(client.send(to, text, SendOptions::default()).await?);
+        pending.push(client.send(to, text, SendOptions::default()).await?);
     }
-    let responses = futures::future::try_join_all(sent);
+    let responses = futures::future::try_join_all(pending);
     let mut responses = with_timeout(STEP_TIMEOUT, "the send responses", responses).await??;
     ensure!(
         responses.iter().all(SendResult::is_accepted),
         "{responses:?}"
     );
-    responses.pop().context("no numbers")
+    responses.pop().context("the range of numbers is empty")
 }
 
-/// Like [`TestCluster::finish`], but also checks that no log contains these secrets.
+/// Like [`TestCluster::finish`], but also checks that these secrets do not appear in any log.
 async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
     for node in cluster.local.nodes() {
         let log = cluster.log(node.number())?;
         let leaked_secret = secrets.iter().find(|secret| log.contains(**secret));
-        ensure!(leaked_secret.is_none(), "{leaked_secret:?} is in a log");
+        ensure!(
+            leaked_secret.is_none(),
+            "{leaked_secret:?} was leaked to a log"
+        );
     }
     cluster.finish().await
 }
@@ -126,7 +130,7 @@ async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
 /// which node receives it.
 #[tokio::test]
 async fn app_token_adds_exactly_one_device() -> Result<()> {
-    const ID: &str = "Ann@example.com";
+    const APP_USER_ID: &str = "Ann@example.com";
     let directory = tempfile::tempdir()?;
     let keys = directory.path().join("keys.json");
     let (backend, other_backend) = (Backend::new(1), Backend::new(2));
@@ -134,17 +138,17 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     let cluster =
         TestCluster::start(Setup::nodes(3).toml(format!("[app]\njwks = {keys:?}"))).await?;
     let shop = api_client(&cluster, "shop --scopes send,users").await?;
-    let put = format!("PUT users/{ID}");
+    let put = format!("PUT users/{APP_USER_ID}");
     shop.call(1, &put, json!({}), 200).await?;
-    let welcome = json!({"id": "1", "to": format!("user:{ID}"), "text": "Welcome"});
+    let welcome = json!({"id": "1", "to": format!("user:{APP_USER_ID}"), "text": "Welcome"});
     shop.call(2, "POST messages", welcome, 200).await?;
 
     for invalid_token in [
-        backend.token("EdDSA", ID, -1),
-        backend.token("EdDSA", ID, 3_600),
-        backend.token("none", ID, 600),
-        backend.provider_token(ID, 601),
-        other_backend.token("EdDSA", ID, 600),
+        backend.token("EdDSA", APP_USER_ID, -1),
+        backend.token("EdDSA", APP_USER_ID, 3_600),
+        backend.token("none", APP_USER_ID, 600),
+        backend.provider_token(APP_USER_ID, 601),
+        other_backend.token("EdDSA", APP_USER_ID, 600),
     ] {
         let code = log_in(&cluster, 1, &invalid_token, 1).await?.err();
         ensure!(
@@ -152,11 +156,11 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
             "{code:?}: {invalid_token}"
         );
     }
-    let token = backend.token("EdDSA", ID, 600);
+    let token = backend.token("EdDSA", APP_USER_ID, 600);
     let ann = log_in(&cluster, 1, &token, 1)
         .await?
         .ok()
-        .context("rejected")?;
+        .context("the login was rejected")?;
     ensure!(ann.user == "user._ann_40example.com", "{}", ann.user);
     ensure!(
         log_in(&cluster, 2, &token, 1)
@@ -168,8 +172,9 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     let client = listen(&cluster, &ann)?;
     ensure!(receive(&client).await?.0 == "Welcome");
 
-    let named_as_service = log_in(&cluster, 3, &backend.token("EdDSA", "shop", 600), 1).await?;
-    ensure!(named_as_service.is_ok_and(|credentials| credentials.user == "user.shop"));
+    let login_with_service_name =
+        log_in(&cluster, 3, &backend.token("EdDSA", "shop", 600), 1).await?;
+    ensure!(login_with_service_name.is_ok_and(|credentials| credentials.user == "user.shop"));
 
     let long_id = "AAAAAAAAAAAAAAAAAAAAAIkzqFVrSaSaFHy782bbtaQ";
     let provider_token = backend.provider_token(long_id, 300);
@@ -178,18 +183,30 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     run_account_command(&cluster, &format!("remove user:{long_id}"), cli_runner::OK).await?;
 
     other_backend.publish(&keys)?;
-    let with_new_key = log_in(&cluster, 2, &other_backend.token("EdDSA", ID, 600), 2).await?;
-    ensure!(with_new_key.is_ok_and(|credentials| credentials.device == ann.device + 1));
-    let with_old_key = log_in(&cluster, 2, &backend.token("EdDSA", ID, 600), 3).await?;
-    ensure!(with_old_key.err() == Some(Code::Unauthenticated));
+    let new_key_login = log_in(
+        &cluster,
+        2,
+        &other_backend.token("EdDSA", APP_USER_ID, 600),
+        2,
+    )
+    .await?;
+    ensure!(new_key_login.is_ok_and(|credentials| credentials.device == ann.device + 1));
+    let old_key_login = log_in(&cluster, 2, &backend.token("EdDSA", APP_USER_ID, 600), 3).await?;
+    ensure!(old_key_login.err() == Some(Code::Unauthenticated));
 
     shop.call(3, &put, json!({"suspended": true}), 200).await?;
-    let error = with_timeout(STEP_TIMEOUT, "the end of the session", client.ended()).await?;
+    let error = with_timeout(STEP_TIMEOUT, "the session to close", client.ended()).await?;
     ensure!(error.to_string().contains("SUSPENDED"), "{error}");
-    let suspended_login = log_in(&cluster, 2, &other_backend.token("EdDSA", ID, 600), 3).await?;
+    let suspended_login = log_in(
+        &cluster,
+        2,
+        &other_backend.token("EdDSA", APP_USER_ID, 600),
+        3,
+    )
+    .await?;
     ensure!(suspended_login.err() == Some(Code::Suspended));
-    let Api(_, service_token) = shop;
-    finish(cluster, &[&token, &service_token, ID, &ann.user]).await
+    let ApiClient(_, service_token) = shop;
+    finish(cluster, &[&token, &service_token, APP_USER_ID, &ann.user]).await
 }
 
 /// A service account token grants exactly its scopes until it is revoked, and calls are idempotent
@@ -212,7 +229,7 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
         sender.1.replacen("shop", "bank", 1),
         cluster.local.admin_token()?,
     ] {
-        Api(&cluster, wrong_token)
+        ApiClient(&cluster, wrong_token)
             .call(1, SEND, order.clone(), 401)
             .await?;
     }
@@ -221,14 +238,19 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     sender.call(1, SEND, empty, 400).await?;
     sender.call(1, SEND, order.clone(), 404).await?;
     manager.call(2, "PUT users/42", json!({}), 200).await?;
-    for k in 1..=3 {
-        ensure!(sender.call(k, SEND, order.clone(), 200).await?["status"] == "accepted");
+    for node_number in 1..=3 {
+        ensure!(sender.call(node_number, SEND, order.clone(), 200).await?["status"] == "accepted");
     }
     let client = listen(&cluster, &cluster.add_device("user.42", "phone").await?)?;
     let (text, cursor) = receive(&client).await?;
     ensure!(text == "On its way");
     client.ack(cursor);
-    with_timeout(STEP_TIMEOUT, "an ack", client.acked(cursor)).await??;
+    with_timeout(
+        STEP_TIMEOUT,
+        "the ack to be committed",
+        client.acked(cursor),
+    )
+    .await??;
     ensure!(sender.call(2, GET_RECEIPT, Value::Null, 200).await?["status"] == "delivered");
     with_timeout(
         STEP_TIMEOUT,
@@ -240,8 +262,8 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
 
     let replacement = api_client(&cluster, "shop --name next").await?;
     run_account_command(&cluster, "revoke shop", cli_runner::OK).await?;
-    for k in 1..=3 {
-        sender.call(k, SEND, order.clone(), 401).await?;
+    for node_number in 1..=3 {
+        sender.call(node_number, SEND, order.clone(), 401).await?;
     }
     ensure!(replacement.call(1, SEND, order, 200).await?["status"] == "read");
 
@@ -269,9 +291,11 @@ struct WebhookLog(HashMap<String, Vec<Value>>);
 impl WebhookLog {
     /// Accepts the next call. It may start with redelivered messages, which must have the same IDs
     /// and order.
-    async fn next_call(&mut self, webhook: &Webhook) -> Result<Call> {
+    async fn next_call(&mut self, webhook: &Webhook) -> Result<WebhookCall> {
         let call = webhook.next().await?;
-        let chat = call.messages[0]["chat"].as_str().context("no chat")?;
+        let chat = call.messages[0]["chat"]
+            .as_str()
+            .context("the message has no `chat` field")?;
         let history = self.0.entry(chat.to_owned()).or_default();
         let first = history.iter().position(|entry| *entry == call.messages[0]);
         for (index, message) in (first.unwrap_or(history.len())..).zip(&call.messages) {
@@ -304,20 +328,20 @@ impl WebhookLog {
 /// response, and finally the bot. Meanwhile, another bot on the same shard never responds.
 #[tokio::test]
 async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()> {
-    const BEFORE: usize = 80;
-    const ALL: usize = 100;
+    const MESSAGES_BEFORE_KILLS: usize = 80;
+    const MESSAGES_TOTAL: usize = 100;
     let mut cluster = TestCluster::start(Setup::nodes(3).toml(ALLOW_LOOPBACK)).await?;
     let (webhook, silent_webhook) = (Webhook::bind().await?, Webhook::bind().await?);
     let mut names = (0..).map(|number| format!("dead-{number}"));
     let dead_bot = names.find(|name| cluster.shard_of(name) == cluster.shard_of("bot"));
-    let dead_bot = dead_bot.context("no name")?;
+    let dead_bot = dead_bot.context("failed to find a name on the bot's shard")?;
     set_webhook(&cluster, &dead_bot, &silent_webhook.url(LOOPBACK_URL)?).await?;
     run_account_command(&cluster, "webhook bot --off", cli_runner::OK).await?;
     let mut users = Vec::new();
     for user in [ANN, BOB] {
         let client = listen(&cluster, &cluster.add_device(user, "phone").await?)?;
         send_numbers(&client, &dead_bot, 0..1).await?;
-        send_numbers(&client, "bot", 0..BEFORE).await?;
+        send_numbers(&client, "bot", 0..MESSAGES_BEFORE_KILLS).await?;
         users.push((user, client));
     }
     let secret = set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
@@ -332,7 +356,7 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
         if should_respond {
             let chat = call.messages[0]["chat"]
                 .as_str()
-                .context("no chat")?
+                .context("the message has no `chat` field")?
                 .to_owned();
             call.respond("200 OK", &response).await;
             let has_reply = async || Ok((cluster.queued_entries(&chat).await? > 0).then_some(()));
@@ -350,20 +374,22 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
     bot.process.kill().await?;
     drop(call);
     for (_, client) in &users {
-        send_numbers(client, "bot", BEFORE..ALL).await?;
+        send_numbers(client, "bot", MESSAGES_BEFORE_KILLS..MESSAGES_TOTAL).await?;
     }
     let bot = Bot::start(&secret).await?;
     tokio::select! {
-        failed = log.serve(&webhook, &bot) => failed?,
-        done = cluster.wait_queued("bot", 0) => done?,
+        serve_result = log.serve(&webhook, &bot) => serve_result?,
+        drain_result = cluster.wait_for_queue_length("bot", 0) => drain_result?,
     }
 
     for (user, client) in &users {
         let messages = log.0[*user].iter();
         let texts: Vec<_> = messages.map(|message| message["text"].clone()).collect();
-        let numbers: Vec<_> = (0..ALL).map(|number| number.to_string()).collect();
+        let numbers: Vec<_> = (0..MESSAGES_TOTAL)
+            .map(|number| number.to_string())
+            .collect();
         ensure!(texts == numbers, "{texts:?}");
-        ensure!(cluster.queued_entries(user).await? == ALL as u64);
+        ensure!(cluster.queued_entries(user).await? == MESSAGES_TOTAL as u64);
         for number in numbers {
             ensure!(receive(client).await?.0 == format!("You said: {number}"));
         }
@@ -396,12 +422,13 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
         ann.wait_status(&last, Status::Read),
     )
     .await??;
-    cluster.wait_queued("bot", 0).await?;
+    cluster.wait_for_queue_length("bot", 0).await?;
     cluster.finish().await
 }
 
-/// The bot never responds to the first call with Ann's messages. More of them are queued ahead of
-/// Bob's message than fit in a regular session window.
+/// A chat whose webhook call hangs does not block other chats. The bot never responds to the first
+/// call with Ann's messages, and the number of her messages queued ahead of Bob's exceeds a regular
+/// session window.
 #[tokio::test]
 async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -418,7 +445,10 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
             break call;
         }
         stuck_calls.push(call);
-        ensure!(stuck_calls.len() < 5, "only Ann's messages arrive");
+        ensure!(
+            stuck_calls.len() < 5,
+            "the webhook receives only Ann's messages"
+        );
     };
     let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
     call.respond("200 OK", &reply.to_string()).await;
@@ -439,7 +469,7 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
         .await?
         .group;
     let ann = listen(&cluster, &ann)?;
-    let next = async || {
+    let next_message = async || {
         let call = webhook.next().await?;
         let message = call.messages[0].clone();
         call.respond("200 OK", "").await;
@@ -449,8 +479,8 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
         let message_ref = send_numbers(&ann, to, 0..1)
             .await?
             .message_ref
-            .context("no message ref")?;
-        let original = next().await?;
+            .context("the response has no `message_ref`")?;
+        let original = next_message().await?;
         for relation in [Relation::Edit, Relation::Reaction, Relation::Deletion] {
             let body = if relation == Relation::Deletion {
                 ""
@@ -460,7 +490,7 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
             ann.send(to, body, relating_to(relation, ANN, message_ref))
                 .await?
                 .await?;
-            let message = next().await?;
+            let message = next_message().await?;
             ensure!(message["relates_to"]["id"] == original["id"], "{message}");
         }
     }
@@ -524,8 +554,12 @@ async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     set_webhook(&cluster, "bot", &internal_webhook.url("https://localhost")?).await?;
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
     send_numbers(&ann, "bot", 0..1).await?;
-    let has_failed = async || Ok(cluster.log(1)?.find("needs https:// and a public address"));
-    poll_until(STEP_TIMEOUT, "the rejection of the hostname", has_failed).await?;
+    let has_failed = async || {
+        Ok(cluster
+            .log(1)?
+            .find("must use https:// and a public address"))
+    };
+    poll_until(STEP_TIMEOUT, "the hostname to be rejected", has_failed).await?;
 
     set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let redirect = format!(

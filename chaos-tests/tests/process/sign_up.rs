@@ -1,4 +1,5 @@
-//! Sign-up and self-service account management through the CLI, against `roost dev --tls`.
+//! Tests for sign-up and self-service account management through the CLI, against
+//! `roost dev --tls`.
 
 use std::path::PathBuf;
 
@@ -12,25 +13,42 @@ use tokio::process::Child;
 
 use crate::STEP_TIMEOUT;
 use crate::command_line::column;
-use crate::dev::{DevOutput, start_with_output};
+use crate::dev_cluster::{DevOutput, start_with_output};
 
 // The server sends PINs only to numbers that are valid in some country.
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 const ANN_NEW_NUMBER: &str = "+4915100000003";
 
-/// Close to the maximum size of an avatar.
+/// Avatar size for the test, close to the maximum.
 const AVATAR_BYTES: usize = 64_000;
 
+/// Reads the PIN from the line that `roost dev` prints for an SMS to `phone`.
+pub(crate) async fn read_pin(output: &mut DevOutput, phone: &str) -> Result<String> {
+    let prefix = format!("SMS to {phone}: ");
+    let read = async {
+        while let Some(line) = output.next_line().await? {
+            if let Some(text) = line.strip_prefix(&prefix) {
+                let pin = text.split(' ').next().unwrap_or_default();
+                ensure!(!pin.is_empty(), "no PIN found in {line:?}");
+                return Ok(pin.to_owned());
+            }
+        }
+        anyhow::bail!("roost dev has exited")
+    };
+    let pin = with_timeout(STEP_TIMEOUT, "an SMS", read).await?;
+    pin.with_context(|| prefix)
+}
+
 /// A single-node `roost dev --tls` cluster, and a CLI for users on the same host.
-struct Dev {
+struct DevCluster {
     cli: Cli,
     output: DevOutput,
     process: Child,
     directory: TempDir,
 }
 
-impl Dev {
+impl DevCluster {
     async fn start() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let data_dir: PathBuf = directory.path().join("dev");
@@ -53,28 +71,11 @@ impl Dev {
     async fn register(&mut self, phone: &str, args: &[&str]) -> Result<()> {
         let args = [&["register"], args].concat();
         let (mut stdin, register) = self.cli.start_with_input(&args)?;
-        let pin = self.pin_sent_to(phone).await?;
+        let pin = read_pin(&mut self.output, phone).await?;
         let wrong_digit = if pin.starts_with('0') { "1" } else { "0" };
         let input = format!("{wrong_digit}{}\n{pin}\n", &pin[1..]);
         stdin.write_all(input.as_bytes()).await?;
         register.finish(STEP_TIMEOUT).await
-    }
-
-    /// Reads the PIN from the line that `roost dev` prints for an SMS to `phone`.
-    async fn pin_sent_to(&mut self, phone: &str) -> Result<String> {
-        let prefix = format!("SMS to {phone}: ");
-        let read = async {
-            while let Some(line) = self.output.next_line().await? {
-                if let Some(text) = line.strip_prefix(&prefix) {
-                    let pin = text.split(' ').next().unwrap_or_default();
-                    ensure!(!pin.is_empty(), "no PIN in {line:?}");
-                    return Ok(pin.to_owned());
-                }
-            }
-            anyhow::bail!("roost dev has exited")
-        };
-        let pin = with_timeout(STEP_TIMEOUT, "an SMS", read).await?;
-        pin.with_context(|| prefix)
     }
 
     /// Sends a message, and expects this exit code.
@@ -85,7 +86,7 @@ impl Dev {
     }
 
     /// Checks that the user's next message has this text.
-    async fn receive(&self, user: &str, text: &str) -> Result<()> {
+    async fn expect_message(&self, user: &str, text: &str) -> Result<()> {
         let listen = ["listen", "--as", user, "--count", "1", "--json"];
         let received = self
             .cli
@@ -106,24 +107,24 @@ impl Dev {
 /// human-readable format, and each PIN is mistyped once.
 #[tokio::test]
 async fn two_users_sign_up_and_chat() -> Result<()> {
-    let mut dev = Dev::start().await?;
+    let mut dev = DevCluster::start().await?;
     dev.register(ANN, &["+49 (151) 0000-0001", "--device", "phone"])
         .await?;
     dev.register(BOB, &[BOB, "--device", "phone"]).await?;
     dev.send(ANN, "+49 151 0000 0002", "Good morning", cli_runner::OK)
         .await?;
-    dev.receive(BOB, "Good morning").await?;
+    dev.expect_message(BOB, "Good morning").await?;
     dev.stop().await
 }
 
 /// A user can manage their account without an administrator.
 ///
-/// Ann links, renames and removes a device. Bob blocks Ann, and receives only what is sent after
-/// unblocking. Ann moves to a new number, keeping the contacts, profile and block list, and then
-/// deletes the account.
+/// Ann links, renames and removes a device. Bob blocks Ann, and receives only the messages sent
+/// after unblocking her. Ann moves to a new number, keeping her contacts, profile and block list,
+/// and then deletes her account.
 #[tokio::test]
 async fn user_manages_account_without_an_administrator() -> Result<()> {
-    let mut dev = Dev::start().await?;
+    let mut dev = DevCluster::start().await?;
     dev.register(ANN, &[ANN, "--device", "phone"]).await?;
     dev.register(BOB, &[BOB, "--device", "phone"]).await?;
     let phone = format!("{ANN}/phone");
@@ -152,7 +153,7 @@ async fn user_manages_account_without_an_administrator() -> Result<()> {
     let unblock = ["unblock", "--as", BOB, ANN];
     dev.cli.run(&unblock).await?.expect(cli_runner::OK)?;
     dev.send(ANN, BOB, "wanted", cli_runner::OK).await?;
-    dev.receive(BOB, "wanted").await?;
+    dev.expect_message(BOB, "wanted").await?;
 
     let change = [ANN_NEW_NUMBER, "--device", "phone", "--from", ANN];
     dev.register(ANN_NEW_NUMBER, &change).await?;
@@ -164,15 +165,15 @@ async fn user_manages_account_without_an_administrator() -> Result<()> {
     let profile = ["profile", "--as", BOB, ANN_NEW_NUMBER];
     let profile = dev.cli.run(&profile).await?.expect(cli_runner::OK)?.stdout;
     ensure!(
-        profile == format!("Ann\t{AVATAR_BYTES} bytes of avatar\n"),
+        profile == format!("Ann\tavatar: {AVATAR_BYTES} bytes\n"),
         "{profile}"
     );
     dev.send(BOB, ANN, "hello", cli_runner::REJECTED).await?;
     dev.send(BOB, ANN_NEW_NUMBER, "hello", cli_runner::OK)
         .await?;
 
-    let leave = ["unregister", ANN_NEW_NUMBER];
-    dev.cli.run(&leave).await?.expect(cli_runner::OK)?;
+    let unregister = ["unregister", ANN_NEW_NUMBER];
+    dev.cli.run(&unregister).await?.expect(cli_runner::OK)?;
     dev.send(BOB, ANN_NEW_NUMBER, "hello", cli_runner::REJECTED)
         .await?;
     dev.stop().await

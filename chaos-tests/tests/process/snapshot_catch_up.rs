@@ -1,5 +1,5 @@
-//! Catch-up by snapshot for a node that was down until its peers had purged the log entries it was
-//! missing.
+//! Tests that a node catches up by snapshot if its peers have purged the log entries that it missed
+//! while it was down.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use crate::data_dir_scanner::random_bodies;
 use crate::{ANN, STEP_TIMEOUT};
 
-/// With the meta shard included, each node leads three shards, and thus at least one user shard.
+/// Number of user shards. With the meta shard included, each node leads three shards, and thus at
+/// least one user shard.
 const SHARDS: u32 = 8;
 /// Time allowed to regain leadership. After a failed leader transfer, the next attempt waits a
 /// minute.
@@ -26,9 +27,9 @@ const BACKLOG_BODY_BYTES: usize = 32 << 10;
 /// Memory limit for a node in this test, including its baseline usage. It is smaller than the
 /// backlog.
 const MEMORY_KIB_MAX: u64 = 160 << 10;
-/// Log entries are purged after 30 s, and a snapshot may take 15 s, which is enough for the backlog
-/// at this rate. The queue limit lets one sender store the entire backlog, because a sender may
-/// fill half of a queue.
+/// With these settings, log entries are purged after 30 s, and a snapshot may take 15 s, which is
+/// enough to transfer the backlog at this rate. The queue limit is high enough for one sender to
+/// store the entire backlog, given that a sender may fill half of a queue.
 const SETTINGS: &str = "
 [storage]
 purge_deadline_ms = 90000
@@ -39,10 +40,10 @@ bytes_max = 536870912
 ";
 
 /// A node that restarts after its peers have purged the log entries it needs catches up by snapshot
-/// under load, and is then fully functional. No node holds the entire state in memory.
+/// under load, and is then fully functional. Nodes never hold the entire state in memory.
 ///
 /// Each shard has one user. While the node is down, one user receives more data than fits in a
-/// node's memory limit. After the catch-up, each other node is killed in turn, so that the
+/// node's memory limit. After the catch-up, the other nodes are killed one at a time, so that the
 /// restarted node must vote and lead. Every user must receive every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
@@ -53,12 +54,12 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     for shard in 0..SHARDS {
         let mut names = (0..).map(|number| format!("+1555000{number:04}"));
         let user = names.find(|user| user != ANN && cluster.shard_of(user) == shard);
-        let user = user.context("found no user ID for one of the shards")?;
+        let user = user.context("failed to find a user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?);
     }
-    // Send no further traffic to the user with the backlog, so that the shard's log cannot be
+    // Exclude the user with the backlog from further traffic, so that the shard's log cannot be
     // purged before the snapshot is complete.
-    let backlog_user = users.pop().context("there are no users")?;
+    let backlog_user = users.pop().context("no users were created")?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let mut sent = send_to_all(&sender, &users, "before", &random_bodies(20, BODY_BYTES)).await?;
 
@@ -68,9 +69,9 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     backlog_sent.await?;
     drop(backlog);
     sent += send_to_all(&sender, &users, "away", &random_bodies(20, BODY_BYTES)).await?;
-    for k in (1..=3).filter(|k| *k != OFFLINE_NODE) {
+    for node_number in (1..=3).filter(|node_number| *node_number != OFFLINE_NODE) {
         poll_until(STEP_TIMEOUT, "the logs to be purged", async || {
-            let log_bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
+            let log_bytes = cluster.metric(node_number, "roost_raft_log_bytes").await?;
             Ok(log_bytes
                 .is_some_and(|log_bytes| log_bytes < BODY_BYTES as f64)
                 .then_some(()))
@@ -96,10 +97,10 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
         has_rejoined.send_replace(true);
         anyhow::Ok(())
     };
-    let both = with_timeout(STEP_TIMEOUT, "the node to rejoin", async {
+    let traffic_and_rejoin = with_timeout(STEP_TIMEOUT, "the node to rejoin", async {
         futures::try_join!(traffic, rejoin)
     });
-    sent += both.await??.0;
+    sent += traffic_and_rejoin.await??.0;
     check_snapshot_catch_up(&cluster).await?;
     drain(&cluster, &backlog_user, BACKLOG_MESSAGES).await?;
 
@@ -111,7 +112,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     .await?;
     let mut led_shards = 0;
     let bodies = random_bodies(20, BODY_BYTES);
-    for victim in (1..=3).filter(|k| *k != OFFLINE_NODE) {
+    for victim in (1..=3).filter(|node_number| *node_number != OFFLINE_NODE) {
         cluster.kill(victim).await?;
         sent += send_to_all(&sender, &users, &format!("without-{victim}"), &bodies).await?;
         led_shards += count_led_shards(&cluster, OFFLINE_NODE, &users).await?;
@@ -120,7 +121,7 @@ async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
     }
     ensure!(
         led_shards > 0,
-        "node {OFFLINE_NODE} led no shard while another node was down"
+        "node {OFFLINE_NODE} did not lead any shard while another node was down"
     );
     let per_user = sent / users.len();
     for user in &users {
@@ -157,14 +158,14 @@ async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
     );
     ensure!(
         received_bytes >= (BACKLOG_MESSAGES * BACKLOG_BODY_BYTES) as f64,
-        "node {OFFLINE_NODE} did not catch up by snapshot: {received_bytes} bytes"
+        "node {OFFLINE_NODE} did not catch up by snapshot: it received only {received_bytes} bytes"
     );
-    for k in 1..=3 {
-        let peak_kib = cluster.peak_memory_kib(k)?;
-        println!("peak memory of node {k}: {peak_kib} KiB");
+    for node_number in 1..=3 {
+        let peak_kib = cluster.peak_memory_kib(node_number)?;
+        println!("peak memory of node {node_number}: {peak_kib} KiB");
         ensure!(
             peak_kib <= MEMORY_KIB_MAX,
-            "node {k} used {peak_kib} KiB of memory"
+            "node {node_number} exceeded the memory limit: {peak_kib} KiB"
         );
     }
     Ok(())
@@ -205,10 +206,10 @@ async fn send_to_all(
     name: &str,
     bodies: &[Vec<u8>],
 ) -> Result<usize> {
-    let all = users
+    let sends = users
         .iter()
         .map(|user| sender.send_all(&user.user, name, bodies, STEP_TIMEOUT));
-    futures::future::try_join_all(all).await?;
+    futures::future::try_join_all(sends).await?;
     Ok(bodies.len() * users.len())
 }
 

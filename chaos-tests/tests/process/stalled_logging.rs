@@ -1,4 +1,4 @@
-//! Node behavior when the log collector stalls.
+//! Tests for node behavior when the log collector stalls.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,8 +11,8 @@ use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// A node whose stdout and stderr are a full pipe still starts, accepts messages, and counts
-/// dropped log lines. It also exits, even if it has an error message to print.
+/// A node whose stdout and stderr go to a full pipe still starts, accepts messages, and counts
+/// dropped log lines. It can also exit, even if it has an error message to print.
 #[tokio::test]
 async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
@@ -30,7 +30,7 @@ async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     // Poll readiness directly, because the test cluster would block on the pipe when it reports an
     // error.
     cluster.local.node_mut(1).start()?;
-    poll_until(STEP_TIMEOUT, "the node is ready", async || {
+    poll_until(STEP_TIMEOUT, "the node to become ready", async || {
         let response = cluster.local.node(1).get("/readyz").await;
         Ok(response.ok().filter(|response| response.status == 200))
     })
@@ -38,16 +38,16 @@ async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     let ann = Client::connect(cluster.client_options(&cluster.add_device(ANN, "phone").await?))?;
     cluster.add_device(BOB, "phone").await?;
     let send = async || {
-        let sent = async { ann.send(BOB, "x", SendOptions::default()).await?.await };
+        let response_future = async { ann.send(BOB, "x", SendOptions::default()).await?.await };
         ensure!(
-            with_timeout(STEP_TIMEOUT, "a response", sent)
+            with_timeout(STEP_TIMEOUT, "a response", response_future)
                 .await??
                 .error
                 .is_none()
         );
         Ok(())
     };
-    poll_until(STEP_TIMEOUT, "dropped log lines", async || {
+    poll_until(STEP_TIMEOUT, "log lines to be dropped", async || {
         for _ in 0..10 {
             send().await?;
         }

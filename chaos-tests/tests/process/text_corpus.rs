@@ -1,5 +1,5 @@
-//! Real text to send: Debian's `fortunes` package or, if it cannot be installed, the READMEs of the
-//! crates in Cargo's registry.
+//! Real text to use as message bodies. It comes from Debian's `fortunes` package or, if that cannot
+//! be installed, from the READMEs of the crates in Cargo's registry.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -68,9 +68,13 @@ fn fortune_lines() -> Result<Vec<String>> {
 fn readme_lines(count: usize) -> Result<Vec<String>> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
-    let sources = home.context("no home directory")?.join("registry/src");
+    let sources = home
+        .context("neither CARGO_HOME nor HOME is set")?
+        .join("registry/src");
     let mut lines = Vec::new();
-    for registry in fs::read_dir(&sources).context("Cargo's registry has no sources")? {
+    for registry in
+        fs::read_dir(&sources).context("failed to read the sources in Cargo's registry")?
+    {
         let mut crates: Vec<PathBuf> = fs::read_dir(registry?.path())?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .collect();

@@ -1,4 +1,4 @@
-//! Encryption of client and peer connections.
+//! Tests for encryption on client and peer connections.
 
 use std::fs;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Client, Credentials, Options, Trust};
 
-use crate::dev::start;
+use crate::dev_cluster::start;
 use crate::rolling_restart::{GRACE_PERIOD, Load, MESSAGES_BETWEEN_RESTARTS, receive};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
@@ -33,11 +33,13 @@ async fn try_connect(device: &Credentials, server: String, trust: Trust) -> Resu
     })?;
     let outcome = async {
         tokio::select! {
-            ready = client.ready() => ready.map_or_else(|error| error.to_string(), |_| "ok".to_owned()),
+            ready = client.ready() => {
+                ready.map_or_else(|error| error.to_string(), |_| "ok".to_owned())
+            }
             Some(state) = client.wait_for_problem() => state.to_string(),
         }
     };
-    with_timeout(STEP_TIMEOUT, "a session or its error", outcome).await
+    with_timeout(STEP_TIMEOUT, "the connection to succeed or fail", outcome).await
 }
 
 /// A client sends messages only to a server whose certificate it trusts. A different certificate, a
@@ -49,7 +51,7 @@ async fn clients_verify_the_certificate() -> Result<()> {
     let bob = cluster.add_device(BOB, "phone").await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let pending = sender.send(BOB, "m-1", "encrypted", None).await?;
-    let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+    let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
     ensure!(response.is_accepted(), "{response:?}");
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     listener.receive(1, STEP_TIMEOUT).await?;
@@ -83,31 +85,39 @@ async fn clients_verify_the_certificate() -> Result<()> {
 /// A renewed certificate is served without a restart, and existing sessions continue.
 #[tokio::test]
 async fn serves_renewed_certificate_without_restart() -> Result<()> {
-    const EXPIRY: &str = "roost_node_certificate_expiry_timestamp_seconds";
+    const EXPIRY_METRIC: &str = "roost_node_certificate_expiry_timestamp_seconds";
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     cluster.add_device(BOB, "phone").await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     sender.client().ready().await?;
     let old_expiry = cluster
-        .metric(1, EXPIRY)
+        .metric(1, EXPIRY_METRIC)
         .await?
-        .context("no expiry metric")?;
+        .context("the certificate expiry metric is missing")?;
 
     Certificate::generate(cluster.directory(), 180)?;
     let url = cluster.local.node(1).client_url();
-    poll_until(RENEWAL_TIMEOUT, "the new certificate", async || {
-        let outcome = try_connect(&ann, url.clone(), cluster.trust()).await?;
-        Ok((outcome == "ok").then_some(()))
-    })
+    poll_until(
+        RENEWAL_TIMEOUT,
+        "the node to serve the new certificate",
+        async || {
+            let outcome = try_connect(&ann, url.clone(), cluster.trust()).await?;
+            Ok((outcome == "ok").then_some(()))
+        },
+    )
     .await?;
-    poll_until(STEP_TIMEOUT, "the new expiry", async || {
-        let new_expiry = cluster.metric(1, EXPIRY).await?;
-        Ok(new_expiry.filter(|new_expiry| *new_expiry > old_expiry))
-    })
+    poll_until(
+        STEP_TIMEOUT,
+        "the certificate expiry metric to be updated",
+        async || {
+            let new_expiry = cluster.metric(1, EXPIRY_METRIC).await?;
+            Ok(new_expiry.filter(|new_expiry| *new_expiry > old_expiry))
+        },
+    )
     .await?;
     let pending = sender.send(BOB, "m-1", "still here", None).await?;
-    let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+    let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
     ensure!(response.is_accepted(), "{response:?}");
     cluster.finish().await
 }
@@ -123,7 +133,7 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     cluster.local.node_mut(3).start()?;
     poll_until(
         STEP_TIMEOUT,
-        "the reason in the log of node 3",
+        "node 3 to log the token mismatch",
         async || {
             let log = cluster.log(3)?;
             Ok(log
@@ -133,7 +143,11 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     )
     .await?;
     let ready = cluster.local.node(3).get("/readyz").await?;
-    ensure!(ready.status == 503, "node 3 is ready: {}", ready.body);
+    ensure!(
+        ready.status == 503,
+        "node 3 is unexpectedly ready: {}",
+        ready.body
+    );
 
     cluster.kill(3).await?;
     cluster.local.node_mut(3).overrides_mut().toml = String::new();
@@ -141,8 +155,9 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     cluster.finish().await
 }
 
-/// The cluster token can be rotated without downtime by three rolling restarts under load: add the
-/// new token, use it, drop the old one. Every message must be accepted and arrive once.
+/// The cluster token can be rotated without downtime through three rolling restarts under load: add
+/// the new token, switch to it, and remove the old one. Every message must be accepted and
+/// delivered exactly once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
     let mut cluster = TestCluster::start(
@@ -165,35 +180,46 @@ async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
             RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
         receivers.push(receive(listener, total.subscribe()));
     }
-    let sending = async {
-        let sent = load.clone().send(sender).await?;
+    let send_task = async {
+        let sent = load.clone().run_sender(sender).await?;
         for (total, sent) in totals.iter().zip(sent) {
             total.send_replace(Some(sent));
         }
         Ok(())
     };
     let restarts = async {
-        for step in [
+        for tokens in [
             &[OLD_TOKEN, NEW_TOKEN][..],
             &[NEW_TOKEN, OLD_TOKEN],
             &[NEW_TOKEN],
         ] {
-            for k in 1..=3 {
+            for node_number in 1..=3 {
                 load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
-                cluster.record_fault(format!("node {k} restarts with {} tokens", step.len()));
-                let node = cluster.local.node_mut(k);
+                cluster.record_fault(format!(
+                    "restart node {node_number} with {} tokens",
+                    tokens.len()
+                ));
+                let node = cluster.local.node_mut(node_number);
                 let status = node.terminate(GRACE_PERIOD).await?;
-                ensure!(status.success(), "node {k}: {status}");
-                node.overrides_mut().toml = token_settings(step);
-                cluster.restart(k).await?;
+                ensure!(
+                    status.success(),
+                    "node {node_number} did not exit cleanly: {status}"
+                );
+                node.overrides_mut().toml = token_settings(tokens);
+                cluster.restart(node_number).await?;
             }
         }
         load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
         load.stop();
         Ok::<_, anyhow::Error>(())
     };
-    let all = async { futures::try_join!(sending, try_join_all(receivers), restarts) };
-    with_timeout(8 * STEP_TIMEOUT, "the load and nine restarts", all).await??;
+    let all_tasks = async { futures::try_join!(send_task, try_join_all(receivers), restarts) };
+    with_timeout(
+        8 * STEP_TIMEOUT,
+        "the load and nine restarts to finish",
+        all_tasks,
+    )
+    .await??;
     for device in &listeners {
         record_drained(&cluster.history, device);
     }

@@ -1,5 +1,5 @@
-//! Attacks by unauthenticated clients on a node with TLS. `docs/SECURITY.md` describes what each
-//! attack could gain.
+//! Tests for attacks by unauthenticated clients on a node with TLS. `docs/SECURITY.md` describes
+//! what an attacker could gain from each one.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use roost_chaos_tests::test_cluster::{
     Certificate, Servers, Setup, TestCluster, poll_until, with_timeout,
 };
 use roost_proto::peer::peer_client::PeerClient;
-use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::client_frame::Frame as ClientFrameKind;
 use roost_proto::v1::messaging_client::MessagingClient;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{ClientFrame, Code, Hello, Ping};
@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::invalid_connections::{PREFACE, goodbye_after};
+use crate::invalid_connections::{PREFACE, send_and_expect_goodbye};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// TLS record types.
@@ -46,9 +46,9 @@ fn client_hello(version: [u8; 2]) -> Vec<u8> {
     [&[HANDSHAKE, 3, 1, 0, message.len() as u8], &message[..]].concat()
 }
 
-/// Sends `bytes` to a port, and returns the first bytes of the response.
-async fn first_response(port: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(port).await?;
+/// Sends `bytes` to an address, and returns the first bytes of the response.
+async fn first_response(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(address).await?;
     stream.write_all(bytes).await?;
     let mut response = vec![0; 1024];
     let read = with_timeout(STEP_TIMEOUT, "a response", stream.read(&mut response)).await??;
@@ -63,11 +63,14 @@ async fn rejects_old_tls_versions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let node = cluster.local.node(1);
     let (client, peer) = (node.client_address(), node.peer_address());
-    for (port, version) in [(client, [3, 1]), (client, [3, 2]), (peer, [3, 3])] {
-        let response = first_response(port, &client_hello(version)).await?;
+    for (address, version) in [(client, [3, 1]), (client, [3, 2]), (peer, [3, 3])] {
+        let response = first_response(address, &client_hello(version)).await?;
         let is_rejected =
             response.first() == Some(&ALERT) && response.ends_with(&[PROTOCOL_VERSION_ALERT]);
-        ensure!(is_rejected, "{port}, version {version:?}: {response:02x?}");
+        ensure!(
+            is_rejected,
+            "{address}, version {version:?}: {response:02x?}"
+        );
     }
     let response = first_response(client, &client_hello([3, 3])).await?;
     ensure!(response.first() == Some(&HANDSHAKE), "{response:02x?}");
@@ -75,30 +78,30 @@ async fn rejects_old_tls_versions() -> Result<()> {
 }
 
 /// A TLS connection through OpenSSL that can carry arbitrary data.
-struct Tls {
+struct TlsConnection {
     stdin: ChildStdin,
     stdout: ChildStdout,
     _process: Child,
 }
 
-impl Tls {
-    fn open(port: SocketAddr, options: &[&OsStr]) -> Result<Self> {
+impl TlsConnection {
+    fn open(address: SocketAddr, options: &[&OsStr]) -> Result<Self> {
         let mut openssl = Command::new("openssl");
         openssl.args(["s_client", "-quiet", "-alpn", "h2", "-connect"]);
-        openssl.arg(port.to_string()).args(options);
+        openssl.arg(address.to_string()).args(options);
         openssl.stdin(Stdio::piped()).stdout(Stdio::piped());
         openssl.stderr(Stdio::null()).kill_on_drop(true);
         let mut process = openssl.spawn().context("failed to start openssl")?;
         Ok(Self {
-            stdin: process.stdin.take().context("no standard input")?,
-            stdout: process.stdout.take().context("no standard output")?,
+            stdin: process.stdin.take().context("stdin is not piped")?,
+            stdout: process.stdout.take().context("stdout is not piped")?,
             _process: process,
         })
     }
 
-    /// Whether the port responds to an HTTP/2 client instead of closing the connection.
+    /// Whether the node responds to an HTTP/2 client instead of closing the connection.
     async fn receives_response(mut self) -> Result<bool> {
-        // The port may have closed the connection already.
+        // The node may have closed the connection already.
         let _ = self.stdin.write_all(PREFACE).await;
         let read = self.stdout.read_u8();
         Ok(with_timeout(STEP_TIMEOUT, "a response or EOF", read)
@@ -126,13 +129,18 @@ async fn peer_port_rejects_unauthenticated_clients() -> Result<()> {
     let certificate = ["-cert".as_ref(), self_signed.certificate.as_os_str()];
     let key = ["-key".as_ref(), self_signed.key.as_os_str()];
     let self_signed = [certificate, key].concat();
-    for (port, options, expected) in [
+    for (address, options, expected) in [
         (node.client_address(), &[][..], true),
         (node.peer_address(), &[], false),
         (node.peer_address(), &self_signed, false),
     ] {
-        let has_response = Tls::open(port, options)?.receives_response().await?;
-        ensure!(has_response == expected, "{port} with {options:?}");
+        let has_response = TlsConnection::open(address, options)?
+            .receives_response()
+            .await?;
+        ensure!(
+            has_response == expected,
+            "unexpected result for {address} with {options:?}"
+        );
     }
     let mut plaintext_client =
         PeerClient::connect(format!("http://{}", node.peer_address())).await?;
@@ -155,7 +163,7 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
         let sent = send.unbounded_send(ClientFrame { frame: Some(frame) });
         sent.ok().context("the session's stream is closed")
     };
-    send(In::Hello(Hello {
+    send(ClientFrameKind::Hello(Hello {
         user: ann.user.clone(),
         device: ann.device,
         key: ann.key.clone(),
@@ -165,7 +173,7 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
         .session(outgoing)
         .await?;
     let mut session = session.into_inner();
-    let welcome = with_timeout(STEP_TIMEOUT, "a welcome", session.message()).await??;
+    let welcome = with_timeout(STEP_TIMEOUT, "a welcome frame", session.message()).await??;
     let welcome = welcome.and_then(|response| response.frame);
     ensure!(matches!(welcome, Some(Frame::Welcome(_))), "{welcome:?}");
 
@@ -173,7 +181,7 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
         (vec![0xff; 4], Code::Invalid),
         (vec![0; 9 << 20], Code::TooLarge),
     ] {
-        let error = goodbye_after(channel.clone(), &ann, frame).await?;
+        let error = send_and_expect_goodbye(channel.clone(), &ann, frame).await?;
         ensure!(error.code() == code, "{error:?}");
     }
     for frame in [
@@ -184,26 +192,26 @@ async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
         &[0, 0, 2, 1, 5, 0, 0, 0, 1, 0xff, 0x70],
         &[0xff; 64],
     ] {
-        let mut attacker = Tls::open(cluster.local.node(1).client_address(), &[])?;
+        let mut attacker = TlsConnection::open(cluster.local.node(1).client_address(), &[])?;
         attacker.stdin.write_all(&[PREFACE, frame].concat()).await?;
         attacker.wait_closed().await?;
     }
 
-    send(In::Ping(Ping { nonce: 7 }))?;
-    let pong = with_timeout(STEP_TIMEOUT, "an answer to a ping", session.message()).await??;
+    send(ClientFrameKind::Ping(Ping { nonce: 7 }))?;
+    let pong = with_timeout(STEP_TIMEOUT, "a pong frame", session.message()).await??;
     let pong = pong.and_then(|response| response.frame);
     ensure!(matches!(pong, Some(Frame::Pong(_))), "{pong:?}");
     cluster.finish().await
 }
 
-/// Sends an endless header block for one request. Returns once the port has closed the connection.
-async fn flood_with_headers(port: SocketAddr) -> Result<()> {
+/// Sends an endless header block for one request. Returns once the node has closed the connection.
+async fn flood_with_headers(address: SocketAddr) -> Result<()> {
     const FRAMES_MAX: usize = 1_000;
     const HEADERS: u8 = 1;
     const CONTINUATION: u8 = 9;
-    // A header named `a` without a value, 4,096 times.
+    // A header named `a` with an empty value, repeated 4,096 times.
     let headers = [0, 1, b'a', 0].repeat(4_096);
-    let mut attacker = Tls::open(port, &[])?;
+    let mut attacker = TlsConnection::open(address, &[])?;
     attacker.stdin.write_all(PREFACE).await?;
     for number in 0..FRAMES_MAX {
         let kind = if number == 0 { HEADERS } else { CONTINUATION };
@@ -212,16 +220,16 @@ async fn flood_with_headers(port: SocketAddr) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("{FRAMES_MAX} header frames were accepted")
+    bail!("the node accepted {FRAMES_MAX} header frames without closing the connection")
 }
 
 /// Users can log in while attackers flood the port with endless headers and with more half-open TLS
 /// handshakes than the node accepts.
 #[tokio::test]
 async fn floods_do_not_block_logins() -> Result<()> {
-    /// With this limit on open files, a node accepts about half as many client connections.
+    /// Limit on open files. With it, a node accepts about half that many client connections.
     const OPEN_FILES_LIMIT: &str = "--nofile=512:512";
-    const HALF_OPEN: usize = 400;
+    const HALF_OPEN_CONNECTIONS: usize = 400;
     const LOGINS: usize = 5;
     let mut cluster = TestCluster::prepare(Setup::nodes(1).tls(), |config| config)?;
     cluster.local.node_mut(1).overrides_mut().prefix =
@@ -230,13 +238,18 @@ async fn floods_do_not_block_logins() -> Result<()> {
     cluster.local.wait_ready().await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     cluster.add_device(BOB, "phone").await?;
-    let port = cluster.local.node(1).client_address();
-    let half_open = (0..HALF_OPEN).map(|_| async {
-        let mut stream = TcpStream::connect(port).await?;
+    let address = cluster.local.node(1).client_address();
+    let half_open = (0..HALF_OPEN_CONNECTIONS).map(|_| async {
+        let mut stream = TcpStream::connect(address).await?;
         stream.write_all(&client_hello([3, 3])).await?;
         anyhow::Ok(stream)
     });
-    let half_open = with_timeout(STEP_TIMEOUT, "the flood", try_join_all(half_open)).await??;
+    let half_open = with_timeout(
+        STEP_TIMEOUT,
+        "the flood connections to open",
+        try_join_all(half_open),
+    )
+    .await??;
     poll_until(STEP_TIMEOUT, "the node to close connections", async || {
         let closed = cluster
             .metric(1, "roost_node_closed_connections_total")
@@ -249,13 +262,13 @@ async fn floods_do_not_block_logins() -> Result<()> {
             let user = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
             let id = format!("m-{number}");
             let pending = user.send(BOB, &id, "hello", None).await?;
-            let response = user.wait_response(pending, STEP_TIMEOUT).await?;
+            let response = user.wait_for_response(pending, STEP_TIMEOUT).await?;
             ensure!(response.is_accepted(), "{response:?}");
             user.close().await;
         }
         Ok(())
     };
-    futures::try_join!(logins, flood_with_headers(port))?;
+    futures::try_join!(logins, flood_with_headers(address))?;
     drop(half_open);
     cluster.finish().await
 }
@@ -284,16 +297,16 @@ async fn replayed_session_receives_nothing() -> Result<()> {
     let bob = cluster.add_device(BOB, "phone").await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let pending = sender.send(BOB, "m-1", vec![7; BODY_BYTES], None).await?;
-    let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+    let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
     ensure!(response.is_accepted(), "{response:?}");
 
     let tap = TcpListener::bind("127.0.0.1:0").await?;
     let servers = Servers::new([tap.local_addr()?], cluster.trust());
-    let port = cluster.local.node(1).client_address();
+    let address = cluster.local.node(1).client_address();
     let record = async {
         let (device, _) = tap.accept().await?;
         let (from_device, to_device) = device.into_split();
-        let (from_node, to_node) = TcpStream::connect(port).await?.into_split();
+        let (from_node, to_node) = TcpStream::connect(address).await?.into_split();
         anyhow::Ok(futures::join!(
             relay(from_device, to_node),
             relay(from_node, to_device)
@@ -305,14 +318,19 @@ async fn replayed_session_receives_nothing() -> Result<()> {
         listener.close().await;
         Ok(())
     };
-    let both = async { futures::try_join!(record, receive) };
-    let ((sent, received), ()) = with_timeout(2 * STEP_TIMEOUT, "the recording", both).await??;
+    let record_and_receive = async { futures::try_join!(record, receive) };
+    let ((sent, received), ()) = with_timeout(
+        2 * STEP_TIMEOUT,
+        "the recording to finish",
+        record_and_receive,
+    )
+    .await??;
     ensure!(
         received.len() > BODY_BYTES,
         "the recording does not contain the message"
     );
 
-    let mut replay = TcpStream::connect(port).await?;
+    let mut replay = TcpStream::connect(address).await?;
     replay.write_all(&sent).await?;
     let mut response = Vec::new();
     // The node may reset the connection.

@@ -1,4 +1,4 @@
-//! A shard without a quorum alongside shards that have one.
+//! Tests for a cluster in which only some shards have a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -15,11 +15,12 @@ use roost_client::{Client, SendOptions};
 use crate::{ANN, STEP_TIMEOUT};
 
 const SHARDS: u32 = 8;
-/// Number of users in the unavailable shard. Four of them are enough to fill a session.
+/// Number of users in the unavailable shard. Full pipelines to four of them are enough to fill a
+/// session.
 const UNAVAILABLE_USERS: usize = 8;
-const PIPELINE: usize = 256;
+const PIPELINE_DEPTH: usize = 256;
 
-const ONE_MINUTE: ClockSkew = ClockSkew {
+const ONE_MINUTE_SKEW: ClockSkew = ClockSkew {
     offset_seconds: 60,
     drift_ms_per_second: 0,
 };
@@ -35,7 +36,7 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).exclusive()).await?;
     let replica_nodes = cluster.replica_nodes().await?;
     let (dead_nodes, unavailable_shard) = choose_victims(&replica_nodes, cluster.shard_of(ANN))
-        .context("found no suitable pair of nodes to kill")?;
+        .context("failed to find a suitable pair of nodes to kill")?;
     let has_quorum = |shard: &u32| replica_nodes[shard].difference(&dead_nodes).count() > 1;
 
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -47,12 +48,12 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     for shard in replica_nodes.keys().filter(|shard| has_quorum(shard)) {
         let user = users_in_shard(&cluster, *shard)
             .next()
-            .context("found no user ID for one of the shards")?;
+            .context("failed to find a user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
-    for k in &dead_nodes {
-        cluster.kill(*k).await?;
+    for node_number in &dead_nodes {
+        cluster.kill(*node_number).await?;
     }
 
     let pipelines = unavailable_users
@@ -62,18 +63,30 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
     let bodies = vec![b"hello".to_vec(); 50];
     for round in 0..5 {
         let prefix = format!("round-{round}");
+        let description = format!("the messages of round {round} to be accepted");
         let other_sends = users
             .iter()
             .map(|to| sender.send_all(to, &prefix, &bodies, STEP_TIMEOUT));
         tokio::select! {
-            responses = &mut pipelines => bail!("a shard without a quorum responded with {responses:?}"),
-            sent = with_timeout(Duration::from_secs(20), &prefix, try_join_all(other_sends)) => drop(sent??),
+            responses = &mut pipelines => {
+                bail!("a shard without a quorum responded with {responses:?}");
+            }
+            sent = with_timeout(
+                Duration::from_secs(20),
+                &description,
+                try_join_all(other_sends),
+            ) => drop(sent??),
         }
     }
     let restarted_node = dead_nodes.first().context("no node was killed")?;
     cluster.restart(*restarted_node).await?;
-    let accepted_counts = with_timeout(STEP_TIMEOUT, "the blocked messages", pipelines).await??;
-    ensure!(accepted_counts.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE);
+    let accepted_counts = with_timeout(
+        STEP_TIMEOUT,
+        "the blocked messages to be accepted",
+        pipelines,
+    )
+    .await??;
+    ensure!(accepted_counts.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE_DEPTH);
     cluster.finish().await
 }
 
@@ -85,8 +98,8 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
 async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     let mut cluster =
         TestCluster::prepare(Setup::nodes(4).shards(SHARDS).exclusive(), |config| config)?;
-    for k in 1..=4 {
-        clock_skew::prepare(&mut cluster, k)?;
+    for node_number in 1..=4 {
+        clock_skew::prepare(&mut cluster, node_number)?;
     }
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
@@ -104,18 +117,22 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     {
         let user = users_in_shard(&cluster, *shard)
             .next()
-            .context("found no user ID for one of the shards")?;
+            .context("failed to find a user ID for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    cluster.record_fault(format!("kill -9 of all; nodes {live_nodes:?} start again"));
+    cluster.record_fault(format!(
+        "killing all nodes and restarting nodes {live_nodes:?}"
+    ));
     cluster.local.kill_all().await?;
-    for k in &live_nodes {
-        ONE_MINUTE.apply(&cluster, *k)?;
-        cluster.local.node_mut(*k).start()?;
+    for node_number in &live_nodes {
+        ONE_MINUTE_SKEW.apply(&cluster, *node_number)?;
+        cluster.local.node_mut(*node_number).start()?;
     }
-    let first = *live_nodes.first().context("no node is running")?;
-    let sender =
-        RecordingClient::connect(&cluster.history, cluster.client_options_via(first, &ann))?;
+    let first_node = *live_nodes.first().context("no node is running")?;
+    let sender = RecordingClient::connect(
+        &cluster.history,
+        cluster.client_options_via(first_node, &ann),
+    )?;
     for to in &users {
         sender
             .send_all(to, "half", &[b"hello".to_vec()], STEP_TIMEOUT)
@@ -128,7 +145,7 @@ async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
 /// eventually accepted.
 async fn fill_pipeline(client: &Client, to: &str) -> Result<usize> {
     let mut handles = Vec::new();
-    for _ in 0..PIPELINE {
+    for _ in 0..PIPELINE_DEPTH {
         handles.push(client.send(to, "hello", SendOptions::default()).await?);
     }
     let responses = try_join_all(handles).await?;

@@ -1,4 +1,4 @@
-//! The web app in real browsers.
+//! Tests for the web app in real browsers.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -22,15 +22,15 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::doc_examples::{javascript_modules, project_root, run};
-use crate::media::PHOTOS;
+use crate::media::SAMPLE_MEDIA_DIR;
 use crate::{CAROL, STEP_TIMEOUT};
 
-const CONVERSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/converse");
+const CONVERSE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/converse");
 const LOCKFILE: &str = "package-lock.json";
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
-/// Creates a group with all users, and sends a photo and a text to it.
+/// Creates a group with all users, and sends it a photo followed by a plain message.
 async fn create_group(
     cluster: &TestCluster,
     carol: &Credentials,
@@ -39,33 +39,33 @@ async fn create_group(
     let other_members = vec![ANN.to_owned(), BOB.to_owned()];
     let group = account.create_group("Sunday", other_members).await?;
     let client = Client::connect(cluster.client_options(carol))?;
-    let photo = photo();
+    let photo = photo_path();
     let file = account.upload(&photo, &group.group, |_, _| ()).await?;
     let options = SendOptions::default().kind(Kind::File);
-    let sending = client.send(&*group.group, file.encode_to_vec(), options);
-    sending.await?.await?;
+    let send_future = client.send(&*group.group, file.encode_to_vec(), options);
+    send_future.await?.await?;
     let text_options = SendOptions::default().kind(Kind::Text);
-    let sending = client.send(group.group, "Who brings the cake?", text_options);
-    sending.await?.await?;
+    let send_future = client.send(group.group, "Who brings the cake?", text_options);
+    send_future.await?.await?;
     client.close().await;
     Ok(())
 }
 
 /// The metric that counts sessions of all protocols.
-const SESSIONS: &str = "roost_session_open_sessions";
+const SESSIONS_METRIC: &str = "roost_session_open_sessions";
 
-fn photo() -> PathBuf {
-    Path::new(PHOTOS).join("coffee.jpg")
+fn photo_path() -> PathBuf {
+    Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg")
 }
 
 /// Runs a script from `web/tests` against a cluster that serves the web app. The script's arguments
 /// are the node's URL, two phone numbers and `extra_arg`.
 async fn run_script(script: &str, files: &Path, extra_arg: &Path) -> Result<()> {
-    run_script_under("", script, files, extra_arg).await
+    run_script_with_base_path("", script, files, extra_arg).await
 }
 
 /// Like [`run_script`], with `base_path` in each node's public URL.
-async fn run_script_under(
+async fn run_script_with_base_path(
     base_path: &str,
     script: &str,
     files: &Path,
@@ -78,8 +78,8 @@ async fn run_script_under(
     let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| {
         config.sms_sink(&sms_sink).toml(web)
     })?;
-    for k in 1..=3 {
-        let node = cluster.local.node_mut(k);
+    for node_number in 1..=3 {
+        let node = cluster.local.node_mut(node_number);
         let url = node.web_url() + base_path;
         node.overrides_mut().toml = format!("web.url = {url:?}");
     }
@@ -122,7 +122,7 @@ async fn run_script_under(
         }
     };
     let status =
-        with_timeout(3 * STEP_TIMEOUT, "the end of the conversation", script_run).await??;
+        with_timeout(3 * STEP_TIMEOUT, "the browser script to finish", script_run).await??;
     ensure!(status.success(), "{status}");
     cluster.finish().await
 }
@@ -134,48 +134,48 @@ fn web_app_dir() -> Result<PathBuf> {
     Ok(files.into())
 }
 
-/// A sent text or image survives node failures, page reloads (also during an upload) and network
-/// outages, and images contain no GPS metadata. Two users chat in Chromium.
+/// Sent messages and images survive node failures, page reloads (even during an upload) and network
+/// outages, and GPS metadata is stripped from images. Two users chat in Chromium.
 #[tokio::test]
 async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
-    run_script("promise.mjs", &web_app_dir()?, &photo()).await
+    run_script("no_message_loss.mjs", &web_app_dir()?, &photo_path()).await
 }
 
 /// Users can create a group, send images, react, reply, edit, delete, leave, and join through a
 /// link. Two users chat in Chromium, one of them on a phone.
 #[tokio::test]
 async fn groups_work_in_a_browser() -> Result<()> {
-    run_script("group.mjs", &web_app_dir()?, &photo()).await
+    run_script("group.mjs", &web_app_dir()?, &photo_path()).await
 }
 
-/// A user's tabs and devices never lose, duplicate or reorder messages, and signing out leaves no
-/// data behind.
+/// A user's tabs and devices never lose, duplicate or reorder messages, and signing out deletes all
+/// local data.
 ///
 /// Ann sends from two tabs, one of which the browser stops, then links a second device and signs it
 /// out. Bob uses the back button, and deletes the account.
 #[tokio::test]
 async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
-    run_script("devices.mjs", &web_app_dir()?, Path::new("")).await
+    run_script("tabs_and_devices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// The core of the web app works in each browser engine, even with a hostile sender.
 #[tokio::test]
 async fn web_app_works_in_chromium() -> Result<()> {
-    run_script("engines.mjs", &web_app_dir()?, Path::new("chromium")).await
+    run_script("cross_browser.mjs", &web_app_dir()?, Path::new("chromium")).await
 }
 
 #[tokio::test]
 async fn web_app_works_in_firefox() -> Result<()> {
-    run_script("engines.mjs", &web_app_dir()?, Path::new("firefox")).await
+    run_script("cross_browser.mjs", &web_app_dir()?, Path::new("firefox")).await
 }
 
 #[tokio::test]
 async fn web_app_works_in_webkit() -> Result<()> {
-    run_script("engines.mjs", &web_app_dir()?, Path::new("webkit")).await
+    run_script("cross_browser.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
-/// The example bot and page in `docs/WEB_OFFSET.md` run unmodified. They reply to each other,
-/// alongside their users' chats.
+/// The example bot and page in `docs/WEB.md` run unmodified. They reply to each other, alongside
+/// their users' chats.
 #[tokio::test]
 async fn web_examples_run() -> Result<()> {
     let static_dir = tempfile::tempdir()?;
@@ -183,7 +183,7 @@ async fn web_examples_run() -> Result<()> {
         let file = file?;
         fs::copy(file.path(), static_dir.path().join(file.file_name()))?;
     }
-    run_script("examples.mjs", static_dir.path(), static_dir.path()).await
+    run_script("doc_examples.mjs", static_dir.path(), static_dir.path()).await
 }
 
 /// A message that arrives while the web app is closed is stored, acknowledged and shown. The
@@ -191,12 +191,18 @@ async fn web_examples_run() -> Result<()> {
 /// served under a base path.
 #[tokio::test]
 async fn closed_web_app_shows_notifications() -> Result<()> {
-    run_script_under("/team/chat", "notices.mjs", &web_app_dir()?, Path::new("")).await
+    run_script_with_base_path(
+        "/team/chat",
+        "push_notifications.mjs",
+        &web_app_dir()?,
+        Path::new(""),
+    )
+    .await
 }
 
 /// The example site in `docs/examples` runs on another origin, and its users chat in
-/// `<roost-chat>`. A message is queued until the first login, a reload adds no device, and the next
-/// user of the same browser sees none of the previous user's data.
+/// `<roost-chat>`. A message is queued until the first login, reloading the page does not add a
+/// device, and the next user of the same browser cannot see the previous user's data.
 #[tokio::test]
 async fn embedded_chat_works_on_another_origin() -> Result<()> {
     let (modules, files) = (javascript_modules().await?, web_app_dir()?);
@@ -218,14 +224,14 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
         .env("ROOST_MODULES", modules)
         .env("TOKEN", token.expect(cli_runner::OK)?.stdout.trim())
         .args([
-            "web/tests/site.mjs",
+            "web/tests/embedded_chat.mjs",
             &cluster.local.node(1).web_url(),
             &site,
         ])
         .kill_on_drop(true);
     with_timeout(
         3 * STEP_TIMEOUT,
-        "the end of the conversation",
+        "the browser script to finish",
         run(&mut browser),
     )
     .await??;
@@ -234,7 +240,7 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
 
 /// Builds a page with Converse.js, a third-party XMPP client.
 async fn build_converse_page(directory: &Path) -> Result<()> {
-    let source = Path::new(CONVERSE);
+    let source = Path::new(CONVERSE_DIR);
     let install_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
     fs::create_dir_all(&install_dir)?;
     let lock = File::create(install_dir.with_extension("lock"))?;
@@ -302,13 +308,13 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
     browser
         .current_dir(project_root())
         .env("ROOST_MODULES", modules)
-        .arg("chaos-tests/converse/two_people.mjs")
+        .arg("chaos-tests/converse/two_users.mjs")
         .arg(cluster.local.node(1).web_url())
         .arg(create_xmpp_login(&cluster, &accounts, ANN, "Ann").await?)
         .arg(create_xmpp_login(&cluster, &accounts, BOB, "Bob").await?)
-        .arg(photo())
-        // Directory in which to save screenshots for the documentation.
-        .args(std::env::var_os("ROOST_PICTURES"))
+        .arg(photo_path())
+        // Output directory for documentation screenshots.
+        .args(std::env::var_os("ROOST_SCREENSHOT_DIR"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true);
@@ -324,7 +330,7 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
                     cluster.kill(1).await?;
                     cluster.restart(1).await?;
                     poll_until(STEP_TIMEOUT, "both clients to reconnect", async || {
-                        let sessions = cluster.metric(1, SESSIONS).await?;
+                        let sessions = cluster.metric(1, SESSIONS_METRIC).await?;
                         Ok((sessions == Some(2.0)).then_some(()))
                     })
                     .await?;
@@ -341,7 +347,7 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
     };
     let status = with_timeout(
         3 * STEP_TIMEOUT,
-        "the end of the conversation",
+        "the browser script to finish",
         conversation,
     )
     .await??;
@@ -354,12 +360,12 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
             .client_options(&carol)
             .attach(AttachOptions::default()),
     )?;
-    let (mut entries, mut texts) = (phone.entries(), 0);
+    let (mut entries, mut text_count) = (phone.entries(), 0);
     let (envelope, file) = loop {
         match with_timeout(STEP_TIMEOUT, "a photo in the group", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => match message_file(&delivery.envelope) {
                 Some(file) => break (delivery.envelope, file),
-                None => texts += 1,
+                None => text_count += 1,
             },
             Some(_) => {}
             None => bail!("the client has stopped"),
@@ -369,10 +375,16 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
         envelope.from == ANN && !envelope.group.is_empty(),
         "{envelope:?}"
     );
-    ensure!(texts == 1, "{texts} texts");
+    ensure!(
+        text_count == 1,
+        "expected one message before the photo, got {text_count}"
+    );
     let download = account.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved_path = with_timeout(STEP_TIMEOUT, "a download", download).await??;
-    let is_identical = std::fs::read(saved_path)? == std::fs::read(photo())?;
-    ensure!(is_identical, "the photo has changed");
+    let saved_path = with_timeout(STEP_TIMEOUT, "the download to finish", download).await??;
+    let is_identical = std::fs::read(saved_path)? == std::fs::read(photo_path())?;
+    ensure!(
+        is_identical,
+        "the downloaded photo differs from the original"
+    );
     cluster.finish().await
 }

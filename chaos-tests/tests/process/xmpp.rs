@@ -1,4 +1,5 @@
-//! XMPP: interoperability with third-party clients, and handling of invalid streams.
+//! Tests for XMPP interoperability with third-party clients, and for how invalid streams are
+//! handled.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -25,11 +26,11 @@ async fn add_xmpp_device(cluster: &TestCluster, phone: &Credentials) -> Result<A
     Account::add(&accounts, phone).await
 }
 
-/// Starts the slixmpp example client, connected to node `k`.
+/// Starts the slixmpp example client, connected to the given node.
 fn start_client(
     cluster: &TestCluster,
     python: &Python,
-    k: u16,
+    node_number: u16,
     account: &Account,
     args: &[&str],
 ) -> Result<(Child, Lines<BufReader<ChildStdout>>)> {
@@ -39,7 +40,7 @@ fn start_client(
         .args(["--address", &format!("{}@localhost", account.user)])
         .args([
             "--server",
-            &cluster.local.node(k).xmpp_address().to_string(),
+            &cluster.local.node(node_number).xmpp_address().to_string(),
         ])
         .args(["--timeout", &STEP_TIMEOUT.as_secs().to_string()])
         .args(args)
@@ -98,7 +99,10 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
         start_client(&cluster, &python, 2, &bob_account, &["--count", "1"])?;
     let received = remaining_json(received).await?;
     ensure!(
-        matches!(&received[..], [received] if received["body"] == "Good morning <&>" && received["id"] == *id),
+        matches!(
+            &received[..],
+            [received] if received["body"] == "Good morning <&>" && received["id"] == *id
+        ),
         "{received:?}"
     );
     let delivered = remaining_json(sent).await?;
@@ -112,7 +116,7 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
             .attach(AttachOptions::default()),
     )?;
     let mut entries = phone.entries();
-    // The phone also receives a notice that the desktop was added.
+    // The phone also receives a notice that the XMPP device was added.
     let envelope = loop {
         match with_timeout(STEP_TIMEOUT, "a message on the phone", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => break delivery.envelope,
@@ -163,9 +167,9 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
         let mut text = client.stdin.take().context("stdin is not piped")?;
         text.write_all(option.as_bytes()).await?;
         drop(text);
-        let status = with_timeout(STEP_TIMEOUT, "the end of the client", client.wait()).await??;
-        ensure!(status.success(), "{option}: {status}");
-        let received = with_timeout(STEP_TIMEOUT, "the message", entries.next()).await?;
+        let status = with_timeout(STEP_TIMEOUT, "the client to exit", client.wait()).await??;
+        ensure!(status.success(), "go-sendxmpp {option} failed: {status}");
+        let received = with_timeout(STEP_TIMEOUT, "the message to arrive", entries.next()).await?;
         let Some(Incoming::Delivery(delivery)) = received else {
             bail!("{received:?}");
         };
@@ -191,8 +195,8 @@ async fn contacts_see_presence_typing_and_names() -> Result<()> {
     clients
         .env("ANN", &ann_account.password)
         .env("BOB", &bob_account.password);
-    for (k, user) in [(1, ANN), (2, BOB)] {
-        let server = cluster.local.node(k).xmpp_address().to_string();
+    for (node_number, user) in [(1, ANN), (2, BOB)] {
+        let server = cluster.local.node(node_number).xmpp_address().to_string();
         clients.args([format!("{user}@localhost"), server]);
     }
     if let Trust::File(certificate) = cluster.trust() {
@@ -230,7 +234,7 @@ async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
         receiver.bind().await?;
         receiver.send_raw("<presence/>").await?;
         let echo = receiver.read_element().await?;
-        let to = attribute(&echo, "from").context("the echo has no sender")?;
+        let to = attribute(&echo, "from").context("the echoed presence has no `from` attribute")?;
         let query = "<query xmlns='jabber:iq:version'/>";
         sender
             .send_raw(&format!("<iq type='get' id='q' to='{to}'>{query}</iq>"))
@@ -245,14 +249,14 @@ async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     cluster.finish().await
 }
 
-/// slixmpp's own integration tests pass for two contacts on different nodes. `slixmpp_tests.py`
-/// lists the skipped tests and the reasons.
+/// slixmpp's own integration tests pass for two contacts on different nodes.
+/// `slixmpp_upstream_suite.py` lists the skipped tests and the reasons.
 #[tokio::test]
 async fn slixmpp_passes_its_own_tests() -> Result<()> {
     let python = Python::prepare().await?;
     let tests = python.source("slixmpp").await?.join("itests");
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
-    let mut runner = python.command("chaos-tests/tests/process/slixmpp_tests.py");
+    let mut runner = python.command("chaos-tests/tests/process/slixmpp_upstream_suite.py");
     runner.arg(tests);
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -277,12 +281,18 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
         )
         .await?;
     }
-    for (k, user, phone) in [(1, ANN, &ann), (2, BOB, &bob)] {
+    for (node_number, user, phone) in [(1, ANN, &ann), (2, BOB, &bob)] {
         let account = add_xmpp_device(&cluster, phone).await?;
         runner
-            .env(format!("CI_ACCOUNT{k}"), format!("{user}@localhost"))
-            .env(format!("CI_ACCOUNT{k}_PASSWORD"), account.password)
-            .arg(cluster.local.node(k).xmpp_address().to_string());
+            .env(
+                format!("CI_ACCOUNT{node_number}"),
+                format!("{user}@localhost"),
+            )
+            .env(
+                format!("CI_ACCOUNT{node_number}_PASSWORD"),
+                account.password,
+            )
+            .arg(cluster.local.node(node_number).xmpp_address().to_string());
     }
     if let Trust::File(certificate) = cluster.trust() {
         runner.arg(certificate);
@@ -293,9 +303,9 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
 }
 
 /// Unlike with common XMPP servers, a message in flight to an XMPP client is not lost when the
-/// client's node dies. The client receives all missing messages from another node.
+/// client's node dies. The client receives all remaining messages from another node.
 #[tokio::test]
-async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
+async fn xmpp_client_receives_all_messages_after_its_node_is_killed() -> Result<()> {
     const MESSAGES: usize = 1000;
     let python = Python::prepare().await?;
     let mut cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
@@ -356,7 +366,7 @@ async fn raw_exchange(cluster: &TestCluster, text: &str) -> Result<String> {
     let mut response = Vec::new();
     let _ = with_timeout(
         STEP_TIMEOUT,
-        "the end of the stream",
+        "the node to close the stream",
         stream.read_to_end(&mut response),
     )
     .await?;
@@ -421,7 +431,7 @@ async fn discards_plaintext_sent_before_starttls() -> Result<()> {
     )
     .await?;
     ensure!(
-        plaintext_response.contains("this server needs STARTTLS")
+        plaintext_response.contains("this server requires STARTTLS")
             && !plaintext_response.contains("PLAIN"),
         "{plaintext_response}"
     );

@@ -1,4 +1,4 @@
-//! Replies, reactions, edits and deletions between an XMPP app and native clients.
+//! Tests for replies, reactions, edits and deletions between an XMPP app and native clients.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -12,22 +12,23 @@ use roost_client::{
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-const CORRECTIONS: &str = "xmlns='urn:xmpp:message-correct:0'";
-const REACTIONS: &str = "xmlns='urn:xmpp:reactions:0'";
-const REPLIES: &str = "xmlns='urn:xmpp:reply:0'";
-const RETRACTIONS: &str = "xmlns='urn:xmpp:message-retract:1'";
+const CORRECTIONS_XMLNS: &str = "xmlns='urn:xmpp:message-correct:0'";
+const REACTIONS_XMLNS: &str = "xmlns='urn:xmpp:reactions:0'";
+const REPLIES_XMLNS: &str = "xmlns='urn:xmpp:reply:0'";
+const RETRACTIONS_XMLNS: &str = "xmlns='urn:xmpp:message-retract:1'";
 
 /// A native client and an XMPP app that chat with each other, directly or in a group.
-struct Pair {
+struct ClientPair {
     app: XmppClient,
     native: Client,
     entries: Entries,
-    /// The recipient of the native client's messages, and the attributes of the app's messages.
+    /// Recipient of the native client's messages. `attributes` holds the XML attributes of the
+    /// app's messages.
     chat: String,
     attributes: String,
 }
 
-impl Pair {
+impl ClientPair {
     /// Sends from the app, and returns the next message that the native client receives.
     async fn send_from_app(&mut self, id: &str, content: &str) -> Result<Delivery> {
         let message = format!("<message {} id='{id}'>{content}</message>", self.attributes);
@@ -44,7 +45,7 @@ impl Pair {
         }
     }
 
-    /// Sends from the native client, and returns the message ref once the app has received
+    /// Sends from the native client, and returns the `message_ref` once the app has received
     /// `expected`.
     async fn send_from_native(
         &mut self,
@@ -68,8 +69,8 @@ async fn send(
     text: &'static str,
     options: SendOptions,
 ) -> Result<Cursor> {
-    let sending = client.send(to, text, options).await?;
-    let response = with_timeout(STEP_TIMEOUT, "the response", sending).await??;
+    let pending = client.send(to, text, options).await?;
+    let response = with_timeout(STEP_TIMEOUT, "the response", pending).await??;
     response
         .message_ref
         .with_context(|| format!("{response:?}"))
@@ -125,12 +126,12 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
     let attributes = format!("type='chat' to='{BOB}@localhost'");
     let stanzas = format!(
         "<presence/><message {attributes} id='a1'><body>Tee?</body></message><message \
-         {attributes} id='a2'><body>Tea?</body><replace {CORRECTIONS} id='a1'/></message>"
+         {attributes} id='a2'><body>Tea?</body><replace {CORRECTIONS_XMLNS} id='a1'/></message>"
     );
-    let mut first = open_stream(&cluster, &account, &stanzas).await?;
-    cluster.wait_queued(BOB, 2).await?;
-    first.send_raw("</stream:stream>").await?;
-    first.read_until("</stream:stream>").await?;
+    let mut first_stream = open_stream(&cluster, &account, &stanzas).await?;
+    cluster.wait_for_queue_length(BOB, 2).await?;
+    first_stream.send_raw("</stream:stream>").await?;
+    first_stream.read_until("</stream:stream>").await?;
 
     let carbons = "<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>";
     let native = Client::connect(
@@ -138,7 +139,7 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
             .client_options(&bob)
             .attach(AttachOptions::default()),
     )?;
-    let mut pair = Pair {
+    let mut pair = ClientPair {
         app: open_stream(&cluster, &account, carbons).await?,
         entries: native.entries(),
         native,
@@ -164,7 +165,7 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
         .read_until("<sent xmlns='urn:xmpp:carbons:2'>")
         .await?;
     pair.app
-        .read_until(&format!("<retract {RETRACTIONS} id='a1'/>"))
+        .read_until(&format!("<retract {RETRACTIONS_XMLNS} id='a1'/>"))
         .await?;
     pair.next_delivery().await?;
 
@@ -179,7 +180,7 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
 
 /// Checks relations in a direct chat. `a1` refers to a message that the app sent on its earlier
 /// stream.
-async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
+async fn check_direct_chat(pair: &mut ClientPair, a1: Cursor) -> Result<()> {
     let default_options = SendOptions::default;
     send(
         &pair.native,
@@ -188,18 +189,18 @@ async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
         default_options().kind(Kind::Data),
     )
     .await?;
-    let reaction = format!("<reactions {REACTIONS} id='a1'><reaction>+1</reaction>");
+    let reaction = format!("<reactions {REACTIONS_XMLNS} id='a1'><reaction>+1</reaction>");
     pair.send_from_native("+1", relating_to(Reaction, ANN, a1), &reaction)
         .await?;
-    let reply = format!("<reply {REPLIES} id='a1' to='{ANN}@localhost'/>");
+    let reply = format!("<reply {REPLIES_XMLNS} id='a1' to='{ANN}@localhost'/>");
     let b1 = pair
         .send_from_native("Yes", relating_to(Reply, ANN, a1).id("b1"), &reply)
         .await?;
-    let correction = format!("<body>No</body><replace {CORRECTIONS} id='b1'/>");
+    let correction = format!("<body>No</body><replace {CORRECTIONS_XMLNS} id='b1'/>");
     pair.send_from_native("No", relating_to(Edit, BOB, b1), &correction)
         .await?;
 
-    let reply = format!("<body>Why?</body><reply {REPLIES} id='b1'/>");
+    let reply = format!("<body>Why?</body><reply {REPLIES_XMLNS} id='b1'/>");
     let a3 = pair.send_from_app("a3", &reply).await?;
     check_delivery(&a3, "Why?", relating_to(Reply, BOB, b1))?;
     let reaction = reaction.replace("a1", "b1") + "</reactions>";
@@ -208,7 +209,7 @@ async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
         "+1",
         relating_to(Reaction, BOB, b1),
     )?;
-    let retract = |id| format!("<retract {RETRACTIONS} id='{id}'/>");
+    let retract = |id| format!("<retract {RETRACTIONS_XMLNS} id='{id}'/>");
     let own_retraction = pair.send_from_app("a5", &retract("a3")).await?;
     check_delivery(&own_retraction, "", relating_to(Deletion, ANN, a3.cursor()))?;
     let foreign_retraction = pair.send_from_app("a6", &retract("b1")).await?;
@@ -222,7 +223,7 @@ async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
     Ok(())
 }
 
-async fn check_room(pair: &mut Pair) -> Result<()> {
+async fn check_room(pair: &mut ClientPair) -> Result<()> {
     let room = pair.chat.replace("group.", "") + "@groups.localhost";
     let nickname = ANN.replace('+', "");
     let id = |message_ref: Cursor| format!("id='{}.{}'", message_ref.incarnation, message_ref.seq);
@@ -233,23 +234,27 @@ async fn check_room(pair: &mut Pair) -> Result<()> {
     pair.app.read_until("<subject/>").await?;
     pair.attributes = format!("type='groupchat' to='{room}'");
     let g1 = pair.send_from_app("g1", "<body>Cofee?</body>").await?;
-    let g1 = g1.envelope.message_ref.context("no message ref")?.into();
-    let correction = format!("<body>Coffee?</body><replace {CORRECTIONS} id='g1'/>");
+    let g1 = g1
+        .envelope
+        .message_ref
+        .context("the message has no `message_ref`")?
+        .into();
+    let correction = format!("<body>Coffee?</body><replace {CORRECTIONS_XMLNS} id='g1'/>");
     check_delivery(
         &pair.send_from_app("g2", &correction).await?,
         "Coffee?",
         relating_to(Edit, ANN, g1),
     )?;
 
-    let reply = format!("<reply {REPLIES} {} to='{room}/{nickname}'/>", id(g1));
+    let reply = format!("<reply {REPLIES_XMLNS} {} to='{room}/{nickname}'/>", id(g1));
     let h1 = pair
         .send_from_native("Yes", relating_to(Reply, "", g1).id("h1"), &reply)
         .await?;
-    let correction = format!("<body>No</body><replace {CORRECTIONS} id='h1'/>");
+    let correction = format!("<body>No</body><replace {CORRECTIONS_XMLNS} id='h1'/>");
     pair.send_from_native("No", relating_to(Edit, "", h1), &correction)
         .await?;
     let reaction = format!(
-        "<reactions {REACTIONS} {}><reaction>-1</reaction></reactions>",
+        "<reactions {REACTIONS_XMLNS} {}><reaction>-1</reaction></reactions>",
         id(h1)
     );
     check_delivery(
@@ -260,7 +265,7 @@ async fn check_room(pair: &mut Pair) -> Result<()> {
 
     let moderate = format!(
         "<iq type='set' id='m' to='{room}'><moderate xmlns='urn:xmpp:message-moderate:1' \
-         {}><retract {RETRACTIONS}/></moderate></iq>",
+         {}><retract {RETRACTIONS_XMLNS}/></moderate></iq>",
         id(h1)
     );
     pair.app.send_raw(&moderate).await?;
@@ -270,7 +275,11 @@ async fn check_room(pair: &mut Pair) -> Result<()> {
         relating_to(Deletion, "", h1),
     )?;
     let received = pair.app.read_until("</retract>").await?;
-    let (before, retraction) = received.split_at(received.rfind("<message").context("no message")?);
+    let (before, retraction) = received.split_at(
+        received
+            .rfind("<message")
+            .context("no <message> stanza was received")?,
+    );
     ensure!(
         before.contains("type='result'") && before.contains("id='m'"),
         "{before}"

@@ -1,5 +1,5 @@
-//! Stream resumption and delayed receipts (XEP-0198 and XEP-0184), with a client that can drop its
-//! connection at any point.
+//! Tests for stream resumption and delayed receipts (XEP-0198 and XEP-0184), with a client that can
+//! drop its connection at any point.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -10,9 +10,9 @@ use roost_client::{Accounts, AttachOptions, Client, Incoming};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-/// Logs in on node `k`.
-async fn log_in(cluster: &TestCluster, k: u16, account: &Account) -> Result<XmppClient> {
-    XmppClient::log_in(cluster.local.node(k).xmpp_address(), account).await
+/// Logs in on the given node.
+async fn log_in(cluster: &TestCluster, node_number: u16, account: &Account) -> Result<XmppClient> {
+    XmppClient::log_in(cluster.local.node(node_number).xmpp_address(), account).await
 }
 
 /// A client whose connection broke resumes its stream on the same node (XEP-0198, section 5). It
@@ -31,18 +31,21 @@ async fn resumes_a_broken_stream() -> Result<()> {
         Account::add(&accounts, &bob).await?,
     );
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
-    let mut first = log_in(&cluster, 1, &bob_account).await?;
-    first.bind().await?;
+    let mut first_stream = log_in(&cluster, 1, &bob_account).await?;
+    first_stream.bind().await?;
     let enable = "<enable xmlns='urn:xmpp:sm:3' resume='true'/><presence/>";
-    first.send_raw(enable).await?;
-    let enabled = first.read_until("resume='true'").await?;
-    let id = enabled.split("id='").nth(1).context("no id")?;
+    first_stream.send_raw(enable).await?;
+    let enabled = first_stream.read_until("resume='true'").await?;
+    let id = enabled
+        .split("id='")
+        .nth(1)
+        .context("<enabled> has no stream ID")?;
     let id = id.split('\'').next().unwrap_or_default();
     sender
         .send_all(BOB, "one", &[b"the first".to_vec()], STEP_TIMEOUT)
         .await?;
-    first.read_until("the first").await?;
-    drop(first);
+    first_stream.read_until("the first").await?;
+    drop(first_stream);
     sender
         .send_all(BOB, "two", &[b"the second".to_vec()], STEP_TIMEOUT)
         .await?;
@@ -51,12 +54,13 @@ async fn resumes_a_broken_stream() -> Result<()> {
     let mut stranger = log_in(&cluster, 1, &ann_account).await?;
     stranger.send_raw(&resume).await?;
     stranger.read_until("item-not-found").await?;
-    let mut second = log_in(&cluster, 1, &bob_account).await?;
-    second.send_raw(&resume).await?;
-    let resumed = second.read_until("<resumed").await? + &second.read_until("/>").await?;
+    let mut second_stream = log_in(&cluster, 1, &bob_account).await?;
+    second_stream.send_raw(&resume).await?;
+    let resumed =
+        second_stream.read_until("<resumed").await? + &second_stream.read_until("/>").await?;
     ensure!(resumed.contains("h='1'"), "{resumed}");
-    second.read_until("the first").await?;
-    second.read_until("the second").await?;
+    second_stream.read_until("the first").await?;
+    second_stream.read_until("the second").await?;
     cluster.finish().await
 }
 
@@ -95,17 +99,17 @@ async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     );
     let accounts = Accounts::new(cluster.local.client_urls())?;
     let account = Account::add(&accounts, &ann).await?;
-    let mut first = log_in(&cluster, 1, &account).await?;
-    first.bind().await?;
-    first
+    let mut first_stream = log_in(&cluster, 1, &account).await?;
+    first_stream.bind().await?;
+    first_stream
         .send_raw(&format!(
             "<enable xmlns='urn:xmpp:sm:3'/><presence/><message type='chat' id='7' \
              to='{BOB}@localhost'><body>Hi</body><request xmlns='urn:xmpp:receipts'/></message>"
         ))
         .await?;
-    first.read_until("h='2'").await?;
-    first.send_raw("</stream:stream>").await?;
-    first.read_until("</stream:stream>").await?;
+    first_stream.read_until("h='2'").await?;
+    first_stream.send_raw("</stream:stream>").await?;
+    first_stream.read_until("</stream:stream>").await?;
 
     let phone = Client::connect(
         cluster
@@ -113,17 +117,17 @@ async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
             .attach(AttachOptions::default()),
     )?;
     let mut entries = phone.entries();
-    let received = with_timeout(STEP_TIMEOUT, "the message", entries.next()).await?;
+    let received = with_timeout(STEP_TIMEOUT, "the message to arrive", entries.next()).await?;
     let Some(Incoming::Delivery(delivery)) = received else {
         anyhow::bail!("{received:?}");
     };
     phone.ack(delivery.cursor());
     phone.acked(delivery.cursor()).await?;
 
-    let mut second = log_in(&cluster, 2, &account).await?;
-    second.bind().await?;
-    second.send_raw("<presence/>").await?;
-    second
+    let mut second_stream = log_in(&cluster, 2, &account).await?;
+    second_stream.bind().await?;
+    second_stream.send_raw("<presence/>").await?;
+    second_stream
         .read_until("<received xmlns='urn:xmpp:receipts' id='7'")
         .await?;
     cluster.finish().await

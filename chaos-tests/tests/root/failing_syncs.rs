@@ -1,5 +1,5 @@
-//! A failed sync is fatal for a node. A hung sync only makes the node step down as leader of its
-//! shards.
+//! Tests for failed and hung syncs. A failed sync is fatal for a node. A hung sync only makes the
+//! node step down as leader of its shards.
 
 use std::process::Command;
 
@@ -38,10 +38,10 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Sends `count` messages in one pipeline and waits until all are accepted.
+    /// Pipelines `count` messages and waits until all are accepted.
     async fn send(&mut self, count: usize) -> Result<()> {
         for pending in self.start_sends(count).await? {
-            let response = self.sender.wait_response(pending, STEP_TIMEOUT).await?;
+            let response = self.sender.wait_for_response(pending, STEP_TIMEOUT).await?;
             ensure!(response.is_accepted(), "{response:?}");
         }
         Ok(())
@@ -60,10 +60,10 @@ impl Fixture {
         Ok(pending)
     }
 
-    fn pid(&self, k: u16) -> Result<u32> {
+    fn pid(&self, node_number: u16) -> Result<u32> {
         self.cluster
             .local
-            .node(k)
+            .node(node_number)
             .pid()
             .context("the node is not running")
     }
@@ -85,37 +85,49 @@ impl Fixture {
 }
 
 /// Checks that the node exits on its own, logs the reason, and leaves the failure marker.
-async fn expect_fatal_exit(cluster: &mut TestCluster, k: u16, reason: &str) -> Result<()> {
-    let node = cluster.local.node_mut(k);
+async fn expect_fatal_exit(
+    cluster: &mut TestCluster,
+    node_number: u16,
+    reason: &str,
+) -> Result<()> {
+    let node = cluster.local.node_mut(node_number);
     let status = with_timeout(STEP_TIMEOUT, "the node to exit", node.wait()).await??;
-    let log = cluster.log(k)?;
+    let log = cluster.log(node_number)?;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
     ensure!(
         log.contains(reason),
-        "the log does not say {reason:?}: {log}"
+        "the log does not contain {reason:?}: {log}"
     );
-    let marker = failure_marker(&cluster.local.node(k).data_dir());
-    ensure!(marker.exists(), "there is no {}", marker.display());
+    let marker = failure_marker(&cluster.local.node(node_number).data_dir());
+    ensure!(marker.exists(), "{} does not exist", marker.display());
     Ok(())
 }
 
 /// Starts the node with failing syncs, and checks that it exits and keeps the failure marker. Then
 /// starts it with working syncs.
-async fn restart_with_failing_then_working_syncs(cluster: &mut TestCluster, k: u16) -> Result<()> {
+async fn restart_with_failing_then_working_syncs(
+    cluster: &mut TestCluster,
+    node_number: u16,
+) -> Result<()> {
     let trace = cluster.directory().join("rejected.strace");
-    let node = cluster.local.node_mut(k);
+    let node = cluster.local.node_mut(node_number);
     let marker = failure_marker(&node.data_dir());
     node.overrides_mut().prefix = failing_sync_wrapper(&trace);
     node.start()?;
-    let status = with_timeout(STEP_TIMEOUT, "the rejection", node.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the node to refuse to start", node.wait()).await??;
     let is_injected = std::fs::read_to_string(&trace)?.contains("(INJECTED)");
-    let log = cluster.log(k)?;
-    ensure!(is_injected, "no sync failed");
+    let log = cluster.log(node_number)?;
+    ensure!(is_injected, "no sync failure was injected");
     ensure!(!status.success(), "the node started despite failing syncs");
-    ensure!(log.contains("still fails its test"), "{log}");
+    ensure!(log.contains("still fails the write check"), "{log}");
     ensure!(marker.exists(), "the failure marker was removed");
-    cluster.local.node_mut(k).overrides_mut().prefix.clear();
-    cluster.restart(k).await?;
+    cluster
+        .local
+        .node_mut(node_number)
+        .overrides_mut()
+        .prefix
+        .clear();
+    cluster.restart(node_number).await?;
     ensure!(!marker.exists(), "the failure marker was not removed");
     Ok(())
 }
@@ -129,7 +141,7 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     let fault = SyncFault::fail(fixture.pid(leader)?, fixture.cluster.directory()).await?;
     fixture
         .cluster
-        .record_fault(format!("every sync of node {leader} fails"));
+        .record_fault(format!("all syncs on node {leader} fail"));
     fixture.send(MESSAGES).await?;
     expect_fatal_exit(&mut fixture.cluster, leader, "a sync failed").await?;
     fault.verify_injected()?;
@@ -144,26 +156,26 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// Data written before a failed sync is never acknowledged, even if a later sync would succeed. A
-/// single node must not respond to any of the messages before it exits, and must accept them after
-/// the repair.
+/// Data written before a failed sync is never acknowledged, even if a later sync would succeed. In
+/// a one-node cluster, the node must not respond to any of the messages before it exits, and must
+/// accept them once syncs work again.
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
     let fault = SyncFault::fail(fixture.pid(1)?, fixture.cluster.directory()).await?;
-    fixture.cluster.record_fault("every sync fails");
+    fixture.cluster.record_fault("all syncs fail");
     let pending = fixture.start_sends(MESSAGES).await?;
     let sender = &fixture.sender;
     let mut responses: Vec<_> = pending
         .into_iter()
-        .map(|pending| Box::pin(sender.wait_response(pending, STEP_TIMEOUT)))
+        .map(|pending| Box::pin(sender.wait_for_response(pending, STEP_TIMEOUT)))
         .collect();
     expect_fatal_exit(&mut fixture.cluster, 1, "a sync failed").await?;
     fault.verify_injected()?;
     for response in &mut responses {
         ensure!(
             response.now_or_never().is_none(),
-            "a message received a response"
+            "a message received a response after the sync failed"
         );
     }
     fault.heal();
@@ -175,20 +187,20 @@ async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
-/// On SIGTERM, a node exits on its own even while its disk hangs, logs the reason, and acknowledges
-/// no unsynced data. It accepts the pending messages after a restart.
+/// On SIGTERM, a node exits on its own even while its disk is hung, logs the reason, and does not
+/// acknowledge unsynced data. It accepts the pending messages after a restart.
 ///
 /// Regression test: a node waited forever for its last sync.
 #[tokio::test]
 async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
     let fault = SyncFault::hang(fixture.pid(1)?, fixture.cluster.directory()).await?;
-    fixture.cluster.record_fault("every sync hangs");
+    fixture.cluster.record_fault("all syncs hang");
     let pending = fixture.start_sends(MESSAGES).await?;
     let sender = &fixture.sender;
     let mut responses: Vec<_> = pending
         .into_iter()
-        .map(|pending| Box::pin(sender.wait_response(pending, STEP_TIMEOUT)))
+        .map(|pending| Box::pin(sender.wait_for_response(pending, STEP_TIMEOUT)))
         .collect();
     run(Command::new("kill").arg(fixture.pid(1)?.to_string()))?;
     poll_until(
@@ -203,7 +215,7 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     for response in &mut responses {
         ensure!(
             response.now_or_never().is_none(),
-            "a message received a response"
+            "a message received a response while the disk was hung"
         );
     }
     // A thread held by strace cannot exit, even if its process is killed.
@@ -220,29 +232,29 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
 }
 
 /// A node whose disk hangs steps down as leader while the other nodes keep serving, and rejoins
-/// when the sync returns. Its HTTP port keeps responding, so its metrics must count the stall.
-/// Killing another node afterwards proves that the first node has caught up.
+/// when the sync returns. Its HTTP port keeps responding, and its metrics must show the stall.
+/// Killing another node afterward proves that the stalled node has caught up.
 #[tokio::test]
 async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
-    const STALLS: &str = "roost_storage_sync_stalls_total";
+    const STALLS_METRIC: &str = "roost_storage_sync_stalls_total";
     let mut fixture = Fixture::start(3).await?;
     let leader = fixture.cluster.leader_of(BOB).await?;
-    let before = fixture.cluster.metric(leader, STALLS).await?;
+    let before = fixture.cluster.metric(leader, STALLS_METRIC).await?;
     let fault = SyncFault::hang(fixture.pid(leader)?, fixture.cluster.directory()).await?;
     fixture
         .cluster
-        .record_fault(format!("every sync of node {leader} hangs"));
+        .record_fault(format!("all syncs on node {leader} hang"));
     // The other nodes respond, regardless of which node received the request first.
     fixture.send(MESSAGES).await?;
     let cluster = &fixture.cluster;
     poll_until(STEP_TIMEOUT, "the node to detect the stall", async || {
-        Ok((cluster.metric(leader, STALLS).await? > before).then_some(()))
+        Ok((cluster.metric(leader, STALLS_METRIC).await? > before).then_some(()))
     })
     .await?;
     let new_leader = fixture.cluster.leader_of(BOB).await?;
     ensure!(
         new_leader != leader,
-        "node {leader} still leads although its disk hangs"
+        "node {leader} is still the leader even though its disk is hung"
     );
     ensure!(
         fixture.cluster.local.node_mut(leader).is_running(),
@@ -252,12 +264,12 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     fixture.cluster.record_fault("syncs resume");
     fixture.cluster.local.node_mut(leader).wait_ready().await?;
     let other_node = (1..=3)
-        .find(|k| *k != leader && *k != new_leader)
-        .context("there is no third node")?;
+        .find(|node_number| *node_number != leader && *node_number != new_leader)
+        .context("failed to find a third node")?;
     fixture.cluster.kill(other_node).await?;
     with_timeout(
         STEP_TIMEOUT,
-        "messages that need the recovered node",
+        "messages to be accepted with the recovered node in the quorum",
         fixture.send(MESSAGES),
     )
     .await??;

@@ -1,5 +1,5 @@
-//! Full disks: when free space drops below the reserve, a node leads no shard and accepts no new
-//! messages. When no space is left, it exits.
+//! Tests for full disks. When free space drops below the reserve, a node gives up leadership of all
+//! its shards and stops accepting new messages. When the disk is completely full, the node exits.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -54,8 +54,8 @@ impl Fixture {
         })
     }
 
-    fn disk(&self, k: u16) -> &Tmpfs {
-        &self.disks[usize::from(k) - 1]
+    fn disk(&self, node_number: u16) -> &Tmpfs {
+        &self.disks[usize::from(node_number) - 1]
     }
 
     async fn start_send(&self, bytes: usize) -> Result<PendingSend> {
@@ -70,27 +70,31 @@ impl Fixture {
             pending.push(self.start_send(100).await?);
         }
         for pending in pending {
-            let response = self.sender.wait_response(pending, STEP_TIMEOUT).await?;
+            let response = self.sender.wait_for_response(pending, STEP_TIMEOUT).await?;
             ensure!(response.is_accepted(), "{response:?}");
         }
         Ok(())
     }
 
-    /// Waits until node `k` leads no shard.
-    async fn wait_for_step_down(&self, k: u16) -> Result<()> {
-        let name = self.cluster.local.node(k).name();
+    /// Waits until the given node no longer leads any shard.
+    async fn wait_for_step_down(&self, node_number: u16) -> Result<()> {
+        let name = self.cluster.local.node(node_number).name();
         let admin = self.cluster.admin()?;
-        poll_until(STEP_TIMEOUT, "the node to lead no shard", async || {
-            let status = admin.status().await?;
-            let target = status.nodes.iter().find(|node| node.name == name);
-            let target = target
-                .context("the status does not contain the node")?
-                .id
-                .clone();
-            let all_have_leaders = status.shards.iter().all(|shard| !shard.leader.is_empty());
-            let is_leader = status.shards.iter().any(|shard| shard.leader == target);
-            Ok((all_have_leaders && !is_leader).then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the node to step down from all shards",
+            async || {
+                let status = admin.status().await?;
+                let target = status.nodes.iter().find(|node| node.name == name);
+                let target = target
+                    .context("the node is missing from the cluster status")?
+                    .id
+                    .clone();
+                let all_have_leaders = status.shards.iter().all(|shard| !shard.leader.is_empty());
+                let is_leader = status.shards.iter().any(|shard| shard.leader == target);
+                Ok((all_have_leaders && !is_leader).then_some(()))
+            },
+        )
         .await
     }
 
@@ -124,7 +128,7 @@ impl Fixture {
 async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
     let fixture = Fixture::start(&reserve).await?;
-    let first = fixture.cluster.leader_of(BOB).await?;
+    let first_node = fixture.cluster.leader_of(BOB).await?;
     fixture.send(MESSAGES).await?;
     let bodies = vec![vec![b'k'; 100]; QUEUED_ENTRIES];
     fixture
@@ -132,23 +136,28 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
         .send_all(CAROL, "kept", &bodies, STEP_TIMEOUT)
         .await?;
 
-    fixture.disk(first).fill_below(RESERVE_PERCENT)?;
+    fixture.disk(first_node).fill_below(RESERVE_PERCENT)?;
     fixture
         .cluster
-        .record_fault(format!("node {first} is below its reserve"));
-    fixture.wait_for_step_down(first).await?;
+        .record_fault(format!("node {first_node} is below its disk reserve"));
+    fixture.wait_for_step_down(first_node).await?;
     fixture.send(MESSAGES).await?;
 
     for number in 0..QUEUED_ENTRIES {
         let id = format!("short-{number}");
         let pending = fixture.sender.send(CAROL, &id, "short", Some(TTL)).await?;
-        fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
+        fixture
+            .sender
+            .wait_for_response(pending, STEP_TIMEOUT)
+            .await?;
     }
-    let second = first % 3 + 1;
-    fixture.disk(second).consume_inodes_below(RESERVE_PERCENT)?;
+    let second_node = first_node % 3 + 1;
+    fixture
+        .disk(second_node)
+        .consume_inodes_below(RESERVE_PERCENT)?;
     fixture
         .cluster
-        .record_fault(format!("node {second} has few inodes left"));
+        .record_fault(format!("node {second_node} is low on inodes"));
     let pending_response = send_until_disk_low(&fixture).await?;
 
     // Below the reserve, Carol's acknowledged and expired entries are still removed.
@@ -162,14 +171,14 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
         .ack(deliveries[QUEUED_ENTRIES - 1].cursor(), STEP_TIMEOUT)
         .await?;
     listener.close().await;
-    fixture.cluster.wait_queued(CAROL, 0).await?;
+    fixture.cluster.wait_for_queue_length(CAROL, 0).await?;
     ensure!(
         current_rejection(&fixture.sender).is_some(),
         "disk space was freed too early"
     );
 
-    for k in [first, second] {
-        fixture.disk(k).free()?;
+    for node_number in [first_node, second_node] {
+        fixture.disk(node_number).free()?;
     }
     fixture.cluster.record_fault("disk space is freed");
     let response = pending_response.await?;
@@ -185,13 +194,15 @@ async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Res
         let pending = fixture.start_send(100).await?;
         let mut response = fixture
             .sender
-            .wait_response(pending, STEP_TIMEOUT)
+            .wait_for_response(pending, STEP_TIMEOUT)
             .boxed_local();
         let next_rejection = poll_until(STEP_TIMEOUT, "a rejection", async || {
             Ok(current_rejection(&fixture.sender))
         });
         tokio::select! {
-            response = &mut response => ensure!(response?.is_accepted(), "the message was rejected permanently"),
+            response = &mut response => {
+                ensure!(response?.is_accepted(), "the message was rejected permanently");
+            }
             rejection = next_rejection => {
                 let rejection = rejection?;
                 ensure!(rejection.code == Code::DiskLow && rejection.retryable, "{rejection:?}");
@@ -228,7 +239,10 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
         .record_fault(format!("the disk of node {full_node} is full"));
     for _ in 0..BODIES_MAX {
         let pending = fixture.start_send(BODY_BYTES).await?;
-        let response = fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
+        let response = fixture
+            .sender
+            .wait_for_response(pending, STEP_TIMEOUT)
+            .await?;
         ensure!(response.is_accepted(), "{response:?}");
         if !fixture.cluster.local.node_mut(full_node).is_running() {
             break;
@@ -240,7 +254,7 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     let log = fixture.cluster.log(full_node)?;
     ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
     ensure!(log.contains("No space left on device"), "{log}");
-    ensure!(marker.exists(), "there is no {}", marker.display());
+    ensure!(marker.exists(), "{} does not exist", marker.display());
 
     println!(
         "exiting freed {} bytes",
@@ -250,10 +264,10 @@ async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     fixture.send(MESSAGES).await?;
     let node = fixture.cluster.local.node_mut(full_node);
     node.start()?;
-    let status = with_timeout(STEP_TIMEOUT, "the rejection", node.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the node to refuse to start", node.wait()).await??;
     let log = fixture.cluster.log(full_node)?;
     ensure!(!status.success(), "the node started on a full disk");
-    ensure!(log.contains("still fails its test"), "{log}");
+    ensure!(log.contains("still fails the write check"), "{log}");
 
     fixture.disk(full_node).free()?;
     fixture.cluster.restart(full_node).await?;

@@ -1,4 +1,5 @@
-//! Simultaneous power loss on all nodes: every accepted message must already be on disk.
+//! Tests for a simultaneous power loss on all nodes: every accepted message must already be on
+//! disk.
 
 use std::time::Duration;
 
@@ -66,7 +67,7 @@ impl Fixture {
                 let body = format!("message {sent} {}", "x".repeat(100));
                 let to = USERS[sent % USERS.len()];
                 let pending = sender.send(to, &format!("m-{sent}"), body, None).await?;
-                in_flight.push(sender.wait_response(pending, STEP_TIMEOUT));
+                in_flight.push(sender.wait_for_response(pending, STEP_TIMEOUT));
             }
             let response = in_flight
                 .next()
@@ -80,7 +81,7 @@ impl Fixture {
                 }
             }
         }
-        cluster.record_fault("power loss of all");
+        cluster.record_fault("power loss on all nodes");
         power_off(&self.disks)?;
         cluster.local.kill_all().await?;
         for disk in &self.disks {
@@ -136,12 +137,12 @@ async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
         "{LIBEATMYDATA} is required: apt-get install libeatmydata1"
     );
     let mut fixture = start_fixture(|config| {
-        (1..=3).fold(config, |config, k| {
+        (1..=3).fold(config, |config, node_number| {
             let mut overrides = roost_local::Overrides::default();
             overrides
                 .env
                 .insert("LD_PRELOAD".into(), LIBEATMYDATA.into());
-            config.node(k, overrides)
+            config.node(node_number, overrides)
         })
     })
     .await?;
@@ -154,7 +155,7 @@ async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     let failure = format!("{failure:#}");
     // Accounts are as durable as messages, so they can be lost too. Any other failure is a bug in
     // the test.
-    let loss_symptoms = ["violations of the contract", "is not among the accounts"];
+    let loss_symptoms = ["contract violations", "is not among the accounts"];
     ensure!(
         loss_symptoms
             .iter()

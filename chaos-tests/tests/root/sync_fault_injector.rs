@@ -14,7 +14,7 @@ use roost_chaos_tests::test_cluster::poll_until;
 /// The delay outlasts any test, so the fault persists until it is healed.
 const HANG: &str = "delay_enter=600s";
 const FAIL: &str = "error=EIO";
-/// Name of the only node thread that syncs.
+/// Name of the node's sync thread, the only thread that performs syncs.
 const SYNC_THREAD: &str = "syncer";
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,7 @@ impl SyncFault {
         let fault = Self { tracer, trace };
         poll_until(
             ATTACH_TIMEOUT,
-            "strace is attached to the thread",
+            "strace to attach to the sync thread",
             async || Ok((tracer_pid(pid, thread)? == fault.tracer.id()).then_some(())),
         )
         .await?;
@@ -62,7 +62,7 @@ impl SyncFault {
     pub(crate) fn verify_injected(&self) -> Result<()> {
         let trace = fs::read_to_string(&self.trace)?;
         let has_failed = trace.contains("EIO") && trace.contains("(INJECTED)");
-        ensure!(has_failed, "no sync failed: {trace}");
+        ensure!(has_failed, "no sync failure was injected: {trace}");
         Ok(())
     }
 
@@ -108,7 +108,7 @@ fn find_sync_thread(pid: u32) -> Result<u32> {
             return Ok(task.file_name().to_string_lossy().parse()?);
         }
     }
-    anyhow::bail!("process {pid} has no thread {SYNC_THREAD}")
+    anyhow::bail!("process {pid} has no thread named {SYNC_THREAD}")
 }
 
 fn tracer_pid(pid: u32, thread: u32) -> Result<u32> {
@@ -117,7 +117,7 @@ fn tracer_pid(pid: u32, thread: u32) -> Result<u32> {
         .lines()
         .find_map(|line| line.strip_prefix("TracerPid:"));
     Ok(line
-        .context("no TracerPid in the thread's status")?
+        .context("TracerPid is missing from the thread's status")?
         .trim()
         .parse()?)
 }

@@ -13,7 +13,7 @@ use crate::system_commands::run;
 const PAGE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 1 << 20;
 const BALLAST: &str = "ballast";
-/// Directory for the empty files.
+/// Directory for the empty files that use up inodes.
 const EMPTY_FILES_DIR: &str = "files";
 /// Number of inodes. A node needs fewer than 100.
 const INODES: u64 = 1_000;
@@ -23,19 +23,19 @@ const CANARY: &str = "canary";
 /// A mounted fixed-size file system, unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct Tmpfs {
-    mount: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl Tmpfs {
-    /// Mounts a file system of `size_mib` MiB at `mount`.
-    pub(crate) fn create(mount: PathBuf, size_mib: u64) -> Result<Self> {
-        fs::create_dir_all(&mount)?;
+    /// Mounts a file system of `size_mib` MiB at `mount_point`.
+    pub(crate) fn create(mount_point: PathBuf, size_mib: u64) -> Result<Self> {
+        fs::create_dir_all(&mount_point)?;
         run(Command::new("mount")
             .args(["-t", "tmpfs", "-o"])
             .arg(format!("size={size_mib}m,nr_inodes={INODES}"))
             .arg("tmpfs")
-            .arg(&mount))?;
-        Ok(Self { mount })
+            .arg(&mount_point))?;
+        Ok(Self { mount_point })
     }
 
     /// Fills the file system until `df` reports less than `percent` percent free.
@@ -46,14 +46,15 @@ impl Tmpfs {
             if available * 100 < total * percent {
                 return Ok(());
             }
-            // Write in 0.5% increments, so that the remaining space stays available to the node.
+            // Write in 0.5% increments, so that the node still has nearly all of the space below
+            // the threshold.
             ballast.write_all(&vec![b'b'; total as usize / 200])?;
         }
     }
 
     /// Creates empty files until `df` reports less than `percent` percent of inodes free.
     pub(crate) fn consume_inodes_below(&self, percent: u64) -> Result<()> {
-        let files = self.mount.join(EMPTY_FILES_DIR);
+        let files = self.mount_point.join(EMPTY_FILES_DIR);
         fs::create_dir(&files)?;
         for number in 0..INODES {
             let (available, total) = self.query_df(["iavail", "itotal"])?;
@@ -65,7 +66,10 @@ impl Tmpfs {
                 File::create(files.join(format!("{number}-{part}")))?;
             }
         }
-        bail!("failed to exhaust the inodes of {}", self.mount.display())
+        bail!(
+            "failed to exhaust the inodes of {}",
+            self.mount_point.display()
+        )
     }
 
     /// Fills the file system to the last page, and verifies that a canary file no longer fits.
@@ -75,10 +79,10 @@ impl Tmpfs {
             let chunk = vec![b'b'; bytes];
             while !is_full(ballast.write_all(&chunk))? {}
         }
-        let canary = self.mount.join(CANARY);
+        let canary = self.mount_point.join(CANARY);
         let is_disk_full = is_full(fs::write(&canary, vec![b'c'; 2 * PAGE_BYTES]))?;
         fs::remove_file(canary)?;
-        ensure!(is_disk_full, "{} is not full", self.mount.display());
+        ensure!(is_disk_full, "{} is not full", self.mount_point.display());
         Ok(())
     }
 
@@ -89,16 +93,17 @@ impl Tmpfs {
 
     /// Removes the filler files.
     pub(crate) fn free(&self) -> Result<()> {
-        let files = self.mount.join(EMPTY_FILES_DIR);
+        let files = self.mount_point.join(EMPTY_FILES_DIR);
         if files.exists() {
             fs::remove_dir_all(files).context("failed to remove the empty files")
         } else {
-            fs::remove_file(self.mount.join(BALLAST)).context("failed to remove the ballast file")
+            fs::remove_file(self.mount_point.join(BALLAST))
+                .context("failed to remove the ballast file")
         }
     }
 
     fn open_ballast(&self) -> Result<File> {
-        let path = self.mount.join(BALLAST);
+        let path = self.mount_point.join(BALLAST);
         let file = File::options().create(true).append(true).open(path);
         file.context("failed to open the ballast file")
     }
@@ -108,7 +113,7 @@ impl Tmpfs {
         let output = Command::new("df")
             .arg(format!("--output={available},{total}"))
             .arg("--block-size=1")
-            .arg(&self.mount)
+            .arg(&self.mount_point)
             .output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
@@ -121,7 +126,7 @@ impl Tmpfs {
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount));
+        let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount_point));
     }
 }
 

@@ -20,7 +20,7 @@ pub use new_device::NewDevice;
 /// Length of a device key, in bytes.
 const KEY_BYTES: usize = 32;
 
-/// Credentials with which a device authenticates. Stored in `DIR/USER/DEVICE_NAME.json` with
+/// Credentials that a device uses to authenticate. Stored in `DIR/USER/DEVICE_NAME.json` with
 /// mode 0600.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,7 +45,10 @@ pub enum CredentialsError {
     #[error("{0:?} is not a valid file name: use letters, digits, '.', '_', '-', '+'")]
     InvalidName(String),
     /// No credentials exist at this path.
-    #[error("no credentials in {}: sign up or link this device first, or specify another directory", .0.display())]
+    #[error(
+        "no credentials in {}: sign up or link this device first, or specify another directory",
+        .0.display()
+    )]
     NotFound(PathBuf),
     /// The user has several devices, and no device name was given.
     #[error("multiple devices in {}: specify one of {names}", dir.display())]
@@ -57,11 +60,11 @@ pub enum CredentialsError {
     },
     /// The credentials file already exists.
     #[error(
-        "{} already exists: remove the device first, or delete the file if no cluster has this \
-         device", .0.display())]
+        "{} already exists: remove the device first, or delete the file if the device no longer \
+         exists in any cluster", .0.display())]
     AlreadyExists(PathBuf),
     /// The file is not a valid credentials file.
-    #[error("{} is not a credentials file: {source}", path.display())]
+    #[error("{} is not a valid credentials file: {source}", path.display())]
     Format {
         /// Path of the file.
         path: PathBuf,
@@ -273,11 +276,11 @@ fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
 /// Writes a file durably and atomically with mode 0600. Never overwrites an existing file.
 fn write_new(path: &Path, content: &impl Serialize) -> Result<(), CredentialsError> {
     let parent = path.parent().unwrap_or(Path::new("."));
-    let temp_path = parent.join(format!(".{:016x}.draft", rand::rng().random::<u64>()));
+    let temp_path = parent.join(format!(".{:016x}.tmp", rand::rng().random::<u64>()));
     let result = write_temp_file(&temp_path, content)
         .and_then(|()| link_new(&temp_path, path))
         .and_then(|()| sync_dir(parent));
-    // The temporary name is no longer needed, whether or not the link succeeded.
+    // Remove the temporary file whether or not the hard link succeeded.
     let _ = fs::remove_file(&temp_path);
     result
 }
@@ -307,7 +310,7 @@ fn remove_file(path: &Path) -> Result<(), CredentialsError> {
     }
 }
 
-/// Links the file under its final name. Unlike a rename, this never overwrites a file.
+/// Hard-links the file to its final name. Unlike a rename, this never overwrites a file.
 fn link_new(temp_path: &Path, path: &Path) -> Result<(), CredentialsError> {
     fs::hard_link(temp_path, path).map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => CredentialsError::AlreadyExists(path.to_owned()),
@@ -351,7 +354,11 @@ mod tests {
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let names: Vec<_> = fs::read_dir(path.parent().unwrap()).unwrap().collect();
-        assert_eq!(names.len(), 1, "no temporary file remains");
+        assert_eq!(
+            names.len(),
+            1,
+            "the temporary file should have been removed"
+        );
         assert_eq!(
             Credentials::load(dir.path(), &phone.user, None).unwrap(),
             phone
@@ -370,9 +377,10 @@ mod tests {
         );
         credentials("laptop").save(dir.path()).unwrap();
         let ambiguous = Credentials::load(dir.path(), &phone.user, None);
-        assert!(
-            matches!(&ambiguous, Err(CredentialsError::Ambiguous { names, .. }) if names == "laptop, phone")
-        );
+        assert!(matches!(
+            &ambiguous,
+            Err(CredentialsError::Ambiguous { names, .. }) if names == "laptop, phone"
+        ));
         let named = Credentials::load(dir.path(), &phone.user, Some("phone")).unwrap();
         assert_eq!(named, phone);
         let missing = Credentials::load(dir.path(), "bob", None);

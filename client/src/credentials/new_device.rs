@@ -2,8 +2,8 @@
 //!
 //! The server identifies a device by the hash of its key, and returns the same device for the same
 //! name and key. After a crash at any point, a retry finds the same key and gets the same device.
-//! The server is therefore never left with a device whose key is lost, which would retain entries
-//! in the queue forever.
+//! The server is therefore never left with a device whose key is lost. Such a device would keep
+//! entries in the queue forever.
 
 use std::path::{Path, PathBuf};
 
@@ -58,11 +58,11 @@ impl NewDevice {
             return Err(CredentialsError::AlreadyExists(credentials_path));
         }
         create_private_dir(&user_dir(dir, user)?)?;
-        let generated = Secret {
+        let new_secret = Secret {
             key: Credentials::generate_key(),
         };
-        let secret = match write_new(&path, &generated) {
-            Ok(()) => generated,
+        let secret = match write_new(&path, &new_secret) {
+            Ok(()) => new_secret,
             Err(CredentialsError::AlreadyExists(path)) => read(&path)?,
             Err(error) => return Err(error),
         };
@@ -105,9 +105,9 @@ impl NewDevice {
         };
         let (user, name) = (&credentials.user, &credentials.device_name);
         let path = match credentials.save(&self.dir) {
-            // The same command ran twice concurrently.
+            // A concurrent run of the same command has already saved these credentials.
             Err(CredentialsError::AlreadyExists(path)) if file_matches(&path, &credentials) => path,
-            saved => saved?,
+            result => result?,
         };
         remove_file(&Self::path(&self.dir, user, name)?)?;
         Ok((credentials, path))

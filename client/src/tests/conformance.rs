@@ -13,11 +13,11 @@ use super::mock_server::{MockServer, MockSession, error, wire_cursor, with_timeo
 use crate::{AttachOptions, Client, Incoming, SendOptions};
 
 /// Maximum time by which `sent_at_ms` may be ahead of the server's clock.
-const AHEAD_MAX_MS: u64 = 300_000;
+const CLOCK_SKEW_MAX_MS: u64 = 300_000;
 
 #[derive(Deserialize)]
-struct Table {
-    situations: Vec<Scenario>,
+struct ScenarioFile {
+    scenarios: Vec<Scenario>,
 }
 
 #[derive(Default, Deserialize)]
@@ -37,14 +37,15 @@ struct Model {
     session: Option<MockSession>,
     time_ms: u64,
     revision: u64,
-    acknowledged: u64,
+    acked_seq: u64,
     /// Latest send attempt of each message, by name.
     last_sends: HashMap<String, v1::Send>,
     /// Last position consumed by each producer.
     producer_positions: HashMap<u64, u64>,
-    /// Statuses for which no receipt was sent, by message id.
+    /// Statuses that were never sent as receipts, by message id.
     unreported_statuses: HashMap<String, Status>,
-    /// Expected outcome of each message, and the tasks that wait for them.
+    /// Expected outcome of each message. `send_tasks` holds the tasks that wait for the actual
+    /// outcomes.
     expected_outcomes: Vec<String>,
     send_tasks: Vec<JoinHandle<String>>,
     received: Vec<String>,
@@ -53,9 +54,10 @@ struct Model {
 
 #[tokio::test]
 async fn passes_all_conformance_scenarios() {
-    let table = include_str!("../../../proto/conformance.json");
-    let table: Table = serde_json::from_str(table).expect("a table");
-    for scenario in table.situations {
+    let scenario_file = include_str!("../../../proto/conformance.json");
+    let scenario_file: ScenarioFile =
+        serde_json::from_str(scenario_file).expect("conformance.json should be valid");
+    for scenario in scenario_file.scenarios {
         println!("{}", scenario.name);
         let mut model = Model::start(&scenario).await;
         for step in &scenario.steps {
@@ -73,11 +75,11 @@ impl Model {
         let options = server.options().attach(AttachOptions::default()).watch();
         let mut model = Self {
             server,
-            client: Arc::new(Client::connect(options).expect("valid options")),
+            client: Arc::new(Client::connect(options).expect("the options should be valid")),
             session: None,
             time_ms: 9_000_000,
             revision: 0,
-            acknowledged: 0,
+            acked_seq: 0,
             last_sends: HashMap::new(),
             producer_positions: HashMap::new(),
             unreported_statuses: HashMap::new(),
@@ -105,7 +107,7 @@ impl Model {
             ["reject", name, code_name] => self.reject(name, parse_code(code_name)).await,
             ["disconnect"] => self.session = None,
             ["goodbye", code_name] => {
-                let session = self.session.take().expect("a session");
+                let session = self.session.take().expect("a session should be open");
                 session.goodbye(parse_code(code_name), &[]).await;
             }
             ["welcome", ref time @ ..] => {
@@ -147,18 +149,18 @@ impl Model {
         for name in names {
             let client = Arc::clone(&self.client);
             let send = client.send("bob", (*name).to_owned(), SendOptions::default());
-            let handle = with_timeout(send).await.expect("taken");
+            let handle = with_timeout(send).await.expect("the send should be queued");
             let target = match &self.expected_outcomes[self.send_tasks.len()][..] {
                 "READ" | "EXPIRED" => Status::Read,
                 "DELIVERED" => Status::Delivered,
                 _ => Status::Accepted,
             };
             self.send_tasks.push(tokio::spawn(async move {
-                let response = handle.await.expect("a result");
+                let response = handle.await.expect("the send should complete");
                 let response = client
                     .wait_status(&response, target)
                     .await
-                    .expect("settled");
+                    .expect("the wait should succeed");
                 let rejection = response.error.map(|rejection| rejection.code.as_str_name());
                 let name = rejection.unwrap_or(response.status.as_str_name());
                 name.trim_start_matches("STATUS_").to_owned()
@@ -175,7 +177,7 @@ impl Model {
             };
             assert_eq!(send.body, name.as_bytes());
             assert_eq!(send.position, self.last_position(&send) + offset);
-            let latest_ms = self.time_ms + AHEAD_MAX_MS;
+            let latest_ms = self.time_ms + CLOCK_SKEW_MAX_MS;
             assert!(send.sent_at_ms <= latest_ms);
             if let Some(previous) = self.last_sends.insert((*name).to_owned(), send.clone()) {
                 assert_eq!(send.id, previous.id);
@@ -204,7 +206,7 @@ impl Model {
         loop {
             let incoming = with_timeout(self.client.entries().next())
                 .await
-                .expect("an entry");
+                .expect("expected an entry");
             match &incoming {
                 Incoming::Delivery(delivery) => self.received.push(delivery.seq.to_string()),
                 Incoming::Skipped { own: true, .. } => {}
@@ -215,7 +217,7 @@ impl Model {
                 break;
             }
         }
-        while self.acknowledged < seq {
+        while self.acked_seq < seq {
             assert_eq!(self.serve_frame().await, None);
         }
     }
@@ -237,17 +239,20 @@ impl Model {
     }
 
     async fn outcomes(&mut self) -> Vec<String> {
-        let sent = futures::future::try_join_all(std::mem::take(&mut self.send_tasks));
-        tokio::pin!(sent);
+        let outcomes_future = futures::future::try_join_all(std::mem::take(&mut self.send_tasks));
+        tokio::pin!(outcomes_future);
         loop {
             tokio::select! {
-                sent = &mut sent => return sent.expect("no panic"),
+                outcomes_future = &mut outcomes_future => {
+                    return outcomes_future.expect("a send task panicked");
+                }
                 send = self.serve_frame() => assert_eq!(send, None),
             }
         }
     }
 
-    /// Reads one frame. Responds to acks and status queries, and returns messages.
+    /// Reads one frame. Responds if it is an ack or a status query, and returns it if it is a
+    /// message.
     async fn serve_frame(&mut self) -> Option<v1::Send> {
         match self.session().recv_frame().await {
             client_frame::Frame::Send(send) => {
@@ -263,12 +268,12 @@ impl Model {
                     .await;
             }
             client_frame::Frame::Ack(v1::Ack { cursor }) => {
-                self.acknowledged = cursor.expect("a cursor").seq;
+                self.acked_seq = cursor.expect("the ack should have a cursor").seq;
                 let error = None;
                 let response = server_frame::Frame::Ack(v1::AckResponse { cursor, error });
                 self.session().send_frame(response).await;
             }
-            other => panic!("unexpected {other:?}"),
+            other => panic!("unexpected frame: {other:?}"),
         }
         None
     }
@@ -278,7 +283,7 @@ impl Model {
     }
 
     fn session(&mut self) -> &mut MockSession {
-        self.session.as_mut().expect("a session")
+        self.session.as_mut().expect("a session should be open")
     }
 }
 
@@ -324,13 +329,13 @@ fn parse_ranges(parts: &[&str], prefix: &str) -> Vec<v1::Range> {
 }
 
 fn parse_number(text: &str) -> u64 {
-    text.parse().expect("a number")
+    text.parse().expect("expected a number")
 }
 
 fn parse_status(text: &str) -> Status {
-    Status::from_str_name(&format!("STATUS_{text}")).expect("a status")
+    Status::from_str_name(&format!("STATUS_{text}")).expect("expected a status name")
 }
 
 fn parse_code(text: &str) -> Code {
-    Code::from_str_name(text).expect("a code")
+    Code::from_str_name(text).expect("expected an error code name")
 }

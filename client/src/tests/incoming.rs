@@ -1,4 +1,4 @@
-//! Tests of the incoming queue: deduplication, acks and read marks.
+//! Tests for the incoming queue: deduplication, acks and read marks.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{AttachOptions, Client, Cursor, Error, Event, Incoming};
 
 fn attached_client(server: &MockServer) -> Client {
     let options = server.options().attach(AttachOptions::default());
-    Client::connect(options).expect("valid options")
+    Client::connect(options).expect("the options should be valid")
 }
 
 fn cursor(seq: u64) -> Cursor {
@@ -25,7 +25,7 @@ async fn recv_seqs(client: &Client, count: usize) -> Vec<u64> {
 
 async fn recv_ack(session: &mut MockSession) -> u64 {
     match session.recv_frame().await {
-        client_frame::Frame::Ack(ack) => ack.cursor.expect("a cursor").seq,
+        client_frame::Frame::Ack(ack) => ack.cursor.expect("the ack should have a cursor").seq,
         other => panic!("expected an ack, got {other:?}"),
     }
 }
@@ -46,7 +46,15 @@ async fn drops_redelivered_entries() {
     let mut server = MockServer::start().await;
     let client = attached_client(&server);
     let mut session = server.welcome().await;
-    assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
+    assert_eq!(
+        session
+            .hello
+            .attach
+            .clone()
+            .expect("the hello should contain an attach request")
+            .cursor,
+        None
+    );
     session.send_entries([1, 2, 3]).await;
     assert_eq!(recv_seqs(&client, 3).await, [1, 2, 3]);
     client.ack(cursor(1));
@@ -54,11 +62,15 @@ async fn drops_redelivered_entries() {
     drop(session);
 
     let session = server.accept().await;
-    let attach = session.hello.attach.clone().expect("attached");
+    let attach = session
+        .hello
+        .attach
+        .clone()
+        .expect("the hello should contain an attach request");
     assert_eq!(
         attach.cursor,
         Some(wire_cursor(1)),
-        "attaches with the cursor that the caller acknowledged"
+        "the client should attach with the cursor that the caller acknowledged"
     );
     session.welcome(100, 1).await;
     session.send_entries([2, 3, 4]).await;
@@ -66,11 +78,11 @@ async fn drops_redelivered_entries() {
     assert_eq!(recv_seqs(&client, 2).await, [4, 5]);
 }
 
-/// Regression: a session rejects acks for entries that only an earlier session delivered, so a
-/// client that acknowledged right after a reconnect got a permanent rejection. Found by killing
-/// nodes under load.
+/// Regression: a session rejects acks for entries that were delivered only by an earlier session,
+/// so a client that acknowledged right after a reconnect got a permanent rejection. Found by
+/// killing nodes under load.
 #[tokio::test]
-async fn acks_entries_of_earlier_session_only_after_redelivery() {
+async fn acks_entries_from_earlier_session_only_after_redelivery() {
     let mut server = MockServer::start().await;
     let client = attached_client(&server);
     let session = server.welcome().await;
@@ -104,19 +116,21 @@ async fn close_flushes_acks() {
     for seq in 2..=5 {
         client.ack(cursor(seq));
     }
-    let closing = tokio::spawn(client.close());
+    let close_task = tokio::spawn(client.close());
     session.assert_silent_for(Duration::from_millis(60)).await;
     commit(&session, 1).await;
     assert_eq!(recv_ack(&mut session).await, 5);
-    assert!(!closing.is_finished());
+    assert!(!close_task.is_finished());
     commit(&session, 5).await;
-    with_timeout(closing).await.expect("closed");
+    with_timeout(close_task)
+        .await
+        .expect("the close task panicked");
 }
 
 /// The cursor in a response skips expired entries, so it can be ahead of the requested cursor. The
 /// client must still acknowledge these already committed entries, because the server frees window
-/// capacity only for acknowledged entries. Regression: the client did not, and never regained that
-/// capacity.
+/// capacity only for acknowledged entries. Regression: the client skipped this ack and never
+/// regained that capacity.
 #[tokio::test]
 async fn acks_already_committed_cursor() {
     let mut server = MockServer::start().await;
@@ -150,8 +164,8 @@ async fn rejected_partial_ack_fails_whole_ack() {
             error: Some(error(Code::Unauthenticated)),
         }))
         .await;
-    let rejected = with_timeout(client.acked(cursor(3))).await;
-    assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
+    let result = with_timeout(client.acked(cursor(3))).await;
+    assert!(matches!(result, Err(Error::Rejected(_))), "{result:?}");
     session.assert_silent_for(Duration::from_millis(60)).await;
 }
 
@@ -170,10 +184,8 @@ async fn rejected_ack_is_reported_and_not_retried() {
             error: Some(error(Code::BadCursor)),
         }))
         .await;
-    let rejected = with_timeout(client.acked(cursor(9))).await;
-    assert!(
-        matches!(rejected, Err(Error::Rejected(rejection)) if rejection.code == Code::BadCursor)
-    );
+    let result = with_timeout(client.acked(cursor(9))).await;
+    assert!(matches!(result, Err(Error::Rejected(rejection)) if rejection.code == Code::BadCursor));
     while let Some(event) = with_timeout(events.next()).await {
         if matches!(event, Ok(Event::AckRejected(_))) {
             break;
@@ -188,7 +200,7 @@ async fn read_mark_waits_for_ack() {
     let mut server = MockServer::start().await;
     let client = attached_client(&server);
     let mut session = server.welcome().await;
-    let marks = async { with_timeout(client.mark_read("bob", cursor(2))).await };
+    let mark_read = async { with_timeout(client.mark_read("bob", cursor(2))).await };
     let serve = async {
         session.assert_silent_for(Duration::from_millis(60)).await;
         client.ack(cursor(2));
@@ -209,8 +221,8 @@ async fn read_mark_waits_for_ack() {
                 .await;
         }
     };
-    let (marked, ()) = tokio::join!(marks, serve);
-    assert_eq!(marked, Ok(cursor(2)));
+    let (result, ()) = tokio::join!(mark_read, serve);
+    assert_eq!(result, Ok(cursor(2)));
 }
 
 /// If the client's cursor belongs to another incarnation, for example after a restore, the client
@@ -222,12 +234,20 @@ async fn resets_rejected_cursor() {
         cursor: Some(cursor(70)),
         ..AttachOptions::default()
     });
-    let client = Client::connect(options).expect("valid options");
+    let client = Client::connect(options).expect("the options should be valid");
     let mut events = client.events();
     let session = server.accept().await;
     session.goodbye(Code::BadCursor, &[]).await;
     let session = server.accept().await;
-    assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
+    assert_eq!(
+        session
+            .hello
+            .attach
+            .clone()
+            .expect("the hello should contain an attach request")
+            .cursor,
+        None
+    );
     session.welcome(100, 2).await;
     session.send_entries([3]).await;
     assert_eq!(recv_seqs(&client, 1).await, [3]);

@@ -71,8 +71,10 @@ impl MockServer {
     pub(super) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
-            .expect("a free port");
-        let address = listener.local_addr().expect("bound");
+            .expect("failed to bind a port");
+        let address = listener
+            .local_addr()
+            .expect("failed to get the listen address");
         let (sender, sessions) = mpsc::channel(8);
         let serve = tonic::transport::Server::builder()
             .add_service(MessagingServer::new(Service(sender)))
@@ -92,7 +94,7 @@ impl MockServer {
         timeout(TIMEOUT, self.sessions.recv())
             .await
             .expect("timed out waiting for a session")
-            .expect("the server is running")
+            .expect("the mock server has stopped")
     }
 
     /// Accepts the next session, and sends a `Welcome` with a large window and the cursor at the
@@ -108,7 +110,7 @@ impl MockServer {
     }
 
     pub(super) fn client(&self) -> Client {
-        Client::connect(self.options()).expect("valid options")
+        Client::connect(self.options()).expect("the options should be valid")
     }
 }
 
@@ -128,22 +130,28 @@ pub(super) fn options(servers: Vec<String>) -> Options {
 
 impl MockSession {
     /// Sends a `Welcome` without a per-conversation limit.
-    pub(super) async fn welcome(&self, in_flight_max: u32, committed: u64) {
-        self.send_welcome(in_flight_max, 0, committed, None).await;
+    pub(super) async fn welcome(&self, in_flight_max: u32, committed_seq: u64) {
+        self.send_welcome(in_flight_max, 0, committed_seq, None)
+            .await;
     }
 
     /// Sends a `Welcome` with this session epoch.
     pub(super) async fn welcome_with_epoch(
         &self,
         in_flight_max: u32,
-        committed: u64,
+        committed_seq: u64,
         epoch: Option<v1::Epoch>,
     ) {
-        self.send_welcome(in_flight_max, 0, committed, epoch).await;
+        self.send_welcome(in_flight_max, 0, committed_seq, epoch)
+            .await;
     }
 
-    /// Sends a `Welcome` with this per-conversation share of the window.
-    pub(super) async fn welcome_with_share(&self, in_flight_max: u32, conversation_max: u32) {
+    /// Sends a `Welcome` with the given per-conversation in-flight limit.
+    pub(super) async fn welcome_with_conversation_limit(
+        &self,
+        in_flight_max: u32,
+        conversation_max: u32,
+    ) {
         self.send_welcome(in_flight_max, conversation_max, 0, None)
             .await;
     }
@@ -152,14 +160,14 @@ impl MockSession {
         &self,
         in_flight_max: u32,
         conversation_max: u32,
-        committed: u64,
+        committed_seq: u64,
         epoch: Option<v1::Epoch>,
     ) {
         self.send_frame(server_frame::Frame::Welcome(v1::Welcome {
             epoch,
             node: "node-1".to_owned(),
             server_time_ms: 1_000_000,
-            cursor: Some(wire_cursor(committed)),
+            cursor: Some(wire_cursor(committed_seq)),
             in_flight_max,
             conversation_in_flight_max: conversation_max,
             body_bytes_max: 10,
@@ -172,14 +180,14 @@ impl MockSession {
         self.outbound
             .send(Ok(ServerFrame { frame: Some(frame) }))
             .await
-            .expect("the client is connected");
+            .expect("the client has disconnected");
     }
 
-    /// Sends a frame without known content, which is how the client sees a frame from a newer
-    /// version.
+    /// Sends an empty frame, which is what a frame from a newer protocol version looks like to the
+    /// client.
     pub(super) async fn send_unknown_frame(&self) {
-        let sent = self.outbound.send(Ok(ServerFrame { frame: None })).await;
-        sent.expect("the client is connected");
+        let result = self.outbound.send(Ok(ServerFrame { frame: None })).await;
+        result.expect("the client has disconnected");
     }
 
     pub(super) async fn goodbye(self, code: v1::Code, servers: &[String]) {
@@ -197,9 +205,9 @@ impl MockSession {
             let frame = timeout(TIMEOUT, self.inbound.message())
                 .await
                 .expect("timed out waiting for a frame")
-                .expect("the stream has no error")
-                .expect("the session is open");
-            match frame.frame.expect("a known frame") {
+                .expect("the stream failed")
+                .expect("the client closed the session");
+            match frame.frame.expect("received an unknown frame") {
                 client_frame::Frame::Ping(ping) => {
                     let pong = v1::Pong { nonce: ping.nonce };
                     self.send_frame(server_frame::Frame::Pong(pong)).await;
@@ -245,14 +253,16 @@ impl MockSession {
         let frame = timeout(TIMEOUT, self.inbound.message()).await;
         let frame = frame
             .expect("timed out waiting for a frame")
-            .expect("the stream has no error");
-        frame.and_then(|frame| frame.frame).expect("a known frame")
+            .expect("the stream failed");
+        frame
+            .and_then(|frame| frame.frame)
+            .expect("expected a known frame")
     }
 
     /// Panics if the client sends anything but pings for this duration.
     pub(super) async fn assert_silent_for(&mut self, duration: Duration) {
         let received = timeout(duration, self.recv_frame()).await;
-        assert!(received.is_err(), "unexpected {received:?}");
+        assert!(received.is_err(), "expected no frame, got {received:?}");
     }
 
     pub(super) async fn accept(&self, send: &v1::Send, seq: u64) {
@@ -341,7 +351,7 @@ pub(super) fn position_gap(expected_position: u64) -> v1::Error {
     }
 }
 
-/// Awaits `future`, and panics instead of hanging.
+/// Awaits `future`, and panics on timeout instead of hanging.
 pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(TIMEOUT, future).await.expect("timed out")
 }

@@ -1,4 +1,4 @@
-//! Tests of the client against a mock server whose frames each test scripts.
+//! Tests for the client against a mock server. Each test scripts the frames that the server sends.
 
 mod conformance;
 mod incoming;

@@ -1,4 +1,4 @@
-//! Tests of waiting for the `Delivered` and `Read` statuses.
+//! Tests for `wait_status` with `Delivered` and `Read`.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{Client, Error, SendOptions, SendResult};
 
 async fn start_watching_client() -> (MockServer, Client, MockSession) {
     let mut server = MockServer::start().await;
-    let client = Client::connect(server.options().watch()).expect("valid options");
+    let client = Client::connect(server.options().watch()).expect("the options should be valid");
     let session = server.welcome().await;
     assert!(session.hello.watch && session.hello.attach.is_none());
     (server, client, session)
@@ -23,10 +23,18 @@ async fn send_accepted(
     seq: u64,
 ) -> (v1::Send, SendResult) {
     let options = SendOptions::default().id(id);
-    let handle = client.send("bob", "hello", options).await.expect("taken");
+    let handle = client
+        .send("bob", "hello", options)
+        .await
+        .expect("the send should be queued");
     let send = session.recv_send().await;
     session.accept(&send, seq).await;
-    (send, with_timeout(handle).await.expect("accepted"))
+    (
+        send,
+        with_timeout(handle)
+            .await
+            .expect("the message should be accepted"),
+    )
 }
 
 /// Receipts may have been missed before the watch started, so the client queries immediately. Later
@@ -51,8 +59,8 @@ async fn receipts_resolve_waits() {
         let first = with_timeout(client.wait_status(&first, Status::Delivered)).await;
         let second = with_timeout(client.wait_status(&second, Status::Read)).await;
         (
-            first.expect("settled").status,
-            second.expect("settled").status,
+            first.expect("the wait should succeed").status,
+            second.expect("the wait should succeed").status,
         )
     };
     tokio::select! {
@@ -71,8 +79,8 @@ async fn each_watch_queries_tracked_messages() {
     let (mut server, client, mut session) = start_watching_client().await;
     session.send_watching().await;
     send_accepted(&client, &mut session, "a", 1).await;
-    let (send, response) = send_accepted(&client, &mut session, "b", 2).await;
-    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
+    let (send, sent) = send_accepted(&client, &mut session, "b", 2).await;
+    let wait = with_timeout(client.wait_status(&sent, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;
@@ -90,30 +98,40 @@ async fn each_watch_queries_tracked_messages() {
         session
     };
     let (result, _session) = tokio::join!(wait, serve);
-    assert_eq!(result.expect("settled").status, Status::Delivered);
+    assert_eq!(
+        result.expect("the wait should succeed").status,
+        Status::Delivered
+    );
 }
 
 /// Rejected or pending queries delay only their own conversation.
 #[tokio::test]
 async fn blocked_queries_do_not_delay_other_conversations() {
     let (mut server, client, mut session) = start_watching_client().await;
-    let mut accepted = Vec::new();
+    let mut accepted_results = Vec::new();
     for (to, id) in [("bob", "a"), ("bob", "b"), ("bob", "c"), ("carol", "x")] {
         let options = SendOptions::default().id(id);
-        let handle = client.send(to, "hello", options).await.expect("taken");
+        let handle = client
+            .send(to, "hello", options)
+            .await
+            .expect("the send should be queued");
         let send = session.recv_send().await;
         session.accept(&send, 1).await;
-        accepted.push(with_timeout(handle).await.expect("accepted"));
+        accepted_results.push(
+            with_timeout(handle)
+                .await
+                .expect("the message should be accepted"),
+        );
     }
     drop(session);
     let mut session = server.accept().await;
-    session.welcome_with_share(3, 2).await;
+    session.welcome_with_conversation_limit(3, 2).await;
     session.send_watching().await;
-    let waits = accepted
+    let waits = accepted_results
         .iter()
-        .map(|response| client.wait_status(response, Status::Delivered));
+        .map(|sent| client.wait_status(sent, Status::Delivered));
     let mut waits: Vec<_> = waits.map(Box::pin).collect();
-    let carol_wait = waits.pop().expect("four waits");
+    let carol_wait = waits.pop().expect("there should be four waits");
     let bob_waits = futures::future::join_all(waits);
     let serve = async {
         let mut bob_queries = Vec::new();
@@ -130,9 +148,11 @@ async fn blocked_queries_do_not_delay_other_conversations() {
     };
     // Two of Bob's three queries stay pending, while Carol's completes.
     let queries = tokio::select! {
-        _ = bob_waits => panic!("none of Bob's queries got a response"),
-        (result, queries) = async { tokio::join!(with_timeout(carol_wait), with_timeout(serve)) } => {
-            assert_eq!(result.expect("settled").status, Status::Delivered);
+        _ = bob_waits => panic!("Bob's waits completed even though the queries got no response"),
+        (result, queries) = async {
+            tokio::join!(with_timeout(carol_wait), with_timeout(serve))
+        } => {
+            assert_eq!(result.expect("the wait should succeed").status, Status::Delivered);
             queries
         }
     };
@@ -146,7 +166,9 @@ async fn blocked_queries_do_not_delay_other_conversations() {
         session.reject(query, overloaded.clone()).await;
     }
     session.send_watching().await;
-    let carol_result = accepted.last().expect("Carol's");
+    let carol_result = accepted_results
+        .last()
+        .expect("there should be a result for Carol");
     let wait = with_timeout(client.wait_status(carol_result, Status::Delivered));
     let serve = async {
         loop {
@@ -159,19 +181,23 @@ async fn blocked_queries_do_not_delay_other_conversations() {
         }
     };
     let (result, ()) = tokio::join!(wait, with_timeout(serve));
-    assert_eq!(result.expect("settled").status, Status::Delivered);
+    assert_eq!(
+        result.expect("the wait should succeed").status,
+        Status::Delivered
+    );
 }
 
-/// A watermark does not cover messages already reported as expired, so a message from an earlier
-/// watch waits for the response to its query.
+/// A `Delivered` watermark does not prove that every earlier message was delivered: some may have
+/// expired. For a message from an earlier watch, the client therefore waits for the response to its
+/// status query.
 #[tokio::test]
 async fn watermark_does_not_mask_expiry() {
     let (mut server, client, mut session) = start_watching_client().await;
     session.send_watching().await;
     send_accepted(&client, &mut session, "a", 1).await;
-    let (_, response) = send_accepted(&client, &mut session, "b", 2).await;
+    let (_, sent) = send_accepted(&client, &mut session, "b", 2).await;
     drop(session);
-    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
+    let wait = with_timeout(client.wait_status(&sent, Status::Delivered));
     let serve = async {
         let mut session = server.welcome().await;
         session.send_watching().await;
@@ -181,11 +207,14 @@ async fn watermark_does_not_mask_expiry() {
         session
     };
     let (result, _session) = tokio::join!(wait, serve);
-    assert_eq!(result.expect("settled").status, Status::Expired);
+    assert_eq!(
+        result.expect("the wait should succeed").status,
+        Status::Expired
+    );
 }
 
-/// A message delivered ahead of an earlier one is reported as delivered, and the earlier one is
-/// not.
+/// If a message is delivered ahead of an earlier message, only the later message is reported as
+/// delivered.
 #[tokio::test]
 async fn reports_out_of_order_delivery() {
     let (_server, client, mut session) = start_watching_client().await;
@@ -219,16 +248,22 @@ async fn reports_out_of_order_delivery() {
     let first = with_timeout(client.wait_status(&first, Status::Delivered));
     let second = with_timeout(client.wait_status(&second, Status::Delivered));
     let (first, second, ()) = tokio::join!(first, second, serve);
-    assert_eq!(first.expect("settled").status, Status::Expired);
-    assert_eq!(second.expect("settled").status, Status::Delivered);
+    assert_eq!(
+        first.expect("the wait should succeed").status,
+        Status::Expired
+    );
+    assert_eq!(
+        second.expect("the wait should succeed").status,
+        Status::Delivered
+    );
 }
 
-/// The wait fails if the server no longer remembers the message.
+/// The wait fails if the server no longer has a record of the message.
 #[tokio::test]
 async fn wait_fails_when_id_is_too_old() {
     let (mut server, client, mut session) = start_watching_client().await;
-    let (_, response) = send_accepted(&client, &mut session, "a", 1).await;
-    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
+    let (_, sent) = send_accepted(&client, &mut session, "a", 1).await;
+    let wait = with_timeout(client.wait_status(&sent, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;

@@ -1,4 +1,4 @@
-//! Tests of sending: ordering, positions, rejections and windows.
+//! Tests for sending: ordering, positions, rejections and windows.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ async fn send(client: &Client, ids: &str) -> Vec<SendHandle> {
     for id in ids.chars() {
         let options = SendOptions::default().id(id);
         let handle = with_timeout(client.send("bob", "hello", options)).await;
-        handles.push(handle.expect("taken"));
+        handles.push(handle.expect("the send should be queued"));
     }
     handles
 }
@@ -21,21 +21,23 @@ async fn send_to(client: &Client, to: &str, id: &str) -> SendHandle {
     let options = SendOptions::default().id(id);
     with_timeout(client.send(to, "hello", options))
         .await
-        .expect("taken")
+        .expect("the send should be queued")
 }
 
 async fn send_body(client: &Client, id: &str, body: &'static str) -> SendHandle {
     let options = SendOptions::default().id(id);
     with_timeout(client.send("bob", body, options))
         .await
-        .expect("taken")
+        .expect("the send should be queued")
 }
 
 /// Awaits the results and formats them, for example as `"a:1 b:QUEUE_FULL"`.
 async fn collect_results(handles: Vec<SendHandle>) -> String {
     let mut summary = Vec::new();
     for handle in handles {
-        let response = with_timeout(handle).await.expect("a result");
+        let response = with_timeout(handle)
+            .await
+            .expect("the send should complete");
         summary.push(match (response.message_ref, response.error) {
             (Some(message_ref), None) => format!("{}:{}", response.id, message_ref.seq),
             (_, Some(rejection)) => format!("{}:{}", response.id, rejection.code.as_str_name()),
@@ -117,7 +119,8 @@ async fn stalled_conversation_does_not_block_others() {
     drop(bob);
 }
 
-/// The server's window limits messages in flight, and `pending_max` limits callers.
+/// The server's window limits the number of messages in flight, and `pending_max` makes further
+/// `send` calls wait.
 #[tokio::test]
 async fn respects_window_and_pending_limit() {
     let mut server = MockServer::start().await;
@@ -125,7 +128,7 @@ async fn respects_window_and_pending_limit() {
         pending_max: 3,
         ..server.options()
     };
-    let client = Client::connect(options).expect("valid options");
+    let client = Client::connect(options).expect("the options should be valid");
     let mut session = server.accept().await;
     session.welcome(2, 0).await;
     let handles = send(&client, "abc").await;
@@ -134,11 +137,16 @@ async fn respects_window_and_pending_limit() {
     session.assert_silent_for(Duration::from_millis(60)).await;
     let fourth = client.send("bob", "hello", SendOptions::default().id("d"));
     tokio::pin!(fourth);
-    let early = tokio::time::timeout(Duration::from_millis(60), &mut fourth).await;
-    assert!(early.is_err(), "the fourth send waits for capacity");
+    let early_result = tokio::time::timeout(Duration::from_millis(60), &mut fourth).await;
+    assert!(
+        early_result.is_err(),
+        "the fourth send should wait for capacity"
+    );
 
     session.accept(&sends[0], 1).await;
-    let fourth = with_timeout(fourth).await.expect("taken");
+    let fourth = with_timeout(fourth)
+        .await
+        .expect("the send should be queued");
     let (summary, third) = session.recv_sends(1).await;
     assert_eq!(summary, "c3");
     session.accept(&sends[1], 2).await;
@@ -159,7 +167,7 @@ async fn unresponsive_conversation_does_not_exhaust_window() {
     let session = server.accept();
     let handles = send(&client, "abcd").await;
     let mut session = session.await;
-    session.welcome_with_share(3, 2).await;
+    session.welcome_with_conversation_limit(3, 2).await;
     let (summary, sends) = session.recv_sends(2).await;
     assert_eq!(summary, "a1 b2");
     session.assert_silent_for(Duration::from_millis(60)).await;
@@ -186,20 +194,25 @@ async fn unresponsive_conversation_does_not_block_other_callers() {
         conversation_pending_max: 2,
         ..server.options()
     });
-    let client = client.expect("valid options");
+    let client = client.expect("the options should be valid");
     let mut session = server.welcome().await;
     let handles = send(&client, "ab").await;
     let (_, sends) = session.recv_sends(2).await;
     let third = client.send("bob", "hello", SendOptions::default().id("c"));
     tokio::pin!(third);
-    let early = tokio::time::timeout(Duration::from_millis(60), &mut third).await;
-    assert!(early.is_err(), "the third send to Bob waits for capacity");
+    let early_result = tokio::time::timeout(Duration::from_millis(60), &mut third).await;
+    assert!(
+        early_result.is_err(),
+        "the third send to Bob should wait for capacity"
+    );
     let carol = send_to(&client, "carol", "x").await;
     let send = session.recv_send().await;
     session.accept(&send, 1).await;
     assert_eq!(collect_results(vec![carol]).await, "x:1");
     session.accept(&sends[0], 1).await;
-    let third = with_timeout(third).await.expect("taken");
+    let third = with_timeout(third)
+        .await
+        .expect("the send should be queued");
     drop((handles, third));
 }
 
@@ -214,15 +227,15 @@ async fn stalled_conversations_do_not_block_other_callers() {
         conversation_pending_max: 2,
         ..server.options()
     });
-    let client = client.expect("valid options");
+    let client = client.expect("the options should be valid");
     let mut session = server.welcome().await;
     let mut unavailable = error(Code::Unavailable);
     unavailable.retry_after_ms = 600_000;
-    let mut stalled = Vec::new();
+    let mut stalled_handles = Vec::new();
     for number in 0..10 {
         let recipient = format!("silent-{number}");
         for id in ["a", "b"] {
-            stalled.push(send_to(&client, &recipient, id).await);
+            stalled_handles.push(send_to(&client, &recipient, id).await);
         }
         let (_, sends) = session.recv_sends(2).await;
         for send in &sends {
@@ -234,7 +247,7 @@ async fn stalled_conversations_do_not_block_other_callers() {
         session.accept(&send, 1).await;
         assert_eq!(collect_results(vec![carol]).await, "x:1");
     }
-    drop(stalled);
+    drop(stalled_handles);
 }
 
 /// If two callers use the same id, one message is sent and both get the same result.
@@ -265,8 +278,8 @@ async fn pending_messages_fail_with_termination_reason() {
     }
     assert!(matches!(&results[0], Ok(response) if response.status == Status::Read));
     assert!(matches!(&results[1], Err(Error::Unauthenticated(_))));
-    let late = client.send("bob", "late", SendOptions::default()).await;
-    match late {
+    let late_send = client.send("bob", "late", SendOptions::default()).await;
+    match late_send {
         Ok(handle) => assert!(matches!(
             with_timeout(handle).await,
             Err(Error::Unauthenticated(_))
@@ -281,7 +294,7 @@ async fn pending_messages_fail_with_termination_reason() {
 async fn rejects_oversized_body_locally() {
     let mut server = MockServer::start().await;
     let client = server.client();
-    let early = vec![
+    let before_handshake = vec![
         send_body(&client, "a", "hello").await,
         send_body(&client, "b", "more than ten").await,
         send_body(&client, "c", "hello").await,
@@ -291,14 +304,17 @@ async fn rejects_oversized_body_locally() {
     assert_eq!(summary, "a1 c2");
     session.accept(&sends[0], 1).await;
     session.accept(&sends[1], 2).await;
-    assert_eq!(collect_results(early).await, "a:1 b:TOO_LARGE c:2");
+    assert_eq!(
+        collect_results(before_handshake).await,
+        "a:1 b:TOO_LARGE c:2"
+    );
 
-    let late = vec![
+    let after_handshake = vec![
         send_body(&client, "d", "more than ten").await,
         send_body(&client, "e", "ten bytes!").await,
     ];
     let (summary, sends) = session.recv_sends(1).await;
     assert_eq!(summary, "e3");
     session.accept(&sends[0], 3).await;
-    assert_eq!(collect_results(late).await, "d:TOO_LARGE e:3");
+    assert_eq!(collect_results(after_handshake).await, "d:TOO_LARGE e:3");
 }

@@ -1,4 +1,4 @@
-//! Tests of server selection and session termination.
+//! Tests for server selection and session termination.
 
 use std::time::Duration;
 
@@ -20,25 +20,42 @@ async fn termination_reports_reason() {
     ] {
         let client = server.client();
         server.accept().await.goodbye(code, &[]).await;
-        let error = with_timeout(client.ready()).await.expect_err("over");
+        let error = with_timeout(client.ready())
+            .await
+            .expect_err("the client should terminate");
         assert!(error.to_string().contains(expected), "{error}");
         assert!(!error.is_retryable());
         assert_eq!(with_timeout(client.ended()).await, error);
-        let sent = with_timeout(client.send("bob", "x", SendOptions::default())).await;
-        assert!(sent.is_err() || with_timeout(sent.expect("a handle")).await.is_err());
+        let send_result = with_timeout(client.send("bob", "x", SendOptions::default())).await;
+        assert!(
+            send_result.is_err()
+                || with_timeout(send_result.expect("the send should be queued"))
+                    .await
+                    .is_err()
+        );
     }
 }
 
-/// The client fails over past a server that is down and a server that accepts connections but never
-/// responds, with one attempt each.
+/// The client skips a server that is down and a server that accepts connections but never responds,
+/// after one attempt each.
 #[tokio::test]
 async fn fails_over_to_other_servers() {
     let mut server = MockServer::start().await;
-    let closed = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let closed_address = closed.local_addr().expect("bound").to_string();
-    drop(closed);
-    let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let silent_address = silent.local_addr().expect("bound").to_string();
+    let closed_listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("failed to bind a port");
+    let closed_address = closed_listener
+        .local_addr()
+        .expect("failed to get the listen address")
+        .to_string();
+    drop(closed_listener);
+    let silent_listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("failed to bind a port");
+    let silent_address = silent_listener
+        .local_addr()
+        .expect("failed to get the listen address")
+        .to_string();
     let client = Client::connect(Options {
         connect_timeout: Duration::from_millis(200),
         ..options(vec![
@@ -47,7 +64,7 @@ async fn fails_over_to_other_servers() {
             server.address.to_string(),
         ])
     })
-    .expect("valid options");
+    .expect("the options should be valid");
     let _session = server.welcome().await;
     assert_eq!(with_timeout(client.ready()).await.as_deref(), Ok("node-1"));
     assert_eq!(client.connection_state(), None);
@@ -59,13 +76,15 @@ async fn follows_goodbye_redirect() {
     let mut second = MockServer::start().await;
     let client = first.client();
     let session = first.welcome().await;
-    with_timeout(client.ready()).await.expect("up");
+    with_timeout(client.ready())
+        .await
+        .expect("the client should connect");
     let hints = [second.address.to_string()];
     session.goodbye(Code::Redirect, &hints).await;
     let _session = second.welcome().await;
 }
 
-/// The client drops an open connection on which nothing arrives.
+/// The client drops a connection that stays open but receives nothing.
 #[tokio::test]
 async fn reconnects_after_idle_timeout() {
     let mut server = MockServer::start().await;
@@ -74,36 +93,48 @@ async fn reconnects_after_idle_timeout() {
         idle_timeout: Duration::from_millis(150),
         ..server.options()
     };
-    let _client = Client::connect(options).expect("valid options");
-    let silent = server.welcome().await;
+    let _client = Client::connect(options).expect("the options should be valid");
+    let silent_session = server.welcome().await;
     // The client reconnects while the first session is still open.
     let mut second = server.accept().await;
     second.welcome(100, 0).await;
     // Pongs keep the session alive.
     second.assert_silent_for(Duration::from_millis(500)).await;
-    drop(silent);
+    drop(silent_session);
 }
 
 /// A frozen or disconnected host does not refuse connections. The client tries the next server long
 /// before the first attempt times out.
 #[tokio::test]
 async fn unresponsive_server_does_not_delay_failover() {
-    let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let silent_listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("failed to bind a port");
     let mut server = MockServer::start().await;
-    let servers = [silent.local_addr().expect("bound"), server.address];
+    let servers = [
+        silent_listener
+            .local_addr()
+            .expect("failed to get the listen address"),
+        server.address,
+    ];
     for _ in 0..4 {
         // The client starts at a random server.
         let options = Options {
             connect_timeout: Duration::from_secs(3600),
             ..options(servers.map(|server| server.to_string()).into())
         };
-        let client = Client::connect(options).expect("valid options");
+        let client = Client::connect(options).expect("the options should be valid");
         let handle = client.send("bob", "x", SendOptions::default().id("a"));
-        let handle = handle.await.expect("taken");
+        let handle = handle.await.expect("the send should be queued");
         let mut session = server.welcome().await;
         let send = session.recv_send().await;
         session.accept(&send, 1).await;
-        assert!(with_timeout(handle).await.expect("a result").is_accepted());
+        assert!(
+            with_timeout(handle)
+                .await
+                .expect("the send should complete")
+                .is_accepted()
+        );
     }
 }
 
@@ -114,13 +145,19 @@ async fn message_timestamp_includes_system_sleep() {
     let mut server = MockServer::start().await;
     let client = server.client();
     let mut session = server.welcome().await;
-    with_timeout(client.ready()).await.expect("up");
+    with_timeout(client.ready())
+        .await
+        .expect("the client should connect");
     simulate_suspend(Duration::from_secs(5));
     let _handle = client.send("bob", "x", SendOptions::default()).await;
     let send = session.recv_send().await;
     // The server time in the `Welcome` was 1,000,000 ms.
-    let age = send.sent_at_ms.checked_sub(1_005_000);
-    assert!(age.is_some_and(|age| age < 60_000), "{}", send.sent_at_ms);
+    let elapsed_ms = send.sent_at_ms.checked_sub(1_005_000);
+    assert!(
+        elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms < 60_000),
+        "{}",
+        send.sent_at_ms
+    );
 }
 
 /// Regression: timeouts do not advance during system sleep, so the client waited on a connection
@@ -130,15 +167,17 @@ async fn reconnects_after_long_system_sleep() {
     let mut server = MockServer::start().await;
     let client = server.client();
     let first = server.welcome().await;
-    with_timeout(client.ready()).await.expect("up");
+    with_timeout(client.ready())
+        .await
+        .expect("the client should connect");
     simulate_suspend(Duration::from_secs(3600));
     let handle = client.send("bob", "x", SendOptions::default()).await;
     let mut second = server.welcome().await;
     let send = second.recv_send().await;
     second.accept(&send, 1).await;
-    let response = with_timeout(handle.expect("taken")).await;
-    assert!(response.expect("a result").is_accepted());
-    // The first session stays open until now, although the client has abandoned it.
+    let response = with_timeout(handle.expect("the send should be queued")).await;
+    assert!(response.expect("the send should complete").is_accepted());
+    // Keep the first session open until here, even though the client has abandoned it.
     drop(first);
 }
 
@@ -151,24 +190,34 @@ async fn reconnects_after_response_timeout() {
         response_timeout: Duration::from_millis(200),
         ..server.options()
     };
-    let client = Client::connect(options).expect("valid options");
+    let client = Client::connect(options).expect("the options should be valid");
     let handle = client.send("bob", "x", SendOptions::default().id("a"));
-    let handle = handle.await.expect("taken");
+    let handle = handle.await.expect("the send should be queued");
     let mut first = server.welcome().await;
     first.recv_send().await;
     with_timeout(first.respond_to_pings()).await;
     let mut second = server.welcome().await;
     let send = second.recv_send().await;
     second.accept(&send, 1).await;
-    assert!(with_timeout(handle).await.expect("a result").is_accepted());
+    assert!(
+        with_timeout(handle)
+            .await
+            .expect("the send should complete")
+            .is_accepted()
+    );
 }
 
 #[tokio::test]
 async fn connection_state_reports_cause() {
-    let closed = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = closed.local_addr().expect("bound").to_string();
-    drop(closed);
-    let client = Client::connect(options(vec![address])).expect("valid options");
+    let closed_listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("failed to bind a port");
+    let address = closed_listener
+        .local_addr()
+        .expect("failed to get the listen address")
+        .to_string();
+    drop(closed_listener);
+    let client = Client::connect(options(vec![address])).expect("the options should be valid");
     let state = async {
         loop {
             match client.connection_state() {
@@ -192,13 +241,14 @@ async fn rejects_invalid_options() {
     }
 }
 
-/// `close` does not wait for a server if none is reachable.
+/// `close` returns without waiting if no server is reachable.
 #[tokio::test]
 async fn close_without_session_returns_promptly() {
-    let client = Client::connect(options(vec!["127.0.0.1:1".to_owned()])).expect("valid options");
+    let client = Client::connect(options(vec!["127.0.0.1:1".to_owned()]))
+        .expect("the options should be valid");
     let handle = client.send("bob", "x", SendOptions::default()).await;
     with_timeout(client.close()).await;
-    let result = with_timeout(handle.expect("taken")).await;
+    let result = with_timeout(handle.expect("the send should be queued")).await;
     assert!(matches!(result, Err(Error::Closed)));
 }
 
@@ -209,7 +259,7 @@ async fn close_without_session_returns_promptly() {
 async fn each_session_sends_first_frame_and_client_epoch() {
     let mut server = MockServer::start().await;
     let options = server.options().attach(AttachOptions::default());
-    let _client = Client::connect(options).expect("valid options");
+    let _client = Client::connect(options).expect("the options should be valid");
     let epoch = |counter| {
         Some(Epoch {
             term: 1,
@@ -219,9 +269,16 @@ async fn each_session_sends_first_frame_and_client_epoch() {
     };
     for (counter, expected) in [(1, None), (5, epoch(1)), (7, epoch(1))] {
         let mut session = server.accept().await;
-        let attach = session.hello.attach.clone().expect("an attach request");
+        let attach = session
+            .hello
+            .attach
+            .clone()
+            .expect("the hello should contain an attach request");
         assert!(attach.on_first_frame);
-        assert_eq!(attach.client, expected, "the epoch of the first session");
+        assert_eq!(
+            attach.client, expected,
+            "the client should send the epoch of its first session"
+        );
         session.welcome_with_epoch(100, 0, epoch(counter)).await;
         let first = session.recv_any_frame().await;
         assert!(matches!(first, client_frame::Frame::Ping(_)), "{first:?}");
@@ -231,11 +288,11 @@ async fn each_session_sends_first_frame_and_client_epoch() {
 /// A client works with a newer server: it ignores an unknown frame, delivers a message of an
 /// unknown kind, and follows the `retryable` flag of an unknown error code.
 #[tokio::test]
-async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
+async fn session_survives_unknown_frames_kinds_and_codes() {
     const UNKNOWN: i32 = 1_000;
     let mut server = MockServer::start().await;
-    let client =
-        Client::connect(server.options().attach(AttachOptions::default())).expect("valid options");
+    let client = Client::connect(server.options().attach(AttachOptions::default()))
+        .expect("the options should be valid");
     let mut session = server.welcome().await;
     session.send_unknown_frame().await;
     let envelope = Some(v1::Envelope {
@@ -253,7 +310,10 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
         .await;
     let incoming = with_timeout(client.entries().next()).await;
     assert!(
-        matches!(&incoming, Some(Incoming::Delivery(delivery)) if delivery.envelope.kind == UNKNOWN),
+        matches!(
+            &incoming,
+            Some(Incoming::Delivery(delivery)) if delivery.envelope.kind == UNKNOWN
+        ),
         "{incoming:?}"
     );
 
@@ -267,8 +327,8 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
         };
         session.reject(&send, error).await;
     }
-    let response = with_timeout(response.expect("a handle"))
+    let response = with_timeout(response.expect("the send should be queued"))
         .await
-        .expect("a result");
+        .expect("the send should complete");
     assert!(response.error.is_some_and(|error| !error.retryable));
 }

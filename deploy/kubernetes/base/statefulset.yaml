@@ -9,8 +9,9 @@ spec:
   podManagementPolicy: Parallel
   template:
     spec:
-      # A node accepts clients for another 10 s (drain_after_ms), then transfers its sessions and
-      # leadership within 10 s. The rest is for the final sync and closing the store.
+      # A terminating node keeps accepting clients for 10 s (drain_after_ms), then transfers its
+      # sessions and leadership within 10 s. The remaining time is for the final sync and closing
+      # the store.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       # Service variables such as ROOST_PORT would be mistaken for settings.
@@ -28,7 +29,8 @@ spec:
         image: roost
         args: [node]
         env:
-        # Not an argument, so that `kubectl exec POD -- /roost doctor` also picks it up.
+        # Set in the environment rather than as an argument, so that `kubectl exec POD -- /roost
+        # doctor` also picks it up.
         - name: ROOST_CONFIG
           value: /etc/roost/roost.toml
         - name: POD_NAME
@@ -116,7 +118,7 @@ spec:
           requests:
             cpu: 500m
             memory: 512Mi
-          # Sessions can use three quarters of this, which limits them to 28,086 with 2 GiB.
+          # Sessions can use three quarters of this limit. With 2 GiB, that allows 28,086 sessions.
           limits:
             memory: 2Gi
         securityContext:

@@ -21,7 +21,11 @@ await put('groups/garden', { name: 'The garden club', add: users.map(({ id }) =>
 
 async function put(path, body) {
   const headers = { authorization: `Bearer ${TOKEN}` }
-  const response = await fetch(`${ROOST}/api/v1/${path}`, { method: 'PUT', headers, body: JSON.stringify(body) })
+  const response = await fetch(`${ROOST}/api/v1/${path}`, {
+    method: 'PUT',
+    headers,
+    body: JSON.stringify(body),
+  })
   if (!response.ok) throw new Error(await response.text())
 }
 
@@ -29,15 +33,27 @@ async function put(path, body) {
 const { publicKey, privateKey } = generateKeyPairSync('ed25519')
 
 function signToken({ id, name }) {
-  const claims = { sub: id, name, aud: 'roost', exp: Math.floor(Date.now() / 1000) + 600, jti: randomUUID() }
-  const signed = [{ alg: 'EdDSA' }, claims].map((part) => Buffer.from(JSON.stringify(part)).toString('base64url')).join('.')
-  return `${signed}.${sign(null, Buffer.from(signed), privateKey).toString('base64url')}`
+  const claims = {
+    sub: id,
+    name,
+    aud: 'roost',
+    exp: Math.floor(Date.now() / 1000) + 600,
+    jti: randomUUID(),
+  }
+  const signingInput = [{ alg: 'EdDSA' }, claims]
+    .map((part) => Buffer.from(JSON.stringify(part)).toString('base64url'))
+    .join('.')
+  const signature = sign(null, Buffer.from(signingInput), privateKey).toString('base64url')
+  return `${signingInput}.${signature}`
 }
 
-// 3. Embed the element in the page.
+// 3. Embed the <roost-chat> element in the page.
 const chatPage = (user) => `
-  <p>Hello, ${user.name}. Write to
-    ${users.filter((other) => other !== user).map(({ id, name }) => `<button value="user:${id}">${name}</button>`).join(' ')}</p>
+  <p>Hello, ${user.name}. Chat with
+    ${users
+      .filter((other) => other !== user)
+      .map(({ id, name }) => `<button value="user:${id}">${name}</button>`)
+      .join(' ')}</p>
   <script src="${ROOST}/roost-chat.js" async></script>
   <roost-chat id="chat" token="${signToken(user)}"></roost-chat>
   <script>onclick = ({ target }) => target.value && chat.setAttribute('chat', target.value)</script>
@@ -46,10 +62,12 @@ const chatPage = (user) => `
 const loginPage = `
   <p>Log in as ann, bob or cleo. The password is roses.
   <form method="post">
-    <label>User <input name="id"></label> <label>Password <input name="password" type="password"></label> <button>Log in</button>
+    <label>User <input name="id"></label> \
+<label>Password <input name="password" type="password"></label> <button>Log in</button>
   </form>`
 
-const head = `<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
+const head = `<!doctype html><html lang="en"><meta charset="utf-8">\
+<meta name="viewport" content="width=device-width">
   <title>The garden club</title>
   <style>
     html { color-scheme: light dark; max-width: 56rem; margin: auto; font-family: system-ui }
@@ -60,15 +78,26 @@ const head = `<!doctype html><html lang="en"><meta charset="utf-8"><meta name="v
 
 const { hostname, port } = new URL(SITE)
 createServer(async (request, response) => {
-  if (request.url === '/jwks.json') return response.end(JSON.stringify({ keys: [publicKey.export({ format: 'jwk' })] }))
+  if (request.url === '/jwks.json')
+    return response.end(JSON.stringify({ keys: [publicKey.export({ format: 'jwk' })] }))
   const session = /\bsession=([\w-]+)/.exec(request.headers.cookie)?.[1]
   if (request.method === 'POST') {
     const form = new URLSearchParams(await text(request).catch(() => ''))
-    const next = randomUUID()
+    const newSession = randomUUID()
     sessions.delete(session)
-    sessions.set(next, users.find(({ id, password }) => id === form.get('id') && password === form.get('password')))
-    return response.writeHead(303, { location: '/', 'set-cookie': `session=${next}; HttpOnly; SameSite=Lax` }).end()
+    sessions.set(
+      newSession,
+      users.find(({ id, password }) => id === form.get('id') && password === form.get('password')),
+    )
+    return response
+      .writeHead(303, {
+        location: '/',
+        'set-cookie': `session=${newSession}; HttpOnly; SameSite=Lax`,
+      })
+      .end()
   }
   const user = sessions.get(session)
-  response.writeHead(200, { 'content-type': 'text/html', 'cache-control': 'no-store' }).end(head + (user ? chatPage(user) : loginPage))
+  response
+    .writeHead(200, { 'content-type': 'text/html', 'cache-control': 'no-store' })
+    .end(head + (user ? chatPage(user) : loginPage))
 }).listen(port, hostname, () => console.log(`The site is at ${SITE}`))

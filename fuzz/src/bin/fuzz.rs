@@ -19,7 +19,7 @@ fuzz_target!(
     init: select_target(),
     |input: &[u8]| {
         let target = SELECTED_TARGET.get().expect("the target is selected at startup");
-        (target.read)(input);
+        (target.run)(input);
     }
 );
 

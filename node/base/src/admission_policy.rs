@@ -1,10 +1,11 @@
 //! The admission table: defines who is charged for each request, what the request costs, and
 //! whether its response can reveal that an account exists.
 //!
-//! An edge translates each RPC, HTTP route and XMPP stanza into session [frames](frame),
-//! [queries](query) and [commands](command), and has no other access to a shard. All three matches
-//! are exhaustive, so a new request is either covered by an existing entry or does not compile.
-//! `limiter` enforces the table, and `docs/SECURITY.md` explains it.
+//! The client-facing edge translates each RPC, HTTP route and XMPP stanza into session
+//! [frames](frame_cost), [queries](query_cost) and [commands](command_policy), and cannot access a
+//! shard in any other way. All three functions match exhaustively, so a new request is either
+//! covered by an existing entry or does not compile. `limiter` enforces the table, and
+//! `docs/SECURITY.md` explains it.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -24,7 +25,7 @@ use crate::rate_limits::Quota;
 pub enum Budget {
     /// Messages, read marks and ephemeral events.
     Messages = 1,
-    /// Entries and ephemeral events that a user generates for group members and contacts.
+    /// Queue entries and ephemeral events that a user generates for group members and contacts.
     FanOut = 2,
     /// Reads, and all steps of an upload except the first.
     Requests = 3,
@@ -46,10 +47,11 @@ pub enum Budget {
     Sms = 11,
 }
 
-/// Scope in which a budget is enforced, and its quota.
+/// A budget's enforcement scope and quota.
 #[derive(Clone, Copy, Debug)]
 pub enum BudgetScope {
-    /// Enforced separately on each node. For budgets that only protect the CPU and the log.
+    /// Enforced separately on each node. Used for budgets that only protect the CPU and the Raft
+    /// log.
     PerNode(Quota),
     /// Enforced cluster-wide by the leader of the user's shard.
     PerCluster(Quota),
@@ -95,8 +97,8 @@ impl Budget {
     }
 }
 
-/// Per-user quota of account existence lookups; the burst covers one address book. This budget
-/// takes most of a day to refill, so it is part of the replicated state.
+/// Per-user quota of account existence lookups; the burst is large enough for one address book.
+/// This budget takes most of a day to refill, so it is part of the replicated state.
 pub const LOOKUPS: Quota = Quota::per_hour(100, 2_100);
 
 /// Cost of a request, charged to the user or network that makes it.
@@ -105,7 +107,7 @@ pub struct Cost<'a> {
     /// The budget that is charged one unit.
     pub budget: Option<Budget>,
     /// Additional work, charged only if it is performed.
-    pub effect: Effect,
+    pub extra_work: ExtraWork,
     /// The accounts whose existence the response can reveal.
     pub reveals: Reveals<'a>,
     /// Whether the responses to one call can exceed a megabyte. Each user may have only a few large
@@ -113,12 +115,12 @@ pub struct Cost<'a> {
     pub is_large: bool,
 }
 
-/// Additional work caused by a command. Only the shard knows the amount.
+/// Additional work caused by a command. The amount is known only to the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum ExtraWork {
     /// No additional work.
     None,
-    /// Entries for group members. Rejected while [`Budget::FanOut`] is overdrawn.
+    /// Queue entries for group members. Rejected while [`Budget::FanOut`] is overdrawn.
     FanOut,
     /// An SMS.
     Sms,
@@ -130,9 +132,9 @@ pub enum Effect {
 pub enum Reveals<'a> {
     /// The response is the same whether or not another user has an account.
     Nothing,
-    /// Charged only if this user has no account, so ordinary use is free. While the budget is
-    /// exhausted, the request is rejected whether or not the account exists, unless the caller
-    /// already knows the user.
+    /// The caller is charged only if the target has no account, so messaging real users is free.
+    /// While the budget is exhausted, the request is rejected whether or not the account exists,
+    /// unless the target is already known to the caller.
     Account(&'a str),
     /// Charged in advance for all of these users.
     Accounts(&'a [String]),
@@ -142,7 +144,7 @@ impl<'a> Cost<'a> {
     /// Cost of a request that clients cannot trigger, or that was already charged as a frame.
     const FREE: Self = Self {
         budget: None,
-        effect: Effect::None,
+        extra_work: ExtraWork::None,
         reveals: Reveals::Nothing,
         is_large: false,
     };
@@ -154,8 +156,8 @@ impl<'a> Cost<'a> {
         }
     }
 
-    const fn with_effect(self, effect: Effect) -> Self {
-        Self { effect, ..self }
+    const fn with_extra_work(self, extra_work: ExtraWork) -> Self {
+        Self { extra_work, ..self }
     }
 
     const fn with_reveals(self, reveals: Reveals<'a>) -> Self {
@@ -170,10 +172,10 @@ impl<'a> Cost<'a> {
     }
 }
 
-/// Cost of a frame: one message from [`Budget::Messages`].
+/// Cost of a frame: one unit of [`Budget::Messages`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageCost {
-    /// Body size.
+    /// Body size in bytes.
     pub bytes: usize,
     /// Whether the message is sent to a group.
     pub fans_out: bool,
@@ -181,7 +183,7 @@ pub struct MessageCost {
 
 /// Returns the cost of a session frame, or `None` if it is free.
 #[must_use]
-pub fn frame(frame: &Frame) -> Option<MessageCost> {
+pub fn frame_cost(frame: &Frame) -> Option<MessageCost> {
     match frame {
         Frame::Send(send) => Some(MessageCost {
             bytes: send.body.len(),
@@ -190,14 +192,15 @@ pub fn frame(frame: &Frame) -> Option<MessageCost> {
         Frame::Read(_) | Frame::Ephemeral(_) => Some(MessageCost::default()),
         // Acks free resources, and a session coalesces them into one command at a time.
         Frame::Ack(_) | Frame::ReceiptAck(_) => None,
-        // A failed Hello is charged to `FailedLogins`, and a successful one takes a session slot.
+        // A failed Hello is charged to `FailedLogins`, and a successful one counts toward the
+        // session limit.
         Frame::Hello(_) | Frame::Ping(_) => None,
     }
 }
 
 /// Returns the cost of a query to a shard leader.
 #[must_use]
-pub fn query<'a>(query: &'a Query) -> Cost<'a> {
+pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
     let profile_read_cost = |user: &'a str, by: &str| {
         if user == by || UserId::is_group(user) {
             Cost::of(Budget::Requests).large()
@@ -220,7 +223,7 @@ pub fn query<'a>(query: &'a Query) -> Cost<'a> {
         | Query::ReadMedia(_) => Cost::of(Budget::Requests),
         // Already charged as a frame, or charged to `FailedLogins` afterward.
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
-        // Charged according to its command.
+        // The cost is determined by the proposed command.
         Query::Propose(_) => Cost::FREE,
         Query::Charge(_)
         | Query::ReadLookups(_)
@@ -239,11 +242,11 @@ pub fn query<'a>(query: &'a Query) -> Cost<'a> {
 pub struct Policy<'a> {
     /// Cost for the client that triggers the command.
     pub cost: Cost<'a>,
-    /// The user whose fair share of the leader's queue the command counts toward. `None` for
-    /// internal commands, and for commands that anyone can trigger in a user's name.
+    /// The user charged for this command under the leader's fair queuing. `None` for internal
+    /// commands, and for commands that anyone can trigger in a user's name.
     pub payer: Option<&'a str>,
-    /// The user whose rows the command changes. `None` if the command's module checks each user
-    /// itself.
+    /// The user whose rows the command changes. `None` if the command's handler checks each
+    /// affected user itself.
     pub subject: Option<&'a str>,
     /// Number of queues or messages that the command changes. Used to limit the batch size.
     pub items: usize,
@@ -269,7 +272,7 @@ impl<'a> Policy<'a> {
         level: 1,
     };
 
-    /// Policy of a command that affects `user` but does not count toward their share.
+    /// Policy of a command that affects `user` but does not count toward their fair share.
     const fn for_subject(user: &'a str) -> Self {
         Self {
             subject: Some(user),
@@ -310,11 +313,11 @@ impl<'a> Policy<'a> {
 /// Returns the admission policy of a command.
 #[must_use]
 #[inline]
-pub fn command(command: &Command) -> Policy<'_> {
+pub fn command_policy(command: &Command) -> Policy<'_> {
     match command {
         Command::Send(send) => Policy {
             cost: if UserId::is_group(&send.to) {
-                Cost::FREE.with_effect(Effect::FanOut)
+                Cost::FREE.with_extra_work(ExtraWork::FanOut)
             } else {
                 Cost::FREE.with_reveals(Reveals::Account(&send.to))
             },
@@ -330,7 +333,7 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::LookUp(lookup) => Policy::for_owner(&lookup.user).requiring_time(),
 
         Command::RequestPin(request) => Policy::for_subject(&request.user)
-            .with_cost(Cost::of(Budget::PinRequests).with_effect(Effect::Sms))
+            .with_cost(Cost::of(Budget::PinRequests).with_extra_work(ExtraWork::Sms))
             .requiring_time(),
         Command::Register(register) => Policy::for_subject(&register.user)
             .with_cost(Cost::of(Budget::PinAttempts))
@@ -357,8 +360,8 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::SetLock(set) => Policy::account_change(&set.user, set.by_device).requiring_time(),
         Command::SetPush(set) => Policy::account_change(&set.user, set.by_device),
         Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
-        // Reveals nothing: a peer without an account is indistinguishable from one who does not
-        // reply.
+        // Does not reveal anything: a peer without an account is indistinguishable from one who
+        // does not reply.
         Command::Subscribe(subscribe) => {
             Policy::account_change(&subscribe.user, subscribe.by_device)
         }
@@ -420,11 +423,11 @@ pub fn command(command: &Command) -> Policy<'_> {
 fn group_change_cost(change: &ChangeGroup) -> Cost<'_> {
     let cost = Cost::of(Budget::Changes);
     match &change.action {
-        // The member list reveals who has joined.
+        // The member list reveals which of the added users have joined.
         Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
-            .with_effect(Effect::FanOut)
+            .with_extra_work(ExtraWork::FanOut)
             .with_reveals(Reveals::Accounts(&edit.add)),
-        Some(Action::Join(_)) => cost.with_effect(Effect::FanOut),
+        Some(Action::Join(_)) => cost.with_extra_work(ExtraWork::FanOut),
         Some(Action::Invite(_)) | None => cost,
     }
 }

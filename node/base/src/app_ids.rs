@@ -45,10 +45,11 @@ pub fn group(id: &str) -> Result<UserId, InvalidAppId> {
     encode(APP_GROUP_PREFIX, id)
 }
 
-/// Parses an external address: `user:ID` or `group:ID` with an app id, or any Roost id.
+/// Parses an external address: `user:APP_USER_ID` or `group:APP_USER_ID` with an app id, or any
+/// Roost id.
 ///
 /// # Errors
-/// Fails if the address has none of these forms.
+/// Fails if the address does not match any of these forms.
 pub fn parse(address: &str) -> Result<UserId, InvalidAppId> {
     let mut prefixes = PREFIXES.iter();
     match prefixes

@@ -21,7 +21,7 @@ use crate::auth::ClusterSecret;
 /// The action that an administrator requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "named after the commands")]
+#[allow(missing_docs, reason = "the variants are named after the commands")]
 pub enum Action {
     AddDevice,
     RemoveDevice,
@@ -65,7 +65,7 @@ pub struct AuditRecord {
     /// of rejected calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Absent in the record written before the command runs.
+    /// Outcome of the command. Absent in the record that is written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
     /// Position at which this cluster's Raft log starts. Set only if a restore replayed this record
@@ -74,7 +74,7 @@ pub struct AuditRecord {
     pub replayed_at: Option<Position>,
 }
 
-/// Result of an account change. No second record is written if the result is unknown.
+/// Result of an account change. If the result is unknown, the second record is not written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -118,8 +118,8 @@ impl AuditLog {
     /// Appends a record and syncs it. Blocks the calling thread.
     ///
     /// # Errors
-    /// Fails if the disk is full or faulty. No partial line remains as long as the file can be
-    /// truncated.
+    /// Fails if the disk is full or faulty. A partially written line is removed, provided that the
+    /// file can still be truncated.
     pub fn append(&self, record: &AuditRecord) -> io::Result<()> {
         let mut json = serde_json::to_vec(record)?;
         json.push(b'\n');

@@ -1,11 +1,11 @@
 //! Failpoints that deliberately violate guarantees in test builds, to prove that the tests detect
 //! such violations.
 //!
-//! Without the `failpoints` feature, [`on`] is a constant `false` and its uses compile to nothing.
-//! With the feature, a process enables the single failpoint named by `ROOST_FAILPOINT`, if any.
-//! `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger. Simulated
-//! clock skew, slow disks and newer versions violate no guarantee, and are controlled by separate
-//! environment variables.
+//! Without the `failpoints` feature, [`is_enabled`] is a constant `false` and its uses compile to
+//! nothing. With the feature, a process enables the single failpoint named by `ROOST_FAILPOINT`, if
+//! any. `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger.
+//! Simulated clock skew, slow disks and newer versions do not violate any guarantee, and are
+//! controlled by separate environment variables.
 
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!(
@@ -55,7 +55,7 @@ failpoints! {
     DeletedEarly = "deleted-early",
     /// A duplicate message id is treated as new.
     NoDedup = "no-dedup",
-    /// A message is accepted at any position.
+    /// A message is accepted regardless of its position in the producer's sequence.
     NoOrder = "no-order",
     /// An ack for entries that were never delivered is accepted.
     CursorUnchecked = "cursor-unchecked",
@@ -73,11 +73,11 @@ failpoints! {
 /// Panics if `ROOST_FAILPOINT` names an unknown failpoint.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn chosen() -> Option<Failpoint> {
+pub fn enabled_failpoint() -> Option<Failpoint> {
     use std::sync::OnceLock;
 
-    static CHOSEN: OnceLock<Option<Failpoint>> = OnceLock::new();
-    *CHOSEN.get_or_init(|| {
+    static ENABLED: OnceLock<Option<Failpoint>> = OnceLock::new();
+    *ENABLED.get_or_init(|| {
         let name = std::env::var("ROOST_FAILPOINT").ok()?;
         let failpoint = Failpoint::ALL
             .iter()
@@ -86,24 +86,24 @@ pub fn chosen() -> Option<Failpoint> {
     })
 }
 
-/// Always `None`, because this build has no failpoints.
+/// Always `None`, because failpoints are disabled in this build.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
-pub const fn chosen() -> Option<Failpoint> {
+pub const fn enabled_failpoint() -> Option<Failpoint> {
     None
 }
 
 /// Whether the given failpoint is enabled in this process.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn on(failpoint: Failpoint) -> bool {
-    chosen() == Some(failpoint)
+pub fn is_enabled(failpoint: Failpoint) -> bool {
+    enabled_failpoint() == Some(failpoint)
 }
 
 /// Always `false`.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
-pub const fn on(_: Failpoint) -> bool {
+pub const fn is_enabled(_: Failpoint) -> bool {
     false
 }
 
@@ -160,8 +160,8 @@ pub fn wall_clock_ms(real_ms: u64) -> u64 {
 /// Returns the real time unchanged.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
-pub const fn wall_clock_ms(right_ms: u64) -> u64 {
-    right_ms
+pub const fn wall_clock_ms(real_ms: u64) -> u64 {
+    real_ms
 }
 
 /// Returns the delay added to each sync in this process. The file named by `ROOST_FAILPOINT_SYNCS`

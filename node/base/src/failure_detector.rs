@@ -3,17 +3,17 @@
 //!
 //! | fault | verdict | consequence |
 //! |---|---|---|
-//! | a sync stalls on this node | `sync_max` | no heartbeats, and its replicas serve nothing |
-//! | that sync, or every thread, stalls for a minute | [`SYNC_STUCK_TIMEOUT`] | the liveness check fails |
-//! | this node has no contact with any other | [`PartitionDetector`] | it redirects its sessions and is not ready |
-//! | a shard has no majority | [`NO_MAJORITY_MAX`] | its nodes become ready without it |
-//! | a leader loses contact with its majority | [`QUORUM_SILENCE_MAX`] | it serves no reads or attachments |
-//! | a node's disk is far slower than the others | [`is_slow`] | it transfers leadership away |
+//! | a sync stalls on this node | `sync_max` | heartbeats stop, and its replicas stop serving |
+//! | a sync, or every thread, stalls for a minute | [`SYNC_STUCK_TIMEOUT`] | the liveness check fails |
+//! | this node cannot reach any other node | [`PartitionDetector`] | it redirects its sessions and is not ready |
+//! | a shard has lost its majority | [`NO_MAJORITY_MAX`] | its nodes become ready without it |
+//! | a leader loses contact with its majority | [`QUORUM_SILENCE_MAX`] | it stops serving reads and attachments |
+//! | a node's disk is far slower than its peers' | [`is_disk_slow`] | it transfers leadership away |
 //! | a peer is silent for longer than a restart takes | [`NODE_DOWN_TIMEOUT`] | moves to it are canceled |
-//! | a peer has a full or slow disk or clock skew, or is stopping | [`HealthTracker`] | it receives no leadership |
+//! | a peer has a full or slow disk or clock skew, or is stopping | [`HealthTracker`] | leadership is not transferred to it |
 //! | a leader does not respond | [`ResponseTracker::silent_at`] | the router tries another node |
-//! | a shard does not respond | [`ResponseTracker::is_silent`] | sessions shed load beyond the share for such shards |
-//! | a node finds no leader for an account's shard | [`NO_LEADER_MAX`] | the session is redirected |
+//! | a shard does not respond | [`ResponseTracker::is_silent`] | sessions shed load beyond the share reserved for silent shards |
+//! | a node cannot find the leader of an account's shard | [`NO_LEADER_MAX`] | the session is redirected |
 //! | a node refuses connections | `Peers::unreachable_nodes` | requests are routed through other nodes |
 //!
 //! The callers are `replica/readiness.rs` and `context/mod.rs` for this node,
@@ -45,13 +45,13 @@ pub const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
 pub const SHARD_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Time without contact with a leader or a majority after which a replica no longer blocks its
-/// node's readiness, unless the node has no contact with any other node. Longer than a starting
-/// node needs to reach its leaders.
+/// node's readiness, unless the node cannot reach any other node. Longer than a starting node needs
+/// to reach its leaders.
 pub const NO_MAJORITY_MAX: Duration = Duration::from_secs(10);
 
-/// Time after which a node counts as silent if it has sent no response for a shard. Longer than the
-/// corresponding limit for a shard, because a busy node responds late and a second request would
-/// add to its load.
+/// Time after which a node counts as silent if it has not responded to any request for a shard.
+/// Longer than the corresponding limit for a shard, because a busy node responds late and a second
+/// request would add to its load.
 pub const NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum time that a node spends finding the leader for a session's account. Longer than an
@@ -67,7 +67,7 @@ pub const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 /// host reboots.
 pub const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Time for which a faulty node must stay healthy before it regains leadership.
+/// How long a faulty node must stay healthy before it regains leadership.
 pub const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
 
 /// Sync latency below which a disk never counts as slow.
@@ -78,7 +78,7 @@ const SLOW_SYNC_FACTOR: u32 = 10;
 
 /// Whether a disk is far slower than most other disks. The arguments are typical sync latencies, or
 /// zero if unknown. Requires at least two other disks for comparison.
-pub fn is_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bool {
+pub fn is_disk_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bool {
     let known_latencies = others.into_iter().filter(|sync| !sync.is_zero());
     let mut others: Vec<Duration> = known_latencies.collect();
     others.sort_unstable();
@@ -91,8 +91,8 @@ pub fn is_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bo
 /// partitioned. By then the other nodes have elected new leaders.
 const PARTITION_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Number of consecutive checks that must detect silence. A node that was paused initially sees a
-/// long silence, because it has not yet read what its peers sent in the meantime.
+/// Number of consecutive checks that must detect silence. A node that has just resumed from a pause
+/// sees a long silence at first, because it has not yet read what its peers sent in the meantime.
 const PARTITION_CHECKS: u32 = 4;
 
 /// Detects whether this node is partitioned from its peers, based on what its replicas receive.
@@ -114,8 +114,8 @@ impl PartitionDetector {
         let mut silent_flags = silences
             .into_iter()
             .map(|silence| silence > PARTITION_ELECTION_TIMEOUTS * election_max);
-        // One replica in contact with a peer rules out a partition. A node without replicas has no
-        // evidence, and does not count as partitioned.
+        // A single replica in contact with a peer rules out a partition. A node without replicas
+        // has nothing to go on, and does not count as partitioned.
         self.silent_checks =
             if silent_flags.next() == Some(true) && silent_flags.all(|is_silent| is_silent) {
                 self.silent_checks.saturating_add(1)
@@ -159,9 +159,9 @@ impl ResponseTracker {
         now.duration_since(self.last_response) >= SHARD_SILENCE_MAX
     }
 
-    /// Returns the time at which `node` counts as silent if it sends no further response to a
-    /// request made at `sent_at`. A node that responds to other requests for the shard is merely
-    /// busy.
+    /// Returns the time at which `node` counts as silent if a request made at `sent_at` is still
+    /// pending. A node that responds to other requests for the shard is merely busy, so each
+    /// response extends this deadline.
     #[must_use]
     pub fn silent_at(&self, node: NodeId, sent_at: Instant) -> Instant {
         let silent_since = if self.responder == Some(node) {
@@ -227,7 +227,7 @@ mod tests {
             (500, vec![2, 3, 400], true),
         ] {
             let others = others_ms.iter().copied().map(Duration::from_millis);
-            let is_slow = is_slow(Duration::from_millis(sync_ms), others);
+            let is_slow = is_disk_slow(Duration::from_millis(sync_ms), others);
             assert_eq!(is_slow, expected, "{sync_ms} {others_ms:?}");
         }
     }
@@ -283,7 +283,7 @@ mod tests {
         let mut tracker = HealthTracker::default();
         assert!(
             !tracker.has_recovered(node(1), at(9_000)),
-            "no observations yet"
+            "a node without observations must not count as recovered"
         );
         for now_ms in [0, 1_000, 4_000] {
             tracker.record(node(1), true, at(now_ms));

@@ -21,7 +21,7 @@ pub const DEVICE_NAME_BYTES_MAX: usize = 64;
 /// Prefix of the accounts that nodes use to send canary messages.
 pub const CANARY_PREFIX: &str = "canary-";
 
-/// Prefix of group addresses. No account id has this prefix.
+/// Prefix of group addresses. Account ids never have this prefix.
 pub const GROUP_PREFIX: &str = "group.";
 
 /// Prefix of app user ids ([`app_ids`](crate::app_ids)).
@@ -35,8 +35,8 @@ pub const APP_GROUP_PREFIX: &str = "group.app.";
 pub enum InvalidId {
     /// Neither a phone number nor a service account name.
     #[error(
-        "a user must be a phone number like +4915112345678, or a name of at most 64 characters \
-         from a-z, 0-9, '.', '_', '-'"
+        "a user id must be a phone number like +4915112345678, or a name of at most 64 \
+         characters from a-z, 0-9, '.', '_', '-'"
     )]
     User,
     /// Empty, too long, or contains a NUL byte.
@@ -190,7 +190,7 @@ impl ShardId {
             "the shard count is validated at bootstrap"
         );
         let hash = xxh3_64(user.as_bytes());
-        // A single shard needs no bits, and shifting by 64 would overflow.
+        // With a single shard, no bits are needed, and shifting by 64 would overflow.
         match shards.trailing_zeros() {
             0 => Self(0),
             bits => Self((hash >> (64 - bits)) as u32),
@@ -321,16 +321,22 @@ mod tests {
     /// Golden values: a user's shard must never change by accident.
     #[test]
     fn shard_hash_is_stable() {
-        let shard =
-            |user: &str, shards| ShardId::of(&UserId::parse(user).expect("valid"), shards).0;
+        let shard = |user: &str, shards| {
+            ShardId::of(
+                &UserId::parse(user).expect("the user id should be valid"),
+                shards,
+            )
+            .0
+        };
         assert_eq!(shard("+4915112345678", 1), 0);
-        let of_32: Vec<u32> = ["+4915112345678", "+12025550100", "billing", "a"]
+        let shards_of_32: Vec<u32> = ["+4915112345678", "+12025550100", "billing", "a"]
             .iter()
             .map(|user| shard(user, 32))
             .collect();
-        let of_16: Vec<u32> = of_32.iter().map(|shard| shard / 2).collect();
+        assert_eq!(shards_of_32, [27, 10, 25, 28]);
+        let shards_of_16: Vec<u32> = shards_of_32.iter().map(|shard| shard / 2).collect();
         assert_eq!(
-            of_16,
+            shards_of_16,
             ["+4915112345678", "+12025550100", "billing", "a"].map(|user| shard(user, 16))
         );
     }

@@ -1,5 +1,5 @@
 //! Base crate of the server: identifiers, settings, metrics, logging, authentication and rate
-//! limits. Depends on no other server crate.
+//! limits. Does not depend on any other server crate.
 
 pub mod admission_policy;
 pub mod app_ids;

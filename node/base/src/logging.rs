@@ -3,8 +3,8 @@
 //! Levels: error requires operator action, warn means degraded, info covers lifecycle events, and
 //! debug covers traffic. No event at any level may contain a message body, key, token or phone
 //! number. That rules out user ids, and also message ids, which clients choose. Log the shard,
-//! node, replica, device number or link instead. Types that hold a secret have no `Display` and a
-//! redacted `Debug`.
+//! node, replica, device number or link instead. Types that hold a secret have a redacted `Debug`
+//! and do not implement `Display`.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ impl Throttle {
     /// Minimum interval between log lines.
     pub const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// Creates a throttle with no recorded events.
+    /// Creates a throttle that has not recorded any events.
     #[must_use]
     pub const fn new() -> Self {
         Self(Mutex::new(ThrottleState {
@@ -91,8 +91,8 @@ impl Throttle {
         self.take_due()
     }
 
-    /// Like [`Self::record`], but without recording an event, so that trailing events are also
-    /// logged.
+    /// Like [`Self::record`], but does not record an event. Used to log the events that are still
+    /// pending at the end of a burst.
     pub fn take_due(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let is_too_soon = state
@@ -119,11 +119,11 @@ where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(EnvFilter::try_new(&log.filter)?);
-    let filtered = Registry::default().with(filter);
-    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
+    let registry = Registry::default().with(filter);
+    let fmt_layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let subscriber: Subscriber = match log.format {
-        LogFormat::Text => Box::new(filtered.with(lines.with_ansi(false))),
-        LogFormat::Json => Box::new(filtered.with(lines.json().flatten_event(true))),
+        LogFormat::Text => Box::new(registry.with(fmt_layer.with_ansi(false))),
+        LogFormat::Json => Box::new(registry.with(fmt_layer.json().flatten_event(true))),
     };
     Ok((subscriber, Filter(handle)))
 }
@@ -155,13 +155,14 @@ mod tests {
             filter: filter.to_owned(),
             format,
         };
-        let (subscriber, _) = build_subscriber(&log, move || writer.clone()).expect("a filter");
+        let (subscriber, _) =
+            build_subscriber(&log, move || writer.clone()).expect("the filter should be valid");
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(shard = 3, "leader elected");
             tracing::debug!("traffic");
         });
         let bytes = buffer.0.lock().clone();
-        String::from_utf8(bytes).expect("text")
+        String::from_utf8(bytes).expect("the output should be UTF-8")
     }
 
     #[test]
@@ -171,8 +172,8 @@ mod tests {
             text.contains("leader elected") && text.contains("shard=3"),
             "{text}"
         );
-        let json: serde_json::Value =
-            serde_json::from_str(&capture_logs("info", LogFormat::Json)).expect("one object");
+        let json: serde_json::Value = serde_json::from_str(&capture_logs("info", LogFormat::Json))
+            .expect("the output should be a single JSON object");
         assert_eq!(json["message"], "leader elected");
         assert_eq!(json["shard"], 3);
     }

@@ -13,8 +13,8 @@ use roost_proto::peer::{Charge, ChargeResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// A limit shared by several holders, and its current usage. No holder may use more than the amount
-/// that remains free, so there is always capacity for another holder.
+/// A limit shared by several holders, and its current usage. A holder may not use more than the
+/// amount that remains free, so there is always capacity for another holder.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare {
     /// Maximum total usage of all holders.
@@ -96,10 +96,10 @@ where
         self.0.max(now) - now
     }
 
-    /// Returns the time until `cost` fits within `burst`. A cost above `burst` requires a fully
-    /// refilled budget.
+    /// Returns the time to wait until `cost` fits within `burst`. A cost above `burst` requires a
+    /// fully refilled budget.
     #[must_use]
-    pub fn wait(self, now: T, cost: Duration, burst: Duration) -> Duration {
+    pub fn wait_time(self, now: T, cost: Duration, burst: Duration) -> Duration {
         (self.outstanding(now) + cost.min(burst)).saturating_sub(burst)
     }
 
@@ -111,9 +111,9 @@ where
     /// Charges `cost` if it fits within `burst`.
     ///
     /// # Errors
-    /// If the cost does not fit, charges nothing and returns the time to wait until it fits.
+    /// If the cost does not fit, returns the time to wait until it does, without charging anything.
     pub fn try_charge(&mut self, now: T, cost: Duration, burst: Duration) -> Result<(), Duration> {
-        match self.wait(now, cost, burst) {
+        match self.wait_time(now, cost, burst) {
             Duration::ZERO => {
                 self.charge(now, cost);
                 Ok(())
@@ -128,13 +128,13 @@ where
     }
 
     /// Raises the outstanding cost to at least `outstanding`.
-    pub fn raise(&mut self, now: T, outstanding: Duration) {
+    pub fn raise_outstanding(&mut self, now: T, outstanding: Duration) {
         self.0 = self.0.max(now + outstanding);
     }
 }
 
 /// Removes unneeded values if the map is about to grow. Reserves space for twice the remaining
-/// entries, so calling it before each insertion takes amortized constant time.
+/// entries, so calling this function before each insertion takes amortized constant time.
 pub fn prune<K: Eq + Hash, V>(map: &mut HashMap<K, V>, is_needed: impl Fn(&V) -> bool) {
     if map.len() == map.capacity() {
         map.retain(|_, value| is_needed(value));
@@ -171,7 +171,7 @@ impl KeyedRateLimiter<(u64, u32)> {
                 Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
                 Mode::Force => {
                     gcra.charge(now, cost);
-                    gcra.wait(now, Duration::ZERO, burst)
+                    gcra.wait_time(now, Duration::ZERO, burst)
                 }
                 Mode::Refund => {
                     gcra.refund(now, cost);
@@ -212,7 +212,7 @@ impl<const PERMITS: usize> KeyedSemaphore<PERMITS> {
 #[derive(Debug)]
 pub struct ByteThrottle {
     bytes_per_second: AtomicU64,
-    /// Callers queue on this lock. There is no burst, so idle time earns no credit.
+    /// Callers queue on this lock. Bursts are not allowed, so idle time does not earn credit.
     gcra: tokio::sync::Mutex<Gcra>,
 }
 
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_time_earns_no_credit() {
+    async fn idle_time_does_not_earn_credit() {
         let throttle = ByteThrottle::new(1_000);
         throttle.wait(1_000).await;
         tokio::time::sleep(Duration::from_secs(60)).await;

@@ -195,7 +195,7 @@ mod tests {
         queue.wait_until_written(TEST_TIMEOUT);
         assert_eq!(queue.pending_lines(), 0);
         drop(queue);
-        let bytes = reader_thread.join().expect("the reader does not panic")?;
+        let bytes = reader_thread.join().expect("the reader thread panicked")?;
         assert!(bytes.ends_with(b"last"));
         assert_eq!((bytes.len() / LINE.len()) as u64 + dropped_count, LINES);
         Ok(())

@@ -50,11 +50,11 @@ pub fn supports_level(level: u32) -> bool {
 /// Returns a message for the operator if the active level is outside that range.
 pub fn check_active_level(active: u32, min: u32, max: u32) -> Result<(), String> {
     let advice = match active {
-        0 if min > 0 => {
-            "its data predates the first release, so start with an empty data directory"
-        }
+        0 if min > 0 => "its data predates the first release; start with an empty data directory",
         _ if active > max => "an upgrade has been finished, so run the newer version",
-        _ if active < min => "upgrade one version at a time, and finish each upgrade",
+        _ if active < min => {
+            "upgrade one version at a time, and finish each upgrade before starting the next"
+        }
         _ => return Ok(()),
     };
     Err(format!(
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(check_levels(FEATURE_LEVEL, FEATURE_LEVEL + 1), Ok(()));
         assert_eq!(check_levels(0, FEATURE_LEVEL_MIN), Ok(()));
         for (min, max) in [(FEATURE_LEVEL + 1, FEATURE_LEVEL + 2), (0, 0)] {
-            let error = check_levels(min, max).expect_err("the ranges are disjoint");
+            let error = check_levels(min, max).expect_err("disjoint ranges should be rejected");
             assert!(error.contains(&format!("{min} to {max}")), "{error}");
         }
     }

@@ -39,7 +39,7 @@ enum Action {
     },
     /// List all accounts with their devices and queue sizes.
     List {
-        /// Also show each account's identifier in admin.log.
+        /// Also show the identifier under which each account appears in admin.log.
         #[arg(long)]
         log_names: bool,
         #[command(flatten)]
@@ -63,8 +63,8 @@ enum Action {
     Resume(AccountArgs),
     /// Remove an account's registration lock, for an owner who has forgotten the code.
     Unlock(AccountArgs),
-    /// Print all data stored about an account, one JSON object per line with the fields kind and
-    /// row. Secrets are omitted.
+    /// Print all data stored about an account, as one JSON object per line with the fields `kind`
+    /// and `row`. Secrets are omitted.
     Export(AccountArgs),
     #[command(flatten)]
     Service(service_account::Action),
@@ -93,8 +93,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             device,
             admin,
         } => remove(user.as_str(), device.as_deref(), &admin, server).await,
-        Action::Suspend(args) => suspend(&args, true, server).await,
-        Action::Resume(args) => suspend(&args, false, server).await,
+        Action::Suspend(args) => set_suspended(&args, true, server).await,
+        Action::Resume(args) => set_suspended(&args, false, server).await,
         Action::Unlock(args) => unlock(&args, server).await,
         Action::Export(args) => export(&args, server).await,
         Action::Service(action) => service_account::run(action, server).await,
@@ -185,7 +185,8 @@ async fn remove(
         Some(device) => admin.remove_device(user, device).await,
         None => admin.remove_account(user).await,
     };
-    // The credentials may belong to another cluster and hold the only key to a device there.
+    // Keep the local credentials: they may belong to another cluster and hold the only key to a
+    // device there.
     if let Err(AdminError::Rejected(rejection)) = &result
         && rejection.code == Code::NotFound
         && !Credentials::list_devices(&dir, user)?.is_empty()
@@ -210,7 +211,7 @@ async fn remove(
     Ok(Exit::Done)
 }
 
-async fn suspend(
+async fn set_suspended(
     args: &AccountArgs,
     suspended: bool,
     server: &ServerArgs,
@@ -228,7 +229,7 @@ async fn suspend(
 async fn unlock(args: &AccountArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let user = args.user.as_str();
     args.admin.admin(server)?.unlock_account(user).await?;
-    writeln!(std::io::stdout(), "{user} has no registration lock")?;
+    writeln!(std::io::stdout(), "unlocked {user}")?;
     Ok(Exit::Done)
 }
 

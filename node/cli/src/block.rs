@@ -14,7 +14,7 @@ at one tick. Without USER, lists the blocked users, one per line.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Identity,
+    identity: Identity,
     /// The user to block.
     #[arg(value_name = "USER", value_parser = parse_user)]
     user: Option<UserId>,
@@ -24,14 +24,14 @@ pub(crate) struct Args {
 pub(crate) struct UnblockArgs {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Identity,
+    identity: Identity,
     /// The user to unblock. Messages dropped while they were blocked are not recovered.
     #[arg(value_name = "USER", value_parser = parse_user)]
     user: UserId,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.account_client(&args.by)?;
+    let account = server.account_client(&args.identity)?;
     let mut out = std::io::stdout();
     if let Some(user) = args.user {
         account.set_blocked(user.as_str(), true).await?;
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 pub(crate) async fn unblock(args: UnblockArgs, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.account_client(&args.by)?;
+    let account = server.account_client(&args.identity)?;
     account.set_blocked(args.user.as_str(), false).await?;
     writeln!(std::io::stdout(), "unblocked {}", args.user)?;
     Ok(Exit::Done)

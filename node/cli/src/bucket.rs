@@ -12,7 +12,7 @@ use roost_messaging::media::{Bucket, Usage};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::format_time;
+use crate::message_output::{format_count, format_time};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -23,11 +23,11 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List the clusters that have files in a bucket.
-    List(Target),
+    List(BucketArgs),
     /// Delete the files of a cluster that has been stopped for at least three hours.
     Delete {
         #[command(flatten)]
-        target: Target,
+        target: BucketArgs,
         /// Full id of the stopped cluster, as shown by `roost bucket list`.
         #[arg(long, value_name = "ID")]
         cluster: String,
@@ -38,7 +38,7 @@ enum Action {
 }
 
 #[derive(Debug, clap::Args)]
-struct Target {
+struct BucketArgs {
     /// The value of media.bucket, such as s3://bucket/files. S3 credentials are read from
     /// AWS_ACCESS_KEY_ID and the other AWS environment variables.
     #[arg(value_name = "URL")]
@@ -72,7 +72,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             writeln!(stdout(), "{id}{suffix}: {}", format_usage(usage))?;
         }
         if clusters.is_empty() {
-            eprintln!("no cluster has files at {}", target.url);
+            eprintln!("no files found at {}", target.url);
         }
         return Ok(Exit::Done);
     };
@@ -108,7 +108,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 fn format_usage(usage: &Usage) -> String {
-    let text = format!("{} files ({:.1} MB)", usage.files, usage.bytes as f64 / 1e6);
+    let text = format!(
+        "{} ({:.1} MB)",
+        format_count(usage.files, "file"),
+        usage.bytes as f64 / 1e6
+    );
     match usage.heartbeat_ms {
         0 => text,
         seen_ms => format!("{text}, last seen running at {}", format_time(seen_ms)),

@@ -23,7 +23,7 @@ use crate::{message_output, stdin};
 /// Maximum number of sent lines whose delivery status is tracked. Any further lines show only the
 /// first tick (accepted).
 const TRACKED_MESSAGES_MAX: usize = 256;
-/// Timeout for outstanding responses and read marks on exit.
+/// Maximum time to wait on exit for outstanding responses and read marks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 Type a line and press Enter. Exit with /quit, Ctrl-C or end of input. Ticks: ✓ accepted, ✓✓
 delivered, ✓✓ read. Every displayed message, from any sender, is acknowledged and marked as
 read. Contacts who may see your presence see you as online. On exit, waits a few seconds for
-pending acknowledgements, read marks and lines without a tick, and exits with 4 or 69 if any
+pending acknowledgments, read marks and lines without a tick, and exits with 4 or 69 if any
 remain.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
@@ -47,7 +47,7 @@ type StatusUpdate = (usize, Result<SendResult, Error>);
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let mut stop = ShutdownSignal::listen()?;
-    let options = server.client(&args.user)?;
+    let options = server.client_options(&args.user)?;
     let client = Client::connect(options.attach(AttachOptions::default()).watch())?;
     let (mut entries, mut events) = (client.entries(), client.events());
     let mut ephemeral_events = client.ephemeral_events();
@@ -58,8 +58,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     client.set_presence(online).await?;
     let mut lines = stdin::lines();
     let (mut responses, mut status_updates) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let mut reads = FuturesUnordered::new();
-    let (mut number, mut unsent) = (0, 0);
+    let mut read_marks = FuturesUnordered::new();
+    let (mut line_number, mut unsent) = (0, 0);
     print_line(&format!("Chatting with {}. Type /quit to exit.", args.peer))?;
     loop {
         tokio::select! {
@@ -70,8 +70,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                     if body.is_empty() {
                         continue;
                     }
-                    number += 1;
-                    let send = client.send(args.peer.as_str(), body, SendOptions::default().kind(Kind::Text));
+                    line_number += 1;
+                    let options = SendOptions::default().kind(Kind::Text);
+                    let send = client.send(args.peer.as_str(), body, options);
                     let handle = tokio::select! {
                         handle = send => handle?,
                         // `send` blocks while too many lines are pending, possibly for a long time.
@@ -80,11 +81,14 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                             break;
                         }
                     };
-                    print_line(&format!("  #{number}"))?;
-                    responses.push(await_response(number, handle));
+                    print_line(&format!("  #{line_number}"))?;
+                    responses.push(await_response(line_number, handle));
                 }
                 Some(Ok(Line::TooLong)) => print_line("  this line is too long and was not sent")?,
-                Some(Err(error)) => return Err(Failure::internal(format!("cannot read standard input: {error}"))),
+                Some(Err(error)) => {
+                    let message = format!("failed to read standard input: {error}");
+                    return Err(Failure::internal(message));
+                }
                 None => break,
             },
             Some(incoming) = entries.next() => {
@@ -93,7 +97,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 }
                 client.ack(incoming.cursor());
                 if let Incoming::Delivery(delivery) = incoming {
-                    reads.push(client.mark_read(MessageSource::from(&delivery.envelope), delivery.cursor()));
+                    let source = MessageSource::from(&delivery.envelope);
+                    read_marks.push(client.mark_read(source, delivery.cursor()));
                 }
             }
             Some(ephemeral) = ephemeral_events.next() => {
@@ -102,35 +107,41 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 }
             }
             Some(update) = responses.next(), if !responses.is_empty() => {
-                if let Some((number, response, status)) = print_status(update)?
+                if let Some((line_number, response, status)) = print_status(update)?
                     && status_updates.len() < TRACKED_MESSAGES_MAX
                 {
-                    status_updates.push(self::await_status(&client, number, response, status));
+                    status_updates.push(self::await_status(&client, line_number, response, status));
                 }
             }
             Some(update) = status_updates.next(), if !status_updates.is_empty() => {
-                if let Some((number, response, status)) = print_status(update)? {
-                    status_updates.push(self::await_status(&client, number, response, status));
+                if let Some((line_number, response, status)) = print_status(update)? {
+                    status_updates.push(self::await_status(&client, line_number, response, status));
                 }
             }
             // Ignore rejected read marks: the only effect is that the peer gets no read receipt.
-            Some(_) = reads.next(), if !reads.is_empty() => {}
+            Some(_) = read_marks.next(), if !read_marks.is_empty() => {}
             Some(Ok(event)) = events.next() => print_event(&event)?,
             error = client.ended() => return Err(error.into()),
         }
     }
     drop(status_updates);
-    let flush_result = timeout(FLUSH_TIMEOUT, flush(&client, &mut responses, &mut reads)).await;
-    let (pending, unread) = (responses.len() + unsent, reads.len());
+    let flush_result = timeout(
+        FLUSH_TIMEOUT,
+        flush(&client, &mut responses, &mut read_marks),
+    )
+    .await;
+    let (pending, unread) = (responses.len() + unsent, read_marks.len());
     let connection_state = client.connection_state();
-    drop(reads);
+    drop(read_marks);
     client.close().await;
     flush_result.unwrap_or(Ok(()))?;
     let message = match (pending, unread) {
         (0, 0) => return Ok(Exit::Done),
-        (0, unread) => format!("{unread} messages were shown, but may not be marked as read"),
+        (0, unread) => {
+            format!("{unread} messages were displayed but may not have been marked as read")
+        }
         (pending, _) => {
-            format!("no response for {pending} of {number} lines; they may not have been sent")
+            format!("no response for {pending} of {line_number} lines; they may not have been sent")
         }
     };
     Err(Failure::timed_out(&message, connection_state.as_ref()))
@@ -144,50 +155,51 @@ fn print_event(event: &Event) -> std::io::Result<()> {
     }
 }
 
-/// Prints the outstanding first ticks and waits until all displayed messages are marked as read.
+/// Waits for the outstanding responses and prints their status, and waits until all displayed
+/// messages are marked as read.
 async fn flush(
     client: &Client,
     responses: &mut FuturesUnordered<impl Future<Output = StatusUpdate>>,
-    reads: &mut FuturesUnordered<impl Future>,
+    read_marks: &mut FuturesUnordered<impl Future>,
 ) -> Result<(), Failure> {
-    while !(responses.is_empty() && reads.is_empty()) {
+    while !(responses.is_empty() && read_marks.is_empty()) {
         tokio::select! {
             biased;
             error = client.ended() => return Err(error.into()),
             Some(update) = responses.next(), if !responses.is_empty() => {
                 print_status(update)?;
             }
-            Some(_) = reads.next(), if !reads.is_empty() => {}
+            Some(_) = read_marks.next(), if !read_marks.is_empty() => {}
         }
     }
     Ok(())
 }
 
-async fn await_response(number: usize, handle: SendHandle) -> StatusUpdate {
-    (number, handle.await)
+async fn await_response(line_number: usize, handle: SendHandle) -> StatusUpdate {
+    (line_number, handle.await)
 }
 
 async fn await_status(
     client: &Client,
-    number: usize,
+    line_number: usize,
     response: SendResult,
     status: Status,
 ) -> StatusUpdate {
-    (number, client.wait_status(&response, status).await)
+    (line_number, client.wait_status(&response, status).await)
 }
 
 /// Prints a delivery status and returns the next status to wait for.
 fn print_status(
-    (number, result): StatusUpdate,
+    (line_number, result): StatusUpdate,
 ) -> std::io::Result<Option<(usize, SendResult, Status)>> {
     let response = match result {
         Ok(response) => response,
         Err(error) => {
-            print_line(&format!("  #{number} ? {error}"))?;
+            print_line(&format!("  #{line_number} ? {error}"))?;
             return Ok(None);
         }
     };
-    let (mark, next) = match response.status {
+    let (mark, next_status) = match response.status {
         Status::Accepted => ("✓".to_owned(), Some(Status::Delivered)),
         Status::Delivered => ("✓✓".to_owned(), Some(Status::Read)),
         Status::Read => ("✓✓ read".to_owned(), None),
@@ -197,8 +209,8 @@ fn print_status(
             (format!("rejected: {}", reason.unwrap_or_default()), None)
         }
     };
-    print_line(&format!("  #{number} {mark}"))?;
-    Ok(next.map(|status| (number, response, status)))
+    print_line(&format!("  #{line_number} {mark}"))?;
+    Ok(next_status.map(|status| (line_number, response, status)))
 }
 
 /// Formats an incoming entry. Returns `None` for the user's own messages that are already displayed

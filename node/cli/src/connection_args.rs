@@ -25,8 +25,8 @@ const DEV_CERTIFICATE: &str = ".roost/tls.crt";
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ServerArgs {
     /// Comma-separated list of servers, as host:port [default: 127.0.0.1:7401, 7402 and 7403, the
-    /// ports of `roost dev`]. Admin commands use the nodes' admin ports instead [default: those
-    /// listed next to the admin token] and ignore ROOST_SERVER.
+    /// ports of `roost dev`]. Admin commands use the nodes' admin ports instead [default: the
+    /// addresses saved next to the admin token file] and ignore ROOST_SERVER.
     #[arg(
         long,
         global = true,
@@ -66,7 +66,7 @@ impl ServerArgs {
         let Some(ca) = ca.filter(|file| !all_local || !is_missing(file)) else {
             return (servers, Trust::System);
         };
-        // An address without a scheme would be unencrypted.
+        // An address without a scheme would connect without TLS.
         for server in servers.iter_mut().filter(|server| !server.contains("://")) {
             server.insert_str(0, "https://");
         }
@@ -87,8 +87,8 @@ impl ServerArgs {
             })
     }
 
-    /// Formats these options as given, for use in a suggested command. Starts with a space unless
-    /// empty.
+    /// Formats these options as command-line flags, for use in a suggested command. The result
+    /// starts with a space unless it is empty.
     pub(crate) fn format_flags(&self) -> String {
         let mut text = String::new();
         if !self.server.is_empty() {
@@ -119,7 +119,7 @@ impl ServerArgs {
     }
 
     /// Returns the options for a send-only client that logs in as `identity`.
-    pub(crate) fn client(&self, identity: &Identity) -> Result<Options, Failure> {
+    pub(crate) fn client_options(&self, identity: &Identity) -> Result<Options, Failure> {
         let credentials = self.load_credentials(identity)?;
         let (servers, trust) = self.servers();
         Ok(Options {
@@ -155,8 +155,8 @@ impl AdminArgs {
         self.admin_token.with_file_name(SECRET_FILE)
     }
 
-    /// Returns an admin client for `--server`, `ROOST_ADMIN_SERVER`, or the servers listed next to
-    /// the token.
+    /// Returns an admin client for the servers in `--server`, in `ROOST_ADMIN_SERVER`, or in the
+    /// server list next to the token file.
     pub(crate) fn admin(&self, server: &ServerArgs) -> Result<Admin, Failure> {
         let file = &self.admin_token;
         let token = fs::read_to_string(file).map_err(|error| {
@@ -199,7 +199,7 @@ pub(crate) struct Identity {
 pub(crate) struct IdentityArgs {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    pub(crate) who: Identity,
+    pub(crate) identity: Identity,
 }
 
 impl std::str::FromStr for Identity {
@@ -218,9 +218,9 @@ impl std::str::FromStr for Identity {
     }
 }
 
-/// Parses a service account name, an app's `user:ID` or `group:ID`, or a phone number with country
-/// code. Spaces, parentheses and dashes in a number are ignored, as is the zero in "+49 (0)151
-/// ...". The server parses numbers the same way.
+/// Parses a service account name, an app's `user:APP_USER_ID` or `group:APP_USER_ID`, or a phone
+/// number with country code. Spaces, parentheses and dashes in a number are ignored, as is the zero
+/// in "+49 (0)151 ...". The server parses numbers the same way.
 pub(crate) fn parse_user(text: &str) -> Result<UserId, String> {
     let text = text.trim();
     if text.contains(':') {

@@ -25,35 +25,35 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List your contacts and pending requests to see when you are online.
+    /// List your contacts, and any pending requests to see when you are online.
     List {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
     },
     /// Show which phone numbers have an account on this cluster.
     Find {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// Phone numbers with country codes. If omitted, they are read from standard input, one per
         /// line.
         #[arg(value_name = "PHONE")]
         phones: Vec<String>,
     },
-    /// Add or rename a contact, and request to see when they are online.
+    /// Add or rename a contact, and request permission to see when they are online.
     Add {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The user to add.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
-        /// Your name for the contact.
+        /// The name to show for this contact.
         #[arg(long, value_name = "NAME", default_value = "")]
         name: String,
     },
     /// Allow a user to see when you are online.
     Allow {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The user to allow.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
@@ -61,7 +61,7 @@ enum Action {
     /// Prevent a user from seeing when you are online.
     Deny {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The user to deny.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
@@ -69,7 +69,7 @@ enum Action {
     /// Remove a contact. Neither of you will see when the other is online.
     Remove {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The contact to remove.
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         user: UserId,
@@ -77,12 +77,19 @@ enum Action {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "If no changes are specified, shows the profile of PHONE, or your own.")]
+#[command(
+    after_help = "Without any options that change the profile, shows the profile of PHONE, or your \
+         own if PHONE is omitted."
+)]
 pub(crate) struct ProfileArgs {
     #[command(flatten)]
-    by: IdentityArgs,
+    caller: IdentityArgs,
     /// The user whose profile to show.
-    #[arg(value_name = "PHONE", value_parser = parse_user, conflicts_with_all = ["name", "avatar", "contacts_only", "unlisted"])]
+    #[arg(
+        value_name = "PHONE",
+        value_parser = parse_user,
+        conflicts_with_all = ["name", "avatar", "contacts_only", "unlisted"]
+    )]
     user: Option<UserId>,
     /// Set the name that other users see.
     #[arg(long, value_name = "NAME")]
@@ -101,26 +108,26 @@ pub(crate) struct ProfileArgs {
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
     match args.action {
-        Action::List { by } => {
-            let account = server.account_client(&by.who)?;
+        Action::List { caller } => {
+            let account = server.account_client(&caller.identity)?;
             for contact in account.list_contacts().await? {
                 writeln!(out, "{}", format_contact(&contact))?;
             }
         }
-        Action::Find { by, mut phones } => {
+        Action::Find { caller, mut phones } => {
             if phones.is_empty() {
                 let lines = std::io::stdin().lines();
                 phones = lines.collect::<Result<_, _>>()?;
             }
-            let account = server.account_client(&by.who)?;
+            let account = server.account_client(&caller.identity)?;
             for phones in phones.chunks(LOOKUP_BATCH_SIZE) {
                 for found_contact in account.find_contacts(phones.to_vec()).await? {
                     writeln!(out, "{}", found_contact.user)?;
                 }
             }
         }
-        Action::Add { by, user, name } => {
-            let account = server.account_client(&by.who)?;
+        Action::Add { caller, user, name } => {
+            let account = server.account_client(&caller.identity)?;
             let contact = SetContactRequest {
                 user: user.to_string(),
                 name,
@@ -131,20 +138,20 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             account.subscribe(user.as_str(), request).await?;
             writeln!(out, "added {user}")?;
         }
-        Action::Allow { by, user } => {
-            let account = server.account_client(&by.who)?;
+        Action::Allow { caller, user } => {
+            let account = server.account_client(&caller.identity)?;
             let allow = Subscription::Subscribed;
             account.subscribe(user.as_str(), allow).await?;
             writeln!(out, "{user} can see when you are online")?;
         }
-        Action::Deny { by, user } => {
-            let account = server.account_client(&by.who)?;
+        Action::Deny { caller, user } => {
+            let account = server.account_client(&caller.identity)?;
             let deny = Subscription::Unsubscribed;
             account.subscribe(user.as_str(), deny).await?;
             writeln!(out, "{user} cannot see when you are online")?;
         }
-        Action::Remove { by, user } => {
-            let account = server.account_client(&by.who)?;
+        Action::Remove { caller, user } => {
+            let account = server.account_client(&caller.identity)?;
             let contact = SetContactRequest {
                 user: user.to_string(),
                 removed: true,
@@ -160,12 +167,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 /// Formats a contact as one line: user id, name, and presence subscription in each direction.
 fn format_contact(contact: &Contact) -> String {
     let outgoing = match (contact.is_subscribed, contact.is_pending_out) {
-        (true, _) => "you see when they are online",
+        (true, _) => "you can see when they are online",
         (false, true) => "request sent",
         (false, false) => "-",
     };
     let incoming = match (contact.is_subscriber, contact.is_pending_in) {
-        (true, _) => "sees when you are online",
+        (true, _) => "can see when you are online",
         (false, true) => "wants to see when you are online",
         (false, false) => "-",
     };
@@ -179,7 +186,7 @@ fn format_contact(contact: &Contact) -> String {
 /// Formats a profile as one line: name, avatar size, and last-seen time if visible.
 fn format_profile(profile: &Profile) -> String {
     let (name, bytes) = (sanitize(&profile.name), profile.avatar.len());
-    let line = format!("{name}\t{bytes} bytes of avatar");
+    let line = format!("{name}\tavatar: {bytes} bytes");
     if profile.last_seen_ms == 0 {
         return line;
     }
@@ -191,7 +198,7 @@ fn format_profile(profile: &Profile) -> String {
 /// Reads an avatar image and detects its MIME type.
 pub(crate) fn read_avatar(file: &Path) -> Result<(bytes::Bytes, String), Failure> {
     let image = std::fs::read(file)
-        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;
+        .map_err(|error| Failure::usage(format!("failed to read {}: {error}", file.display())))?;
     let mime_type = match &image[..] {
         [0x89, b'P', b'N', b'G', ..] => "image/png",
         [0xff, 0xd8, ..] => "image/jpeg",
@@ -201,8 +208,8 @@ pub(crate) fn read_avatar(file: &Path) -> Result<(bytes::Bytes, String), Failure
 }
 
 pub(crate) async fn profile(args: ProfileArgs, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.account_client(&args.by.who)?;
-    let target = args.user.as_ref().unwrap_or(&args.by.who.user);
+    let account = server.account_client(&args.caller.identity)?;
+    let target = args.user.as_ref().unwrap_or(&args.caller.identity.user);
     let mut profile = account.profile(target.as_str()).await?;
     let is_query = args.name.is_none() && args.avatar.is_none();
     if is_query && args.contacts_only.is_none() && args.unlisted.is_none() {

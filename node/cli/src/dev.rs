@@ -38,9 +38,12 @@ const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of nodes [default: 3, or the same as the previous run]. If increased, the new nodes
-    /// join the cluster.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX)))]
+    /// Number of nodes [default: 3, or the same as in the previous run]. If you increase it, the
+    /// new nodes join the existing cluster.
+    #[arg(
+        long,
+        value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX))
+    )]
     nodes: Option<u16>,
     /// Number of shards, a power of two; fixed when the data directory is created [default: 16].
     #[arg(long, value_parser = parse_shards)]
@@ -67,7 +70,7 @@ pub(crate) struct Args {
     /// `cargo xtask web`].
     #[arg(long, value_name = "DIR")]
     web: Option<PathBuf>,
-    /// Let your app's users log in with tokens: the URL or path of its JSON Web Key Set.
+    /// URL or path of your app's JSON Web Key Set, so that its users can log in with tokens.
     #[arg(long, value_name = "URL_OR_FILE")]
     app_jwks: Option<String>,
     /// Allow web pages from this origin to connect, such as http://127.0.0.1:8080. May be repeated.
@@ -102,7 +105,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     }
     let manifest = load_or_create_manifest(dir, args.nodes, args.shards)?;
     let binary = std::env::current_exe()
-        .map_err(|error| Failure::internal(format!("cannot find this executable: {error}")))?;
+        .map_err(|error| Failure::internal(format!("failed to locate this executable: {error}")))?;
     let mut config = Config::new(binary, dir)
         .nodes(manifest.nodes)
         .shards(manifest.shards)
@@ -144,8 +147,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
             .map(|node| node.admin_token_file())
             .collect();
         tokio::select! {
-            copied = sync_admin_token(&tokens, dir) => copied?,
-            supervised = supervise(&args, &mut cluster, &mut stop) => supervised?,
+            sync_result = sync_admin_token(&tokens, dir) => sync_result?,
+            supervise_result = supervise(&args, &mut cluster, &mut stop) => supervise_result?,
             () = print_notifications(sms_sink) => {}
         }
     }
@@ -180,7 +183,7 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
 
 /// Prints the SMS and push notifications that the nodes send to phones. Never returns.
 async fn print_notifications(mut sms_sink: SmsSink) {
-    // Write asynchronously, so that a stalled terminal delays neither respawns nor Ctrl-C.
+    // Write asynchronously, so that a stalled terminal does not delay respawns or Ctrl-C.
     let mut out = tokio::io::stdout();
     loop {
         let line = match sms_sink.next_event().await {
@@ -192,7 +195,7 @@ async fn print_notifications(mut sms_sink: SmsSink) {
                     "a message"
                 };
                 format!(
-                    "push notification to {} of {} for {reason}",
+                    "push notification to {} (user {}) for {reason}",
                     notification.token, notification.user
                 )
             }
@@ -210,15 +213,15 @@ async fn supervise(
     stop: &mut ShutdownSignal,
 ) -> Result<(), Failure> {
     loop {
-        let (k, status) = tokio::select! {
+        let (node_number, status) = tokio::select! {
             () = stop.wait() => return Ok(()),
             exit = cluster.next_exit() => exit?,
         };
-        report_exit(args, cluster, k, status);
+        report_exit(args, cluster, node_number, status);
         if args.respawn {
             tokio::select! {
                 () = stop.wait() => return Ok(()),
-                () = respawn(cluster, k) => {}
+                () = respawn(cluster, node_number) => {}
             }
         } else if !any_running(cluster) {
             return Err(Failure::internal(
@@ -229,30 +232,32 @@ async fn supervise(
 }
 
 /// Restarts the node, retrying until it succeeds.
-async fn respawn(cluster: &mut Cluster, k: u16) {
+async fn respawn(cluster: &mut Cluster, node_number: u16) {
     loop {
         tokio::time::sleep(RESPAWN_DELAY).await;
-        match cluster.node_mut(k).start() {
-            Ok(()) => return stderr::write_line(&format!("node-{k} was restarted")),
-            Err(error) => stderr::write_line(&format!("failed to restart node-{k}: {error}")),
+        match cluster.node_mut(node_number).start() {
+            Ok(()) => return stderr::write_line(&format!("node-{node_number} was restarted")),
+            Err(error) => {
+                stderr::write_line(&format!("failed to restart node-{node_number}: {error}"))
+            }
         }
     }
 }
 
 fn any_running(cluster: &mut Cluster) -> bool {
     let count = cluster.nodes().len() as u16;
-    (1..=count).any(|k| cluster.node_mut(k).is_running())
+    (1..=count).any(|node_number| cluster.node_mut(node_number).is_running())
 }
 
-fn report_exit(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
-    let log = cluster.node(k).log_file();
+fn report_exit(args: &Args, cluster: &Cluster, node_number: u16, status: ExitStatus) {
+    let log = cluster.node(node_number).log_file();
     let restart_note = if args.respawn {
         "it will be restarted"
     } else {
         "it will not be restarted (see --respawn)"
     };
     stderr::write_line(&format!(
-        "node-{k} has ended ({status}); {restart_note}; its log is {}",
+        "node-{node_number} exited ({status}); {restart_note}; see {}",
         log.display()
     ));
 }
@@ -295,13 +300,13 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
     };
     if args.web.is_some() || Web::default().directory().is_some() {
         // Browsers keep separate storage for each origin.
-        let pages = cluster.nodes().iter().take(2).map(|node| node.web_url());
-        let pages: Vec<String> = pages.collect();
-        let pages = pages.join(" and ");
+        let web_urls = cluster.nodes().iter().take(2).map(|node| node.web_url());
+        let web_urls: Vec<String> = web_urls.collect();
+        let web_urls = web_urls.join(" and ");
         writeln!(
             out,
-            "\nThe web app is at {pages} (PINs are printed here). You can sign in as a different \
-             user at each address in the same browser."
+            "\nThe web app is at {web_urls} (PINs are printed here). You can sign in as a \
+             different user at each address in the same browser."
         )?;
     }
     writeln!(
@@ -365,17 +370,17 @@ fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
         .into_iter()
         .partition(|path| path.ends_with(MANIFEST_FILE));
     for path in rest.into_iter().chain(manifests) {
-        let removed = if path.is_dir() {
+        let result = if path.is_dir() {
             fs::remove_dir_all(path)
         } else {
             fs::remove_file(path)
         };
-        removed.map_err(file_error(path))?;
+        result.map_err(file_error(path))?;
     }
     Ok(())
 }
 
-/// Loads the manifest, or creates it in an empty directory. The node count may grow; any other
+/// Loads the manifest, or creates it if it does not exist. The node count may grow; any other
 /// change is rejected.
 fn load_or_create_manifest(
     dir: &Path,
@@ -420,7 +425,7 @@ fn load_or_create_manifest(
 
 fn write_manifest(path: &Path, manifest: Manifest) -> Result<Manifest, Failure> {
     let text = toml::to_string(&manifest)
-        .map_err(|error| Failure::internal(format!("cannot write {MANIFEST_FILE}: {error}")))?;
+        .map_err(|error| Failure::internal(format!("failed to write {MANIFEST_FILE}: {error}")))?;
     write_atomically(path, text.as_bytes(), 0o600)?;
     Ok(manifest)
 }
@@ -433,7 +438,7 @@ fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
     match (use_tls, certificate.exists()) {
         (true, false) => {
             let self_signed = SelfSigned::generate().map_err(|error| {
-                Failure::internal(format!("cannot generate a certificate: {error}"))
+                Failure::internal(format!("failed to generate a certificate: {error}"))
             })?;
             write_atomically(&key, self_signed.key.as_bytes(), 0o600)?;
             write_atomically(&certificate, self_signed.certificate.as_bytes(), 0o644)?;
@@ -465,7 +470,7 @@ fn write_token(path: &Path, token: &str) -> Result<(), Failure> {
 
 /// Writes a file atomically, replacing any existing one.
 fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
-    let temp_path = path.with_extension("draft");
+    let temp_path = path.with_extension("tmp");
     let write = || -> io::Result<()> {
         match fs::remove_file(&temp_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

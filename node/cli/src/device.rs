@@ -28,7 +28,7 @@ enum Action {
     /// List your account's devices.
     List {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
     },
     /// Add a device: generate a code on an existing device and enter it on the new one.
     #[command(after_help = "\
@@ -46,7 +46,7 @@ are still queued, and all later ones.")]
             required_unless_present = "link",
             conflicts_with_all = ["link", "device"]
         )]
-        by: Option<Identity>,
+        identity: Option<Identity>,
         /// The link code, entered on the new device.
         #[arg(value_name = "PHONE/CODE", requires = "device")]
         link: Option<Link>,
@@ -54,11 +54,11 @@ are still queued, and all later ones.")]
         #[arg(long, value_name = "NAME", value_parser = parse_device, requires = "link")]
         device: Option<String>,
     },
-    /// Enable push notifications for a device that has messages waiting. Apps call this with the
-    /// token issued by the push service.
+    /// Register a device for push notifications, which are sent when it has messages waiting. Apps
+    /// do this with the token issued by the push service.
     Push {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The push service, or `off`.
         #[arg(value_enum)]
         service: Push,
@@ -70,7 +70,7 @@ are still queued, and all later ones.")]
     /// Rename a device.
     Rename {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The current name.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
@@ -81,7 +81,7 @@ are still queued, and all later ones.")]
     /// Remove a lost or unused device. It stops receiving messages.
     Remove {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The device to remove.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
@@ -90,7 +90,7 @@ are still queued, and all later ones.")]
     /// send and receive messages but cannot change your account.
     Password {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// A name for the new device.
         #[arg(long, value_name = "NAME", value_parser = parse_device)]
         device: String,
@@ -145,15 +145,22 @@ impl FromStr for Link {
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     match args.action {
-        Action::List { by } => list(&by.who, server).await?,
-        Action::Link { by: Some(by), .. } => print_link_code(&by, server).await?,
+        Action::List { caller } => list(&caller.identity, server).await?,
+        Action::Link {
+            identity: Some(identity),
+            ..
+        } => print_link_code(&identity, server).await?,
         Action::Link { link, device, .. } => {
             let pair = link.zip(device);
             let (link, device) = pair.ok_or_else(|| Failure::usage("PHONE/CODE is missing"))?;
             link_device(&link, &device, server).await?;
         }
-        Action::Push { by, service, token } => {
-            let account = server.account_client(&by.who)?;
+        Action::Push {
+            caller,
+            service,
+            token,
+        } => {
+            let account = server.account_client(&caller.identity)?;
             account.set_push_target(service.into(), &token).await?;
             let message = match service {
                 Push::Off => "push notifications are disabled for this device",
@@ -161,16 +168,20 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             };
             writeln!(std::io::stdout(), "{message}")?;
         }
-        Action::Rename { by, name, new_name } => rename(&by.who, &name, &new_name, server).await?,
-        Action::Remove { by, name } => remove(&by.who, &name, server).await?,
-        Action::Password { by, device } => {
-            let added = server.account_client(&by.who)?;
-            let added = added.add_password_device(&device).await?;
-            writeln!(std::io::stdout(), "{}", added.password)?;
+        Action::Rename {
+            caller,
+            name,
+            new_name,
+        } => rename(&caller.identity, &name, &new_name, server).await?,
+        Action::Remove { caller, name } => remove(&caller.identity, &name, server).await?,
+        Action::Password { caller, device } => {
+            let response = server.account_client(&caller.identity)?;
+            let response = response.add_password_device(&device).await?;
+            writeln!(std::io::stdout(), "{}", response.password)?;
             eprintln!(
                 "this is the password for {device} (device {}): save it now, it will not be \
                  shown again",
-                added.device
+                response.device
             );
         }
     }
@@ -226,7 +237,7 @@ fn render_qr_code(text: &str) -> Result<String, Failure> {
     const WHITE_ON_BLACK: &str = "\x1b[38;5;231;48;5;16m";
     const PLAIN: &str = "\x1b[0m";
     let code = QrCode::new(text)
-        .map_err(|error| Failure::internal(format!("cannot generate a QR code: {error}")))?;
+        .map_err(|error| Failure::internal(format!("failed to generate a QR code: {error}")))?;
     let image = code
         .render::<Dense1x2>()
         .dark_color(Dense1x2::Light)

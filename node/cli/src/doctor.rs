@@ -1,7 +1,7 @@
 //! `roost doctor`: checks whether a host is suitable for a node, before or after the node starts.
 //!
-//! Each check prints one line: ok, a warning, or a fault with a suggested fix. The only change to
-//! the host is a scratch file in the data directory, which is removed afterward.
+//! Each check prints one line: ok, a warning, or a fault with a suggested fix. The host is not
+//! modified, apart from a temporary file in the data directory, which is removed afterward.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -30,7 +30,7 @@ const SYNC_BYTES: usize = 4096;
 /// accepted message waits for a sync.
 const SYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(10);
 /// File descriptors needed for the store and peer links, in addition to client connections.
-const FILES_MIN: u64 = 4096;
+const RESERVED_FILE_DESCRIPTORS: u64 = 4096;
 /// Timeout for a DNS lookup, connection attempt or request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -116,9 +116,9 @@ fn check_cpu() -> Finding {
 }
 
 fn check_open_files(config: &Config) -> Finding {
-    let required = config.session.sessions_max as u64 + FILES_MIN;
+    let required = config.session.sessions_max as u64 + RESERVED_FILE_DESCRIPTORS;
     match getrlimit(Resource::Nofile).maximum {
-        Some(limit) if limit < FILES_MIN => finding(
+        Some(limit) if limit < RESERVED_FILE_DESCRIPTORS => finding(
             Verdict::Fault,
             "open files",
             format!(
@@ -129,8 +129,8 @@ fn check_open_files(config: &Config) -> Finding {
             Verdict::Warning,
             "open files",
             format!(
-                "the limit is {limit}, too low for session.sessions_max clients; raise it to \
-                 {required}"
+                "the limit is {limit}, which is too low for session.sessions_max clients; raise \
+                 it to {required}"
             ),
         ),
         limit => finding(
@@ -163,7 +163,8 @@ fn check_disk_space(config: &Config) -> Finding {
                     Verdict::Fault,
                     "disk space",
                     format!(
-                        "{text}; the node rejects messages below {reserve}%: free up some space"
+                        "{text}; the node rejects messages when less than {reserve}% is free: \
+                         free up some space"
                     ),
                 ),
                 free_percent if free_percent < 2 * reserve => {
@@ -177,7 +178,7 @@ fn check_disk_space(config: &Config) -> Finding {
 }
 
 fn check_sync_latency(data_dir: &Path) -> Finding {
-    let subject = "disk syncs";
+    let subject = "disk sync latency";
     let (sender, receiver) = mpsc::channel();
     let directory = nearest_existing_dir(data_dir).to_path_buf();
     // Use a separate thread, because a sync on a hung disk may block forever.
@@ -219,10 +220,10 @@ fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
     let file = File::create_new(&path.0)?;
     (0..SYNC_SAMPLES)
         .map(|number| {
-            let started = Instant::now();
+            let started_at = Instant::now();
             file.write_all_at(&[1; SYNC_BYTES], (number * SYNC_BYTES) as u64)?;
             file.sync_data()?;
-            Ok(started.elapsed())
+            Ok(started_at.elapsed())
         })
         .collect()
 }
@@ -251,7 +252,7 @@ fn check_time_sync() -> Finding {
         finding(
             Verdict::Warning,
             "clock",
-            "no time synchronization service found; clocks drift unless this host or its \
+            "no time synchronization service found; the clock will drift unless this host or its \
              hypervisor runs one",
         )
     }

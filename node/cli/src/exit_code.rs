@@ -141,7 +141,7 @@ impl From<ServerError> for Failure {
         if rejection.code == Code::Unavailable {
             message += "; check --server, or start `roost dev`";
         }
-        // Sub-second delays only matter to automated retries.
+        // Omit delays of less than a second, which only matter for automated retries.
         let delay = rejection.retry_after.map_or(0, |delay| delay.as_secs());
         if delay > 0 {
             let delay = humantime::format_duration(Duration::from_secs(delay));
@@ -187,6 +187,6 @@ impl From<CredentialsError> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::internal(format!("cannot write output: {error}"))
+        Self::internal(format!("failed to write output: {error}"))
     }
 }

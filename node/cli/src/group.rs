@@ -25,7 +25,7 @@ enum Action {
     /// Create a group and print its address.
     Create {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The group name.
         name: String,
         /// The other members.
@@ -35,36 +35,36 @@ enum Action {
     /// List the groups you belong to.
     List {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
     },
     /// Show the members of a group.
     Show {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
     },
     /// Add members (group administrators only).
     Add {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         #[arg(value_name = "PHONE", value_parser = parse_user, required = true)]
         members: Vec<UserId>,
     },
     /// Remove members, or leave the group.
     Remove {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         #[arg(value_name = "PHONE", value_parser = parse_user, required = true)]
         members: Vec<UserId>,
     },
     /// Print an invite link that lets anyone join the group. Revokes the previous link.
     Invite {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
     },
     /// Join a group.
     Join {
         #[command(flatten)]
-        by: IdentityArgs,
+        caller: IdentityArgs,
         /// The link printed by `roost group invite`.
         #[arg(value_name = "GROUP/CODE")]
         link: String,
@@ -72,21 +72,21 @@ enum Action {
     /// Rename a group.
     Rename {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         /// The new name.
         name: String,
     },
     /// Set a group's avatar.
     Avatar {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         /// A PNG or JPEG file of at most 64 KiB.
         file: PathBuf,
     },
     /// Change a member's role (group owners only).
     Role {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         #[arg(value_name = "PHONE", value_parser = parse_user)]
         member: UserId,
         #[arg(value_enum)]
@@ -95,31 +95,31 @@ enum Action {
     /// Set who can post to a group.
     Writers {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         #[arg(value_enum)]
         writers: Writers,
     },
     /// Show which members have received and read a message that you sent.
     Receipts {
         #[command(flatten)]
-        of: GroupArgs,
+        target: GroupArgs,
         /// The message's seq, as printed by `roost send`.
         seq: u64,
     },
 }
 
-/// The acting account and the target group.
+/// The account that runs the command, and the group that it applies to.
 #[derive(Debug, clap::Args)]
 struct GroupArgs {
     #[command(flatten)]
-    by: IdentityArgs,
+    caller: IdentityArgs,
     #[arg(value_name = "GROUP", value_parser = parse_user)]
     group: UserId,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Role {
-    /// Can read, and can post if all members are allowed to.
+    /// Can read, and can post unless posting is restricted to administrators.
     Member,
     /// Can also rename the group, and add and remove members.
     Administrator,
@@ -137,22 +137,30 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let mut out = std::io::stdout();
     let to_strings = |users: Vec<UserId>| users.iter().map(ToString::to_string).collect();
     let no_change = ChangeGroupRequest::default;
-    let (of, change) = match args.action {
-        Action::Create { by, name, members } => {
-            let account = server.account_client(&by.who)?;
+    let (target, change) = match args.action {
+        Action::Create {
+            caller,
+            name,
+            members,
+        } => {
+            let account = server.account_client(&caller.identity)?;
             let group = account.create_group(&name, to_strings(members)).await?;
             writeln!(out, "{}", group.group)?;
             return Ok(Exit::Done);
         }
-        Action::List { by } => {
-            for Group { group, name, .. } in server.account_client(&by.who)?.list_groups().await? {
+        Action::List { caller } => {
+            for Group { group, name, .. } in server
+                .account_client(&caller.identity)?
+                .list_groups()
+                .await?
+            {
                 writeln!(out, "{}\t{}", sanitize(&group), sanitize(&name))?;
             }
             return Ok(Exit::Done);
         }
-        Action::Show { of } => {
-            let account = server.account_client(&of.by.who)?;
-            for member in account.group(of.group.as_str()).await?.members {
+        Action::Show { target } => {
+            let account = server.account_client(&target.caller.identity)?;
+            for member in account.group(target.group.as_str()).await?.members {
                 let role = if member.is_invited {
                     "invited"
                 } else {
@@ -162,26 +170,26 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             }
             return Ok(Exit::Done);
         }
-        Action::Invite { of } => {
-            let account = server.account_client(&of.by.who)?;
-            let code = account.create_group_invite(of.group.as_str()).await?;
-            writeln!(out, "{}/{code}", of.group)?;
+        Action::Invite { target } => {
+            let account = server.account_client(&target.caller.identity)?;
+            let code = account.create_group_invite(target.group.as_str()).await?;
+            writeln!(out, "{}/{code}", target.group)?;
             return Ok(Exit::Done);
         }
-        Action::Join { by, link } => {
+        Action::Join { caller, link } => {
             let (group, code) = link
                 .split_once('/')
                 .ok_or_else(|| Failure::usage("expected a link of the form GROUP/CODE"))?;
             let group = server
-                .account_client(&by.who)?
+                .account_client(&caller.identity)?
                 .join_group(group, code)
                 .await?;
             writeln!(out, "joined {}", sanitize(&group.name))?;
             return Ok(Exit::Done);
         }
-        Action::Receipts { of, seq } => {
-            let account = server.account_client(&of.by.who)?;
-            let receipts = account.group_receipts(of.group.as_str(), seq).await?;
+        Action::Receipts { target, seq } => {
+            let account = server.account_client(&target.caller.identity)?;
+            let receipts = account.group_receipts(target.group.as_str(), seq).await?;
             for (label, count, users) in [
                 ("delivered to", receipts.delivered, &receipts.delivered_to),
                 ("read by", receipts.read, &receipts.read_by),
@@ -191,42 +199,46 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             }
             return Ok(Exit::Done);
         }
-        Action::Add { of, members } => {
+        Action::Add { target, members } => {
             let add = to_strings(members);
-            (of, ChangeGroupRequest { add, ..no_change() })
+            (target, ChangeGroupRequest { add, ..no_change() })
         }
-        Action::Remove { of, members } => {
+        Action::Remove { target, members } => {
             let remove = to_strings(members);
             (
-                of,
+                target,
                 ChangeGroupRequest {
                     remove,
                     ..no_change()
                 },
             )
         }
-        Action::Rename { of, name } => (
-            of,
+        Action::Rename { target, name } => (
+            target,
             ChangeGroupRequest {
                 name,
                 ..no_change()
             },
         ),
-        Action::Avatar { of, file } => {
+        Action::Avatar { target, file } => {
             let (avatar, avatar_type) = read_avatar(&file)?;
             let avatar = Some(GroupAvatar {
                 avatar,
                 avatar_type,
             });
             (
-                of,
+                target,
                 ChangeGroupRequest {
                     avatar,
                     ..no_change()
                 },
             )
         }
-        Action::Role { of, member, role } => {
+        Action::Role {
+            target,
+            member,
+            role,
+        } => {
             let role = match role {
                 Role::Member => GroupRole::Member,
                 Role::Administrator => GroupRole::Admin,
@@ -238,26 +250,26 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 ..GroupMember::default()
             }];
             (
-                of,
+                target,
                 ChangeGroupRequest {
                     roles,
                     ..no_change()
                 },
             )
         }
-        Action::Writers { of, writers } => {
+        Action::Writers { target, writers } => {
             let only_admins_post = Some(writers == Writers::Administrators);
             let change = ChangeGroupRequest {
                 only_admins_post,
                 ..no_change()
             };
-            (of, change)
+            (target, change)
         }
     };
-    let group = of.group.to_string();
+    let group = target.group.to_string();
     let change = ChangeGroupRequest { group, ..change };
     server
-        .account_client(&of.by.who)?
+        .account_client(&target.caller.identity)?
         .change_group(change)
         .await?;
     Ok(Exit::Done)

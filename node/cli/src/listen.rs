@@ -21,10 +21,11 @@ use crate::signals::ShutdownSignal;
 
 /// Maximum number of entries to print before flushing and acknowledging.
 const BATCH_MAX: usize = 256;
-/// Timeout for the final acknowledgement and read marks.
+/// Maximum time to wait on exit for the final acknowledgment and read marks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Window size requested with `--no-ack`. Without acknowledgments, delivery stops once the window
-/// is full, so this is larger than any server grants and only the server's own limit applies.
+/// is full. This value is larger than any window that a server grants, so only the server's own
+/// limit applies.
 const PEEK_ENTRIES_MAX: u32 = 65_536;
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +43,7 @@ pub(crate) struct Args {
     /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Exit after this much total time [default: none].
+    /// Exit after this much time [default: no timeout].
     #[arg(long, value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Do not acknowledge messages, so they are delivered again next time.
@@ -58,20 +59,20 @@ pub(crate) struct Args {
     /// Also print receipts for messages that this user has sent.
     #[arg(long)]
     receipts: bool,
-    /// Print one JSON object per entry (seq, id, from, device, kind, body or body_base64,
-    /// sent_at_ms, `to` if sent by another of this user's devices, and `group` if sent to a group)
-    /// and per receipt (receipt, peer, incarnation, up_to_seq, exactly, lost). For
-    /// `roost send --reply` and similar options, use the entry's `message_ref` if present,
-    /// otherwise its `seq`.
+    /// Print one JSON object per line. Entries have the fields seq, id, from, device, kind, body or
+    /// body_base64, and sent_at_ms, plus `to` if sent by another of this user's devices, and
+    /// `group` if sent to a group. Receipts have the fields receipt, peer, incarnation, up_to_seq,
+    /// exactly and lost. For `roost send --reply` and similar options, use the entry's
+    /// `message_ref` if present, otherwise its `seq`.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Default)]
 struct PrintState {
-    messages: u64,
+    message_count: u64,
     /// Cursor up to which all entries have been printed and can be acknowledged.
-    up_to: Option<Cursor>,
+    ack_cursor: Option<Cursor>,
     /// The last message from each sender or group in this batch.
     sources: Vec<(MessageSource, Cursor)>,
     /// The files in this batch, with their senders.
@@ -85,14 +86,17 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     if args.no_ack {
         attach.window_entries = PEEK_ENTRIES_MAX;
     }
-    let mut options = server.client(&args.receiver)?.attach(attach);
+    let mut options = server.client_options(&args.receiver)?.attach(attach);
     options.watch = args.receipts;
     let client = Client::connect(options)?;
     let (mut entries, mut receipts) = (client.entries(), client.receipts());
-    let mut reads = FuturesUnordered::new();
+    let mut read_marks = FuturesUnordered::new();
     let mut print_state = PrintState::default();
     let mut timed_out = false;
-    while args.count.is_none_or(|count| print_state.messages < count) {
+    while args
+        .count
+        .is_none_or(|count| print_state.message_count < count)
+    {
         tokio::select! {
             biased;
             () = stop.wait() => break,
@@ -105,34 +109,38 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 let files = std::mem::take(&mut print_state.files);
                 if let Some(directory) = &args.save {
                     tokio::select! {
-                        saved = save_files(&args, server, directory, files) => saved?,
+                        save_result = save_files(&args, server, directory, files) => save_result?,
                         // The messages are not acknowledged, so they will be redelivered.
                         () = stop.wait() => return Ok(Exit::Done),
                     }
                 }
-                if let Some(cursor) = print_state.up_to.filter(|_| !args.no_ack) {
+                if let Some(cursor) = print_state.ack_cursor.filter(|_| !args.no_ack) {
                     client.ack(cursor);
                 }
                 for (from, cursor) in print_state.sources.drain(..).filter(|_| args.read) {
-                    reads.push(client.mark_read(from, cursor));
+                    read_marks.push(client.mark_read(from, cursor));
                 }
             }
-            Some(marked) = reads.next(), if !reads.is_empty() => marked.map(drop)?,
-            Some(receipt) = receipts.next(), if args.receipts => print_receipt(&args, &client, receipt)?,
+            Some(mark_result) = read_marks.next(), if !read_marks.is_empty() => {
+                mark_result.map(drop)?;
+            }
+            Some(receipt) = receipts.next(), if args.receipts => {
+                print_receipt(&args, &client, receipt)?;
+            }
             error = client.ended() => return Err(error.into()),
         }
     }
     let flush = async {
-        if let Some(cursor) = print_state.up_to.filter(|_| !args.no_ack) {
+        if let Some(cursor) = print_state.ack_cursor.filter(|_| !args.no_ack) {
             client.acked(cursor).await?;
         }
-        while let Some(marked) = reads.next().await {
-            marked?;
+        while let Some(mark_result) = read_marks.next().await {
+            mark_result?;
         }
         Ok::<(), Error>(())
     };
     match timeout(FLUSH_TIMEOUT, flush).await {
-        Ok(flushed) => flushed?,
+        Ok(flush_result) => flush_result?,
         Err(_) => {
             let message = "the printed messages were not acknowledged and will be redelivered";
             return Err(Failure::timed_out(
@@ -141,10 +149,15 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             ));
         }
     }
-    drop(reads);
+    drop(read_marks);
     let connection_state = client.connection_state();
     client.close().await;
-    finish(&args, timed_out, print_state.messages, connection_state)
+    finish(
+        &args,
+        timed_out,
+        print_state.message_count,
+        connection_state,
+    )
 }
 
 /// Downloads the files. A file that no longer exists is reported and skipped.
@@ -165,7 +178,7 @@ async fn save_files(
                 "saved {}",
                 message_output::sanitize(&path.to_string_lossy())
             ),
-            // A retry would fail the same way.
+            // Skip the file, because a retry would fail the same way.
             Err(Error::Rejected(rejection)) if !rejection.retryable => {
                 let name = message_output::sanitize(&file.name);
                 eprintln!("failed to save {name}: {rejection}");
@@ -179,17 +192,17 @@ async fn save_files(
 fn finish(
     args: &Args,
     timed_out: bool,
-    messages: u64,
+    message_count: u64,
     connection_state: Option<ConnectionState>,
 ) -> Result<Exit, Failure> {
     let disconnected = matches!(connection_state, Some(ConnectionState::Disconnected(_)));
     match args.count {
         Some(count) if timed_out => {
-            let message = format!("only {messages} of {count} messages arrived in time");
+            let message = format!("only {message_count} of {count} messages arrived in time");
             Err(Failure::timed_out(&message, connection_state.as_ref()))
         }
         None if timed_out && disconnected => Err(Failure::timed_out(
-            "cannot listen",
+            "failed to listen for messages",
             connection_state.as_ref(),
         )),
         _ => Ok(Exit::Done),
@@ -213,7 +226,7 @@ fn print_batch(
         print_state.print(args, &incoming, &mut out)?;
         if args
             .count
-            .is_some_and(|count| print_state.messages >= count)
+            .is_some_and(|count| print_state.message_count >= count)
         {
             break;
         }
@@ -242,7 +255,7 @@ impl PrintState {
                     "{}",
                     message_output::format_delivery(delivery, args.json)
                 )?;
-                self.messages += 1;
+                self.message_count += 1;
                 self.record_file(&delivery.envelope);
                 let source = MessageSource::from(&delivery.envelope);
                 self.sources
@@ -265,7 +278,7 @@ impl PrintState {
                 );
             }
         }
-        self.up_to = Some(cursor);
+        self.ack_cursor = Some(cursor);
         Ok(())
     }
 

@@ -1,9 +1,9 @@
-//! The `roost` command-line interface. Each command has its own module, which translates arguments
-//! into calls to the client library, `roost-local` or the node itself, and the result into output
-//! and an exit code.
+//! The `roost` command-line interface. Each command has its own module, which translates its
+//! arguments into calls to the client library, `roost-local` or the node itself, and turns the
+//! result into output and an exit code.
 //!
-//! Results go to standard output, everything else to standard error. Errors are a single,
-//! actionable line.
+//! Results go to standard output, and everything else goes to standard error. Each error is a
+//! single, actionable line.
 
 mod account;
 mod backup;
@@ -96,7 +96,8 @@ enum Command {
     Block(block::Args),
     /// Unblock a user.
     Unblock(block::UnblockArgs),
-    /// Protect your phone number with a code that `roost register` requires in addition to the PIN.
+    /// Protect your phone number with a registration lock: a code that `roost register` requires in
+    /// addition to the PIN.
     Lock(registration_lock::Args),
     /// Delete your account.
     Unregister(unregister::Args),
@@ -174,7 +175,9 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
         .worker_threads(worker_threads())
         .enable_all()
         .build()
-        .map_err(|error| Failure::internal(format!("cannot start the async runtime: {error}")))?;
+        .map_err(|error| {
+            Failure::internal(format!("failed to start the async runtime: {error}"))
+        })?;
     let result = runtime.block_on(async {
         match cli.command {
             Command::Node(node::Args {
@@ -214,8 +217,8 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
     result
 }
 
-/// Returns the worker count: two per CPU, at least 4. A worker that is blocked on the store or
-/// waiting for a CPU must not delay heartbeats.
+/// Returns the number of worker threads: two per CPU, and at least 4. The spare threads keep
+/// heartbeats on time when a worker is blocked on the store or waiting for a CPU.
 fn worker_threads() -> usize {
     const WORKERS_MIN: usize = 4;
     std::thread::available_parallelism()
@@ -228,7 +231,7 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         eprintln!("roost: {}", Failure::usage(format_usage_error(error)));
     } else {
-        // If printing fails, there is no way left to report it.
+        // If printing fails, there is nowhere to report the error.
         let _ = error.print();
     }
     if error.use_stderr() {

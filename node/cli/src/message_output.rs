@@ -46,8 +46,8 @@ impl Progress {
 pub(crate) struct SendOutput {
     pub(crate) id: String,
     pub(crate) to: String,
-    /// `accepted`, `delivered`, `read`, `expired`, `rejected`, or `unknown` if no response arrived
-    /// in time.
+    /// One of `accepted`, `delivered`, `read`, `expired` and `rejected`, or `unknown` if no
+    /// response arrived in time.
     pub(crate) status: &'static str,
     pub(crate) seq: Option<u64>,
     /// Reason the message did not reach the requested status: a protocol error code, or
@@ -251,7 +251,7 @@ pub(crate) fn format_skipped(first: u64, end: Cursor) -> String {
     }
 }
 
-/// Formats a range of the user's queue that contains no messages.
+/// Formats a labeled range of seqs that has no messages to print.
 pub(crate) fn format_range(label: &str, first: u64, end: Cursor) -> String {
     match end.seq {
         last if last == first => format!("{label}: {first}"),
@@ -275,8 +275,8 @@ pub(crate) fn to_json(value: &impl Serialize) -> String {
         .unwrap_or_else(|error| json!({ "error": error.to_string() }).to_string())
 }
 
-/// Replaces control characters, so that text from other users cannot control the terminal or forge
-/// another line.
+/// Replaces control characters, so that text from other users cannot inject terminal escape
+/// sequences or forge output lines.
 pub(crate) fn sanitize(text: &str) -> String {
     text.chars()
         .map(|c| match c {
@@ -285,6 +285,12 @@ pub(crate) fn sanitize(text: &str) -> String {
             c => c,
         })
         .collect()
+}
+
+/// Formats a count followed by a regular noun, such as "1 file" or "2 files".
+pub(crate) fn format_count(count: u64, noun: &str) -> String {
+    let suffix = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
 }
 
 /// Formats a timestamp in milliseconds since the Unix epoch as RFC 3339.

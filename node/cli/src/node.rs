@@ -37,8 +37,8 @@ pub(crate) struct Settings {
     /// The node's configuration file, in TOML.
     #[arg(long, value_name = "FILE", env = "ROOST_CONFIG")]
     config: Option<PathBuf>,
-    /// Set a single setting, such as raft.election_timeout_ms=500. Overrides the file and the
-    /// environment. May be repeated.
+    /// Override one setting, such as raft.election_timeout_ms=500. Takes precedence over the file
+    /// and the environment. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }

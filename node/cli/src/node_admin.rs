@@ -19,10 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// List the nodes with their state, replica and leader counts, and incoming moves.
+    /// List the nodes with their state and the number of replicas they hold, lead and are
+    /// receiving.
     List {
         /// Print one JSON object per line: name, id, address, zone, state, ready, replicas,
-        /// leaders, arriving, blocked_reason, waits_for.
+        /// leaders, incoming, blocked_reason, waits_for.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
@@ -39,7 +40,7 @@ pub(crate) enum Action {
         #[command(flatten)]
         node: NodeArgs,
         /// Declare the node's disk permanently lost. Its replicas are rebuilt from other nodes, and
-        /// the disk can never rejoin the cluster.
+        /// the node can never rejoin the cluster with that disk.
         #[arg(long)]
         lost: bool,
         /// Show what each shard would lose if this disk were lost, without changing anything.
@@ -105,10 +106,11 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
     let mut out = std::io::stdout().lock();
     if as_json {
         for node in &status.nodes {
-            let usage = ReplicaCounts::for_node(&status, node);
+            let replica_counts = ReplicaCounts::for_node(&status, node);
             let line = json!({
-                "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state_name(node),
-                "ready": node.ready, "replicas": usage.replicas, "leaders": usage.leaders, "arriving": usage.incoming,
+                "name": node.name, "id": node.id, "address": node.address, "zone": node.zone,
+                "state": state_name(node), "ready": node.ready, "replicas": replica_counts.replicas,
+                "leaders": replica_counts.leaders, "incoming": replica_counts.incoming,
                 "blocked_reason": node.blocked_reason, "waits_for": node.waits_for,
             });
             writeln!(out, "{line}")?;
@@ -119,11 +121,11 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Formats the nodes as a table, followed by anything that blocks a node from leaving.
+/// Formats the nodes as a table, followed by anything that prevents a node from leaving.
 pub(crate) fn format_table(status: &StatusResponse) -> String {
-    let header = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "ARRIVING"].map(str::to_owned);
+    let header = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "INCOMING"].map(str::to_owned);
     let rows = status.nodes.iter().map(|node| {
-        let usage = ReplicaCounts::for_node(status, node);
+        let replica_counts = ReplicaCounts::for_node(status, node);
         let zone = if node.zone.is_empty() {
             "-"
         } else {
@@ -134,15 +136,20 @@ pub(crate) fn format_table(status: &StatusResponse) -> String {
         } else {
             format!("{}, not ready", state_name(node))
         };
-        let counts = [usage.replicas, usage.leaders, usage.incoming].map(|count| count.to_string());
-        let [replicas, leaders, arriving] = counts;
+        let counts = [
+            replica_counts.replicas,
+            replica_counts.leaders,
+            replica_counts.incoming,
+        ]
+        .map(|count| count.to_string());
+        let [replicas, leaders, incoming] = counts;
         [
             node.name.clone(),
             state,
             zone.to_owned(),
             replicas,
             leaders,
-            arriving,
+            incoming,
         ]
     });
     let rows: Vec<[String; 6]> = std::iter::once(header).chain(rows).collect();
@@ -179,7 +186,7 @@ pub(crate) fn format_losses(losses: &[ShardLoss]) -> String {
     let lines = losses.iter();
     let lines = lines.map(|loss| format!("shard {}: {}\n", ShardId(loss.shard), loss.loss));
     match losses {
-        [] => "no shard would lose anything\n".to_owned(),
+        [] => "no data would be lost\n".to_owned(),
         _ => lines.collect(),
     }
 }
@@ -246,8 +253,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
             let blocked_reason = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
-                "{name} is marked as lost, and its disk will not be admitted again; \
-                 {blocked_reason}"
+                "{name} is marked as lost and cannot rejoin with this disk; {blocked_reason}"
             )?;
             return Ok(Exit::Done);
         }
@@ -265,7 +271,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let next_step = match state {
-        NodeState::Lost => "its disk will not be admitted again",
+        NodeState::Lost => "it cannot rejoin with this disk",
         _ => "stop it and delete its data directory",
     };
     writeln!(

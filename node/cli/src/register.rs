@@ -85,13 +85,13 @@ async fn sign_up(
         };
         match &error {
             Error::Rejected(rejection) if rejection.code == Code::WrongPin => {
-                let next = prompt_for_pin(prompter, "Incorrect PIN. Try again").await;
-                // If the input has ended, report the wrong PIN as the error.
-                pin = next.map_err(|_| error)?;
+                let input = prompt_for_pin(prompter, "Incorrect PIN. Try again").await;
+                // If no more input is available, report the wrong PIN as the error.
+                pin = input.map_err(|_| error)?;
             }
             Error::Rejected(rejection) if rejection.code == Code::Locked && lock.is_empty() => {
-                let next = prompter.prompt("Registration lock code").await;
-                lock = next.map_err(|_| error)?;
+                let input = prompter.prompt("Registration lock code").await;
+                lock = input.map_err(|_| error)?;
             }
             _ => return Err(error.into()),
         }
@@ -117,10 +117,9 @@ fn print_next_steps(
     let options = server.format_flags();
     writeln!(
         std::io::stdout(),
-        "{user} is registered, with the device {device}. Next:\n\
-         \x20 roost send --as {identity} --to PHONE \"Good morning\"{options}\n\
-         \x20 roost listen --as {identity}{options}\n\
-         \x20 roost device link --as {identity}{options}"
+        "Registered {user} with device {device}. Next:\n\x20 roost send --as {identity} --to \
+         PHONE \"Good morning\"{options}\n\x20 roost listen --as {identity}{options}\n\x20 roost \
+         device link --as {identity}{options}"
     )?;
     Ok(())
 }
@@ -194,7 +193,11 @@ async fn change_number(
 
 /// Whether the device has undelivered messages. Notices do not count.
 async fn has_queued_messages(identity: &Identity, server: &ServerArgs) -> Result<bool, Failure> {
-    let client = Client::connect(server.client(identity)?.attach(AttachOptions::default()))?;
+    let client = Client::connect(
+        server
+            .client_options(identity)?
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = client.entries();
     client.ready().await?;
     let deadline = Instant::now() + EMPTY_QUEUE_TIMEOUT;

@@ -13,30 +13,30 @@ use crate::stdin::Prompter;
 Prompts for the current code, if any, and the new code, or reads them from standard input.
 Afterward, `roost register` requires this code in addition to the PIN, so a stolen SIM card is
 not enough. An account's first lock takes effect only after 7 days, so an attacker who sets it
-cannot lock you out during that time. If you forget the code, the lock is not enforced once none
-of your devices has connected for 7 days.")]
+cannot lock you out during that time. If you forget the code, the lock stops being enforced after
+all your devices have been offline for 7 days.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Identity,
+    identity: Identity,
     /// Remove the lock.
     #[arg(long)]
     remove: bool,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.account_client(&args.by)?;
-    let user = args.by.user;
+    let account = server.account_client(&args.identity)?;
+    let user = args.identity.user;
     let mut out = std::io::stdout();
     let mut prompter = Prompter::new();
-    let current = prompt_for_current_code(&account, &mut prompter).await?;
+    let current_code = prompt_for_current_code(&account, &mut prompter).await?;
     if args.remove {
-        account.set_registration_lock("", &current).await?;
+        account.set_registration_lock("", &current_code).await?;
         writeln!(out, "removed the registration lock for {user}")?;
         return Ok(Exit::Done);
     }
-    let code = prompter.prompt("New code, 6 to 64 characters").await?;
-    account.set_registration_lock(&code, &current).await?;
+    let code = prompter.prompt("New code (6 to 64 characters)").await?;
+    account.set_registration_lock(&code, &current_code).await?;
     writeln!(
         out,
         "set the registration lock for {user}; an account's first lock takes effect after 7 days"

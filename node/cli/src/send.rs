@@ -1,9 +1,10 @@
-//! `roost send`: sends one message, or one per line of standard input, pipelined. Results are
-//! printed in input order.
+//! `roost send`: sends one message, or one message per line of standard input. Messages are
+//! pipelined, and results are printed in input order.
 //!
-//! The number of in-flight messages is limited, so memory is bounded for any input; further lines
-//! wait. A rejected line does not stop later lines from being sent. Throttled messages do not time
-//! out as long as other messages get responses. After the first timeout, no more lines are read.
+//! The number of in-flight messages is limited, so memory use is bounded for any input; at the
+//! limit, reading pauses. A rejected line does not stop later lines from being sent. Throttled
+//! messages do not time out as long as other messages get responses. After the first timeout, no
+//! more lines are read.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,7 @@ use crate::stdin::Line;
 /// Extra time to wait for the server's error after a message times out. A server's timeout for a
 /// shard without quorum equals the default `--timeout`, so its error may arrive slightly after the
 /// client has given up.
-const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+const SERVER_ERROR_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of messages submitted to the client whose result has not been printed yet.
 const IN_PROGRESS_MAX: usize = 1024;
 
@@ -53,8 +54,8 @@ pub(crate) struct Args {
     /// The message. If omitted, each line of standard input is sent as a message.
     #[arg(value_name = "TEXT")]
     text: Option<String>,
-    /// Send this file, with TEXT as its caption. The message is sent once a majority of the file's
-    /// replicas have stored it.
+    /// Send this file, with TEXT as its caption. The message is sent once the file is stored on a
+    /// majority of its replicas.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["edit", "delete", "react"])]
     file: Option<PathBuf>,
     /// Message id, 1 to 64 bytes. A message resent with the same id is delivered only once and gets
@@ -70,11 +71,11 @@ pub(crate) struct Args {
     #[arg(long)]
     urgent: bool,
     #[command(flatten)]
-    about: RelationArgs,
+    relation: RelationArgs,
     /// The status to wait for.
     #[arg(long, value_enum, default_value_t = Until::Accepted)]
     until: Until,
-    /// Give up after this long without a response to any message.
+    /// Give up if no message gets a response for this long.
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
     timeout: Duration,
     /// Print one JSON object per message: id, to, status, seq, code, retryable.
@@ -82,7 +83,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// The earlier message that this one refers to, identified by the seq that `roost send` or
+/// Options that refer to an earlier message, identified by the seq that `roost send` or
 /// `roost listen` printed.
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
@@ -121,7 +122,7 @@ impl RelationArgs {
             }),
             ..Reference::default()
         };
-        // In a group, the message ref identifies the author.
+        // In a group, the author is omitted because the message ref already identifies them.
         let author = if reference.redacts() { from } else { to };
         if !UserId::is_group(author.as_str()) {
             reference.author = author.to_string();
@@ -203,7 +204,7 @@ impl IdleTimeout<'_> {
 
 #[derive(Default)]
 struct Tally {
-    printed: usize,
+    total: usize,
     rejected: usize,
     /// Error code of the first rejection.
     first_rejection: Option<String>,
@@ -213,7 +214,7 @@ struct Tally {
     connection_state: Option<ConnectionState>,
     fatal_error: Option<Failure>,
     /// Whether input lines were left unread after a timeout.
-    truncated: bool,
+    has_unread_lines: bool,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
@@ -221,10 +222,10 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         validate_message_id(&message_id(&args, 1))
             .map_err(|error| Failure::usage(format!("--id: {error}")))?;
     }
-    let mut options = server.client(&args.sender)?;
-    // A watching session receives receipts without displacing a listener or consuming the queue.
+    let mut options = server.client_options(&args.sender)?;
+    // A watch-only session receives receipts without displacing a listener or consuming the queue.
     options.watch = args.until != Until::Accepted;
-    // All messages belong to one conversation.
+    // All messages belong to one conversation, so it may use the entire pending limit.
     options.pending_max = IN_PROGRESS_MAX;
     options.conversation_pending_max = IN_PROGRESS_MAX;
     let client = Client::connect(options)?;
@@ -234,7 +235,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     };
     let mut tally = pipeline(&client, &args, lines).await?;
     if tally.unconfirmed > 0 && tally.connection_state.is_none() {
-        let reason = timeout(REASON_TIMEOUT, client.wait_for_problem()).await;
+        let reason = timeout(SERVER_ERROR_GRACE_PERIOD, client.wait_for_problem()).await;
         tally.connection_state = reason.unwrap_or_default();
     }
     client.close().await;
@@ -244,7 +245,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 /// Returns the lines to send: the TEXT argument if given, otherwise standard input. A deletion has
 /// no text.
 fn input_lines(args: &Args) -> mpsc::Receiver<std::io::Result<Line>> {
-    let no_text = args.about.delete.map(|_| String::new());
+    let no_text = args.relation.delete.map(|_| String::new());
     let Some(text) = args.text.clone().or(no_text) else {
         return stdin::lines();
     };
@@ -281,22 +282,23 @@ async fn pipeline(
     let (mut tally, last_response_at) = (Tally::default(), Mutex::new(Instant::now()));
     let mut in_progress = FuturesOrdered::new();
     let mut line_number = 0u64;
-    let mut reading = true;
-    while reading || !in_progress.is_empty() {
-        let has_capacity = reading && in_progress.len() < IN_PROGRESS_MAX;
+    let mut is_reading = true;
+    while is_reading || !in_progress.is_empty() {
+        let has_capacity = is_reading && in_progress.len() < IN_PROGRESS_MAX;
         tokio::select! {
             biased;
             Some(outcome) = in_progress.next(), if !in_progress.is_empty() => {
                 print(&outcome, args)?;
-                if !tally.record(outcome) && std::mem::take(&mut reading) {
-                    tally.truncated = lines.try_recv().is_ok();
+                if !tally.record(outcome) && std::mem::take(&mut is_reading) {
+                    tally.has_unread_lines = lines.try_recv().is_ok();
                 }
             }
             line = lines.recv(), if has_capacity => match line {
-                None => reading = false,
+                None => is_reading = false,
                 Some(Err(error)) => {
-                    tally.fatal_error = Some(Failure::internal(format!("cannot read standard input: {error}")));
-                    reading = false;
+                    let message = format!("failed to read standard input: {error}");
+                    tally.fatal_error = Some(Failure::internal(message));
+                    is_reading = false;
                 }
                 Some(Ok(line)) => {
                     line_number += 1;
@@ -305,14 +307,15 @@ async fn pipeline(
                         last_response_at: &last_response_at,
                         timeout: args.timeout,
                     };
-                    in_progress.push_back(submit(client, args, idle_timeout, line, line_number).await);
+                    in_progress
+                        .push_back(submit(client, args, idle_timeout, line, line_number).await);
                 }
             },
             // Without this branch, a closed session would go unnoticed until the next line,
             // possibly hours later.
             error = client.ended(), if in_progress.is_empty() => {
                 tally.fatal_error = Some(error.into());
-                reading = false;
+                is_reading = false;
             }
         }
     }
@@ -345,13 +348,13 @@ async fn submit<'a>(
         },
         ttl: args.ttl,
         urgent: args.urgent,
-        relates_to: args.about.reference(&args.sender.user, &args.to),
+        relates_to: args.relation.reference(&args.sender.user, &args.to),
         ..SendOptions::default()
     };
-    let submitted = client.send(args.to.as_str(), Bytes::from(body), options.id(id.clone()));
-    let submitted = idle_timeout.wait(submitted).await;
+    let submission = client.send(args.to.as_str(), Bytes::from(body), options.id(id.clone()));
+    let submission = idle_timeout.wait(submission).await;
     Box::pin(async move {
-        match submitted {
+        match submission {
             Some(Ok(handle)) => await_outcome(client, args, &id, handle, idle_timeout).await,
             Some(Err(error)) => session_closed(&id, args, error),
             None => timed_out(
@@ -379,8 +382,8 @@ async fn await_outcome(
             );
         }
     };
-    let settled = client.wait_status(&response, args.until.status());
-    match idle_timeout.wait_for_response(settled).await {
+    let status_future = client.wait_status(&response, args.until.status());
+    match idle_timeout.wait_for_response(status_future).await {
         Some(Ok(response)) => {
             let completion = match response.status {
                 Status::Rejected => Completion::Rejected,
@@ -447,7 +450,7 @@ fn print(outcome: &Outcome, args: &Args) -> std::io::Result<()> {
 impl Tally {
     /// Records an outcome and returns whether to keep reading lines.
     fn record(&mut self, outcome: Outcome) -> bool {
-        self.printed += 1;
+        self.total += 1;
         match outcome.completion {
             Completion::Reached => true,
             Completion::Rejected => {
@@ -478,14 +481,14 @@ impl Tally {
         if let Some(failure) = self.fatal_error {
             return Err(failure);
         }
-        let limit = humantime::format_duration(args.timeout);
+        let timeout_text = humantime::format_duration(args.timeout);
         if self.timed_out > 0 {
-            let rest = if self.truncated {
-                format!(" (only the first {} lines were sent)", self.printed)
+            let truncation_note = if self.has_unread_lines {
+                format!(" (only the first {} lines were sent)", self.total)
             } else {
                 String::new()
             };
-            let (missing, expected) = match self.unconfirmed {
+            let (failed_count, expected_status) = match self.unconfirmed {
                 0 => (
                     self.timed_out,
                     crate::message_output::status_name(args.until.status()),
@@ -494,21 +497,21 @@ impl Tally {
             };
             let caveat = match self.unconfirmed {
                 0 => "",
-                _ => ", and may have arrived",
+                _ => " but may have arrived",
             };
             let message = format!(
-                "{missing} of {} messages were not {expected} within {limit}{caveat}{rest}; try \
-                 again with the same --id",
-                self.printed,
+                "{failed_count} of {} messages were not {expected_status} within \
+                 {timeout_text}{caveat}{truncation_note}; try again with the same --id",
+                self.total,
             );
             return Err(Failure::timed_out(&message, self.connection_state.as_ref()));
         }
         if self.rejected > 0 {
             let message = format!(
-                "{} of {} messages were rejected or expired, the first with {}; see \
+                "{} of {} messages were rejected or expired (first error: {}); see \
                  docs/PROTOCOL.md for how to handle each code",
                 self.rejected,
-                self.printed,
+                self.total,
                 self.first_rejection.unwrap_or_default()
             );
             return Err(Failure::new(Exit::Rejected, message));
@@ -524,8 +527,8 @@ mod tests {
     use super::*;
 
     /// Regression test: a rate-limited pipeline reported hundreds of messages as not accepted,
-    /// although nearly all had arrived. Three messages get responses 8 s apart, and a fourth never
-    /// does.
+    /// although nearly all had arrived. Here, three messages get responses 8 s apart, and a fourth
+    /// never gets a response.
     #[tokio::test(start_paused = true)]
     async fn responses_to_other_messages_extend_the_timeout() {
         let last_response_at = Mutex::new(Instant::now());
@@ -535,16 +538,16 @@ mod tests {
             timeout: Duration::from_secs(10),
         };
         let response = |after| idle_timeout.wait_for_response(sleep(Duration::from_secs(after)));
-        let started = Instant::now();
-        let never = async {
+        let started_at = Instant::now();
+        let no_response = async {
             (
                 idle_timeout.wait(std::future::pending::<()>()).await,
-                started.elapsed(),
+                started_at.elapsed(),
             )
         };
-        let all = futures::join!(response(8), response(16), response(24), never);
+        let results = futures::join!(response(8), response(16), response(24), no_response);
         assert_eq!(
-            all,
+            results,
             (
                 Some(()),
                 Some(()),

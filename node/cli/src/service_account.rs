@@ -25,7 +25,7 @@ pub(crate) enum Action {
         #[arg(long, value_delimiter = ',', default_value = "send")]
         scopes: Vec<TokenScope>,
     },
-    /// Revoke a service account's token on all nodes at once.
+    /// Revoke a service account's token, effective on all nodes at once.
     Revoke(TokenArgs),
     /// Deliver a service account's messages to a webhook, and print the new signing secret. The
     /// account is created if it does not exist.
@@ -80,10 +80,10 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
                 url: url.unwrap_or_default(),
                 salt: rand::random(),
             };
-            let changed = service.change(Some(Change::Webhook(webhook)), server);
-            match changed.await?.webhook_secret {
+            let response = service.change(Some(Change::Webhook(webhook)), server);
+            match response.await?.webhook_secret {
                 empty_secret if empty_secret.is_empty() => {
-                    format!("{} has no webhook", service.user)
+                    format!("disabled the webhook for {}", service.user)
                 }
                 secret => secret,
             }
@@ -139,7 +139,7 @@ async fn revoke(
         .unwrap_or_default();
     if existing.tokens.iter().all(|token| token.name != name) {
         let message = format!(
-            "{0} has no token {name}; list its tokens with `roost account service {0}`",
+            "{0} has no token named {name}; list its tokens with `roost account service {0}`",
             service.user
         );
         return Err(Failure::new(Exit::Rejected, message));
@@ -147,7 +147,7 @@ async fn revoke(
     service
         .change(Some(Change::Revoke(name.clone())), server)
         .await?;
-    Ok(format!("revoked token {name} of {}", service.user))
+    Ok(format!("revoked token {name} for {}", service.user))
 }
 
 fn format_service(response: ChangeServiceResponse) -> String {

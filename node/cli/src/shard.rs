@@ -11,8 +11,9 @@ use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent changes. Removed devices and erased or \
-     suspended accounts may be back: rerun the most recent commands from each node's admin.log";
+const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent changes. Removed \
+     devices and erased or suspended accounts may become active again: rerun the most recent \
+     commands from each node's admin.log";
 
 /// Interval between polls while a shard's data is being copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,8 +26,8 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Recover a shard that has lost most of its replicas, using the data on one node. Messages
-    /// stored only on other nodes are lost.
+    /// Recover a shard that has lost a majority of its replicas, using the data on one node.
+    /// Messages stored only on other nodes are lost.
     Recover {
         /// The shard number, "meta" for the cluster metadata shard, or "all" for every shard
         /// without a leader.
@@ -54,8 +55,8 @@ enum Action {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Stop starting new replica moves. Moves in progress complete, and corrupt replicas are still
-    /// replaced.
+    /// Pause replica moves. Moves that are already in progress run to completion, and corrupt
+    /// replicas are still replaced.
     PauseMoves(AdminArgs),
     /// Resume replica moves.
     ResumeMoves(AdminArgs),
@@ -153,7 +154,7 @@ async fn recover(
             Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
             Err(error) => {
                 failure_count += 1;
-                writeln!(out, "shard {shard} cannot be recovered: {error}")?;
+                writeln!(out, "failed to recover shard {shard}: {error}")?;
             }
         }
     }
@@ -162,7 +163,7 @@ async fn recover(
         _ => Err(Failure::new(
             Exit::Rejected,
             format!(
-                "{failure_count} of {} shards cannot be recovered",
+                "failed to recover {failure_count} of {} shards",
                 shards.len()
             ),
         )),
@@ -201,7 +202,7 @@ async fn recover_one(
 fn format_recovery(shard: ShardId, response: &RecoverShardResponse) -> String {
     match response.loss.as_str() {
         "" => format!(
-            "shard {shard} continues with the data from {}",
+            "recovered shard {shard} using the data on {}",
             response.node
         ),
         loss => format!("shard {shard}: {loss}"),

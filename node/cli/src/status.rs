@@ -11,8 +11,8 @@ use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 use crate::message_output::format_time;
 
-/// Minimum amount by which a shard's time must be ahead to be shown. Smaller offsets are normal
-/// clock skew.
+/// A shard's clock offset is shown only if the shard is at least this far ahead. Smaller offsets
+/// are normal clock skew.
 const TIME_AHEAD_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -54,7 +54,10 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
                 "name": node.name,
                 "address": node.address,
                 "ready": node.ready,
-                "version": { "feature_level_min": node.feature_level_min, "feature_level": node.feature_level },
+                "version": {
+                    "feature_level_min": node.feature_level_min,
+                    "feature_level": node.feature_level,
+                },
             })
         })
         .collect();
@@ -89,11 +92,19 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
     let queues = status.queues.unwrap_or_default();
     let moves = status.moves.iter();
     let moves: Vec<Value> = moves
-        .map(|replica_move| json!({ "shard": replica_move.shard, "node": replica_move.node, "reason": replica_move.reason }))
+        .map(|replica_move| {
+            json!({
+                "shard": replica_move.shard,
+                "node": replica_move.node,
+                "reason": replica_move.reason,
+            })
+        })
         .collect();
     let recoveries = status.recoveries.iter();
     let recoveries: Vec<Value> = recoveries
-        .map(|recovery| json!({ "shard": recovery.shard, "node": recovery.node, "at_ms": recovery.at_ms }))
+        .map(|recovery| {
+            json!({ "shard": recovery.shard, "node": recovery.node, "at_ms": recovery.at_ms })
+        })
         .collect();
     json!({
         "cluster_id": status.cluster_id,
@@ -114,7 +125,7 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
 }
 
 pub(crate) fn to_text(status: &StatusResponse) -> String {
-    let labels = labels(&status.nodes);
+    let labels = node_labels(&status.nodes);
     let label = |id: &str| labels.get(id).copied().unwrap_or(id).to_owned();
     let mut text = format!("cluster {} epoch {}\n", status.cluster_id, status.epoch);
     for node in &status.nodes {
@@ -147,7 +158,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     for replica_move in &status.moves {
         let shard = roost_base::ids::ShardId(replica_move.shard);
         let (node, reason) = (label(&replica_move.node), &replica_move.reason);
-        text += &format!("shard {shard} gets a new replica on {node}: {reason}\n");
+        text += &format!("shard {shard} is adding a replica on {node}: {reason}\n");
     }
     if status.moves_paused {
         text += "moves are paused; see `roost shard resume-moves`\n";
@@ -155,9 +166,8 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     for recovery in &status.recoveries {
         let (shard, node) = (roost_base::ids::ShardId(recovery.shard), &recovery.node);
         let timestamp = format_time(recovery.at_ms);
-        text += &format!(
-            "shard {shard} had lost its majority and was recovered from {node} at {timestamp}\n"
-        );
+        text +=
+            &format!("shard {shard} lost quorum and was recovered from {node} at {timestamp}\n");
     }
     if let Some(last) = status.restores.last() {
         let (timestamp, backup_time) = (format_time(last.restored_ms), format_time(last.backup_ms));
@@ -178,7 +188,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
 
 /// Returns each node's display label by node id: its name, or its address if the name is not
 /// unique.
-fn labels(nodes: &[Node]) -> BTreeMap<&str, &str> {
+fn node_labels(nodes: &[Node]) -> BTreeMap<&str, &str> {
     let mut names: BTreeMap<&str, usize> = BTreeMap::new();
     for node in nodes {
         *names.entry(&node.name).or_default() += 1;

@@ -27,8 +27,8 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
     thread::spawn(move || {
         let mut input = io::stdin().lock();
         while let Some(line) = read_line(&mut input).transpose() {
-            let failed = line.is_err();
-            if sender.blocking_send(line).is_err() || failed {
+            let is_error = line.is_err();
+            if sender.blocking_send(line).is_err() || is_error {
                 return;
             }
         }
@@ -63,11 +63,11 @@ impl Prompter {
                     return Err(Failure::usage("the input line is too long"));
                 }
                 Some(Err(error)) => {
-                    let message = format!("cannot read standard input: {error}");
+                    let message = format!("failed to read standard input: {error}");
                     return Err(Failure::internal(message));
                 }
                 None => {
-                    let message = format!("standard input ended at the prompt: {label}");
+                    let message = format!("unexpected end of input at the prompt: {label}");
                     return Err(Failure::new(Exit::Credentials, message));
                 }
             };

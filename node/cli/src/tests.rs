@@ -79,7 +79,7 @@ fn parses_valid_command_lines() {
         assert!(
             parsed.is_ok(),
             "{line}: {}",
-            parsed.expect_err("not parsed")
+            parsed.expect_err("expected a parse error")
         );
     }
 }
@@ -126,12 +126,15 @@ fn admin_commands_use_servers_listed_next_to_token() {
         };
         format!("{:?}", args.admin.admin(&cli.server).unwrap())
     };
-    let listed = servers("");
-    assert!(listed.contains("h:1") && listed.contains("h:2"), "{listed}");
-    let explicit = servers("--server h:3");
+    let default_client = servers("");
     assert!(
-        explicit.contains("h:3") && !explicit.contains("h:1"),
-        "{explicit}"
+        default_client.contains("h:1") && default_client.contains("h:2"),
+        "{default_client}"
+    );
+    let explicit_client = servers("--server h:3");
+    assert!(
+        explicit_client.contains("h:3") && !explicit_client.contains("h:1"),
+        "{explicit_client}"
     );
 }
 
@@ -207,7 +210,7 @@ fn normalizes_phone_numbers() {
 fn normalizes_link_codes() {
     let link: Result<Link, String> = "+49 151 12345678/abcd-efgh jk23".parse();
     let expected = Link {
-        user: parse_user("+4915112345678").expect("a number"),
+        user: parse_user("+4915112345678").expect("the phone number should be valid"),
         code: "ABCDEFGHJK23".to_owned(),
     };
     assert_eq!(link, Ok(expected));
@@ -228,17 +231,29 @@ fn formats_device() {
 
 #[test]
 fn maps_errors_to_exit_codes() {
-    let client = |error: Error| Failure::from(error).exit().code();
+    let client_exit_code = |error: Error| Failure::from(error).exit().code();
     assert_eq!(
-        client(Error::Unauthenticated(rejection(Code::Unauthenticated))),
+        client_exit_code(Error::Unauthenticated(rejection(Code::Unauthenticated))),
         77
     );
-    assert_eq!(client(Error::Displaced), 1);
-    assert_eq!(client(Error::Rejected(rejection(Code::NotFound))), 1);
-    assert_eq!(client(Error::Rejected(rejection(Code::Internal))), 2);
-    assert_eq!(client(Error::Rejected(rejection(Code::WrongPin))), 77);
+    assert_eq!(client_exit_code(Error::Displaced), 1);
+    assert_eq!(
+        client_exit_code(Error::Rejected(rejection(Code::NotFound))),
+        1
+    );
+    assert_eq!(
+        client_exit_code(Error::Rejected(rejection(Code::Internal))),
+        2
+    );
+    assert_eq!(
+        client_exit_code(Error::Rejected(rejection(Code::WrongPin))),
+        77
+    );
     let registered_elsewhere = rejection(Code::RegisteredElsewhere);
-    assert_eq!(client(Error::SessionTerminated(registered_elsewhere)), 77);
+    assert_eq!(
+        client_exit_code(Error::SessionTerminated(registered_elsewhere)),
+        77
+    );
     let rate_limit_failure = Failure::from(ServerError {
         retryable: true,
         retry_after: Some(Duration::from_millis(90_500)),
@@ -251,14 +266,20 @@ fn maps_errors_to_exit_codes() {
             .ends_with("try again in 1m 30s"),
         "{rate_limit_failure}"
     );
-    assert_eq!(client(Error::Unreachable(String::new())), 69);
-    assert_eq!(client(Error::Invalid(String::new())), 64);
-    assert_eq!(client(Error::Closed), 2);
-    let admin = |error: AdminError| Failure::from(error).exit().code();
-    assert_eq!(admin(rejection(Code::Unauthenticated).into()), 77);
-    assert_eq!(admin(rejection(Code::NotFound).into()), 1);
-    let busy = |code| admin(AdminError::Unavailable(rejection(code)));
-    assert_eq!((busy(Code::Unavailable), busy(Code::Overloaded)), (69, 4));
+    assert_eq!(client_exit_code(Error::Unreachable(String::new())), 69);
+    assert_eq!(client_exit_code(Error::Invalid(String::new())), 64);
+    assert_eq!(client_exit_code(Error::Closed), 2);
+    let admin_exit_code = |error: AdminError| Failure::from(error).exit().code();
+    assert_eq!(admin_exit_code(rejection(Code::Unauthenticated).into()), 77);
+    assert_eq!(admin_exit_code(rejection(Code::NotFound).into()), 1);
+    let unavailable_exit_code = |code| admin_exit_code(AdminError::Unavailable(rejection(code)));
+    assert_eq!(
+        (
+            unavailable_exit_code(Code::Unavailable),
+            unavailable_exit_code(Code::Overloaded)
+        ),
+        (69, 4)
+    );
     let timed_out = |connection_state: Option<&ConnectionState>| {
         Failure::timed_out("late", connection_state).exit()
     };
@@ -309,14 +330,15 @@ fn errors_are_single_line() {
 }
 
 fn parse(line: &str) -> Value {
-    serde_json::from_str(line).expect("JSON")
+    serde_json::from_str(line).expect("the line should be valid JSON")
 }
 
 #[test]
 fn formats_send_result_as_json() {
     let result = SendOutput::unknown("a", "bob", TIMED_OUT, true);
     let expected = json!({
-        "id": "a", "to": "bob", "status": "unknown", "seq": null, "code": "TIMED_OUT", "retryable": true,
+        "id": "a", "to": "bob", "status": "unknown", "seq": null, "code": "TIMED_OUT",
+        "retryable": true,
     });
     assert_eq!(parse(&result.to_line(true)), expected);
     assert_eq!(result.to_line(false), "a unknown (TIMED_OUT, try again)");
@@ -347,11 +369,13 @@ fn formats_entry_as_json() {
         ))
     };
     let expected = json!({
-        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé", "sent_at_ms": 5,
+        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé",
+        "sent_at_ms": 5,
     });
     assert_eq!(line(Kind::Text, "hé".as_bytes()), expected);
     let expected = json!({
-        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "data", "body_base64": "/w==", "sent_at_ms": 5,
+        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "data", "body_base64": "/w==",
+        "sent_at_ms": 5,
     });
     assert_eq!(line(Kind::Data, b"\xff"), expected);
     assert_eq!(line(Kind::Text, b"\xff")["body_base64"], "/w==");
@@ -359,7 +383,7 @@ fn formats_entry_as_json() {
 
 /// A message sent by another of the user's devices must not look like an incoming message.
 #[test]
-fn copy_shows_its_recipient() {
+fn sent_copy_shows_recipient() {
     let mut copy = delivery(Kind::Text, b"hi");
     copy.envelope.to = "carol".to_owned();
     assert_eq!(
@@ -392,7 +416,8 @@ fn formats_receipt_as_json() {
         lost: Vec::new(),
     };
     let expected = json!({
-        "receipt": "expired", "peer": "bob", "incarnation": 1, "up_to_seq": 0, "exactly": [[2, 3]], "lost": [],
+        "receipt": "expired", "peer": "bob", "incarnation": 1, "up_to_seq": 0, "exactly": [[2, 3]],
+        "lost": [],
     });
     assert_eq!(
         parse(&message_output::format_receipt(&receipt, true)),
@@ -420,8 +445,8 @@ fn formats_node_table() {
     let leaving = admin::Node {
         zone: "cellar".to_owned(),
         ready: false,
-        blocked_reason: "no room".to_owned(),
-        waits_for: "node-1 does not answer".to_owned(),
+        blocked_reason: "no capacity".to_owned(),
+        waits_for: "node-1 is not responding".to_owned(),
         ..node("2", NodeState::Leaving)
     };
     let replica = |node: &str| admin::Replica {
@@ -442,11 +467,11 @@ fn formats_node_table() {
         ..admin::StatusResponse::default()
     };
     let expected = "\
-NAME    STATE               ZONE    REPLICAS  LEADERS  ARRIVING
+NAME    STATE               ZONE    REPLICAS  LEADERS  INCOMING
 node-1  serving             -       0         0        1
 node-2  leaving, not ready  cellar  1         1        0
-node-2 cannot leave: no room
-node-2 has not left yet: node-1 does not answer
+node-2 cannot leave: no capacity
+node-2 has not left yet: node-1 is not responding
 ";
     assert_eq!(node_admin::format_table(&status), expected);
 }
@@ -479,11 +504,11 @@ fn formats_status_as_json() {
             }],
         }],
         queues: None,
-        warnings: vec!["for people".to_owned()],
+        warnings: vec!["a warning".to_owned()],
         moves: vec![roost_proto::storage::Move {
             shard: 0,
             node: "n1".to_owned(),
-            reason: "its node leaves".to_owned(),
+            reason: "its node is leaving".to_owned(),
             ..roost_proto::storage::Move::default()
         }],
         moves_paused: true,
@@ -509,7 +534,7 @@ fn formats_status_as_json() {
             "replicas": [{ "node": "n1", "role": "follower", "lag_entries": 5 }],
         }],
         "queues": { "entries": 0, "bytes": 0, "oldest_ms": 0 },
-        "moves": [{ "shard": 0, "node": "n1", "reason": "its node leaves" }],
+        "moves": [{ "shard": 0, "node": "n1", "reason": "its node is leaving" }],
         "moves_paused": true,
         "active_level": 1,
         "backup_ms": 2_000,
@@ -519,9 +544,9 @@ fn formats_status_as_json() {
     let text = crate::status::to_text(&status);
     assert!(text.contains("term 4 time 59m 59s ahead |"), "{text}");
     let expected_text = "\
-shard 0 gets a new replica on node-1: its node leaves
+shard 0 is adding a replica on node-1: its node is leaving
 moves are paused; see `roost shard resume-moves`
-shard meta had lost its majority and was recovered from node-1 at 1970-01-01T00:00:01Z
+shard meta lost quorum and was recovered from node-1 at 1970-01-01T00:00:01Z
 ";
     assert!(text.contains(expected_text), "{text}");
 }
@@ -554,8 +579,8 @@ fn status_disambiguates_nodes_with_same_name() {
     assert!(text.contains(shard), "{text}");
 }
 
-/// The view shows rates, leaders and problems within 80 columns. Uses two snapshots, 2 s apart, of
-/// one serving node and one unresponsive node.
+/// The view shows rates, leaders and problems within 80 columns. The test renders two snapshots,
+/// taken 2 s apart, of a cluster with one serving node and one unresponsive node.
 #[test]
 fn top_shows_rates_and_problems() {
     let node = |id: &str, load| admin::Node {
@@ -596,7 +621,10 @@ fn top_shows_rates_and_problems() {
         "shard 1 has no leader",
         "not responding",
     ] {
-        assert!(view.contains(expected), "{expected} is not in:\n{view}");
+        assert!(
+            view.contains(expected),
+            "{expected} is missing from:\n{view}"
+        );
     }
     let node_row = view.lines().find(|line| line.starts_with("node-1"));
     let columns: Vec<&str> = node_row.unwrap_or_default().split_whitespace().collect();

@@ -29,8 +29,8 @@ enum Action {
 pub(crate) async fn rotate(args: AdminTokenArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let Action::Change(admin) = args.action;
     admin.admin(server)?.rotate_token().await?;
-    let message = "the admin token was revoked; each node will write the new one to admin.token in its \
-         data directory within seconds";
+    let message = "the admin token was revoked; each node will write the new one to admin.token in \
+         its data directory within seconds";
     writeln!(io::stdout(), "{message}")?;
     Ok(Exit::Done)
 }

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
 
-/// Maximum number of shard and warning lines. More would push the nodes off a 24-line terminal.
+/// Maximum number of lines for shard problems and warnings. More lines would push the node table
+/// off a 24-line terminal.
 const PROBLEMS_MAX: usize = 8;
 /// Moves the cursor to the upper left corner and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
@@ -57,7 +58,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     }
 }
 
-/// Renders the difference between two cluster snapshots, at most 80 columns wide.
+/// Renders the view from two cluster snapshots. The output is at most 80 columns wide.
 pub(crate) fn render(
     previous: &StatusResponse,
     current: &StatusResponse,
@@ -79,8 +80,8 @@ pub(crate) fn render(
     let mut text = format!(
         "{ready_count} of {} nodes ready   {} shards, {} without a leader\n\
          accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\
-         waiting {} messages, {} MB, oldest {}\n\n\
-         {:20} {:>5} {:>5} {:>8} {:>9} {:>9} {:>7} {:>5}\n",
+         queued {} messages, {} MB, oldest {}\n\n\
+         {:20} {:>5} {:>7} {:>8} {:>10} {:>11} {:>7} {:>5}\n",
         current.nodes.len(),
         current.shards.len(),
         leaderless.count(),
@@ -92,10 +93,10 @@ pub(crate) fn render(
         humantime::format_duration(oldest),
         "NODE",
         "READY",
-        "LEADS",
+        "LEADERS",
         "SESSIONS",
-        "ACCEPTS/S",
-        "DELIVRS/S",
+        "ACCEPTED/S",
+        "DELIVERED/S",
         "SYNC MS",
         "FREE"
     );
@@ -147,7 +148,7 @@ fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> Strin
         return format!("{name:20} {:>5}   not responding\n", "NO");
     };
     format!(
-        "{name:20} {:>5} {:>5} {:>8} {:>9.0} {:>9.0} {:>7.1} {:>4.0}%\n",
+        "{name:20} {:>5} {:>7} {:>8} {:>10.0} {:>11.0} {:>7.1} {:>4.0}%\n",
         if node.ready { "yes" } else { "NO" },
         led_shards.count(),
         load.sessions,
@@ -170,7 +171,7 @@ fn format_problems(status: &StatusResponse) -> String {
             (true, _) => Some(format!("shard {name} has no leader")),
             (false, 0) => None,
             (false, unreachable) => Some(format!(
-                "shard {name} has {unreachable} of {} replicas unreachable",
+                "shard {name}: {unreachable} of {} replicas are unreachable",
                 shard.replicas.len()
             )),
         }

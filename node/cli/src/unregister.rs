@@ -16,12 +16,12 @@ expired. In a terminal, prompts for the phone number as confirmation.")]
 pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(value_name = "PHONE[/DEVICE]")]
-    who: Identity,
+    identity: Identity,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let user = &args.who.user;
-    let account = server.account_client(&args.who)?;
+    let user = &args.identity.user;
+    let account = server.account_client(&args.identity)?;
     let mut prompter = Prompter::new();
     if std::io::stdin().is_terminal() {
         let prompt = format!("To delete the account {user}, type its phone number again");

@@ -21,8 +21,8 @@ pub(crate) struct Args {
 enum Action {
     /// Show each node's version, which nodes are behind, and what to do next.
     Status(AdminArgs),
-    /// Switch to the new version's formats now instead of in a day. Nodes cannot be rolled back
-    /// afterward.
+    /// Switch to the new version's formats now, instead of automatically after a day. Nodes cannot
+    /// be rolled back afterward.
     Finish(AdminArgs),
 }
 
@@ -88,8 +88,8 @@ fn next_step(status: &StatusResponse, nodes: &[&Node], newest_level: u32) -> Str
             at_ms => format!("at {}", format_time(at_ms)),
         };
         format!(
-            "level {newest_level} becomes active {activation_time}, or now with `roost upgrade \
-             finish`. Until then, every node can be rolled back"
+            "level {newest_level} will be activated {activation_time}, or run `roost upgrade \
+             finish` to activate it now. Until then, every node can be rolled back"
         )
     } else if versions.len() > 1 {
         "make sure all nodes run the same version. No formats change, so there is nothing to finish"

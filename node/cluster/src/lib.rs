@@ -2,9 +2,9 @@
 //! cluster.
 //!
 //! From the bottom up: [`rocks`] and [`syncer`] store rows, [`blobs`] stores files, and [`peer`]
-//! links the nodes over [`listener`] and [`tls`]. [`raft`] replicates a shard's log, [`replica`]
-//! serves the shard on this node, and [`router`] finds the leader of any shard. [`controller`] runs
-//! the cluster's background work. All of them share a [`context`].
+//! connects the nodes using [`listener`] and [`tls`]. [`raft`] replicates a shard's log,
+//! [`replica`] serves the shard on this node, and [`router`] finds the leader of any shard.
+//! [`controller`] runs the cluster's background work. All of them share a [`context`].
 
 pub mod blobs;
 pub mod context;

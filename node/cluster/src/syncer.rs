@@ -17,9 +17,9 @@ use roost_base::{failpoints, metrics};
 use roost_state::storage::{Error, Store};
 use tokio::time::Instant;
 
-/// Minimum interval between the starts of two syncs. Without it, a fast disk would do several syncs
-/// where one suffices, each waking threads on every node. It adds no delay on a disk whose syncs
-/// take longer than this.
+/// Minimum interval between the starts of consecutive syncs. Without it, a fast disk would run
+/// several syncs where one is enough, and each sync wakes threads on every node. It adds no delay
+/// on a disk whose syncs take longer than this.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Number of recent sync latencies retained. The median of five samples is unaffected by up to two
@@ -49,9 +49,9 @@ pub struct Syncer {
 
 type LatencyFn = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// The context in which syncs run.
+/// The execution context of the syncs.
 enum Worker {
-    /// Within each request, before it returns.
+    /// Inline in each request, before the request returns.
     Inline,
     /// On a dedicated thread.
     Thread(JoinHandle<()>),
@@ -130,10 +130,11 @@ impl Syncer {
         }
     }
 
-    /// Creates a syncer that simulates a slow disk. Each sync takes the duration that `latency`
-    /// returns at its start, measured on the runtime's clock, which a test may pause.
+    /// Creates a syncer that simulates a slow disk. `latency` is called at the start of each sync
+    /// and returns its duration, which is measured on the runtime's clock so that a test can pause
+    /// it.
     #[must_use]
-    pub fn slow(
+    pub fn with_simulated_latency(
         store: Arc<dyn Store>,
         latency: impl Fn() -> Duration + Send + Sync + 'static,
         on_failure: impl FnOnce(Error) + Send + 'static,
@@ -143,8 +144,8 @@ impl Syncer {
         syncer
     }
 
-    /// Calls `callback` once every batch written before this call is durable. It is never called if
-    /// the sync fails.
+    /// Calls `callback` once every batch written before this call is durable. The callback is never
+    /// called if the sync fails.
     pub fn request(&self, callback: Callback) {
         self.shared.queue.lock().pending.push(callback);
         match &self.worker {
@@ -188,8 +189,8 @@ impl Drop for Syncer {
         let Worker::Thread(thread) = mem::replace(&mut self.worker, Worker::Inline) else {
             return;
         };
-        // A callback may hold the last handle. In that case this is the syncer's own thread, which
-        // cannot join itself and exits on its own.
+        // A callback may hold the last handle, in which case this code runs on the syncer's own
+        // thread. That thread cannot join itself, and it exits on its own.
         if thread.thread().id() != thread::current().id() && thread.join().is_err() {
             tracing::error!("the syncer thread panicked");
         }
@@ -236,7 +237,7 @@ impl Shared {
     fn finish(&self, ActiveSync { started, callbacks }: ActiveSync) {
         // Zero except in test builds.
         thread::sleep(failpoints::sync_delay());
-        let result = if failpoints::on(Failpoint::NoSync) {
+        let result = if failpoints::is_enabled(Failpoint::NoSync) {
             Ok(())
         } else {
             self.store.sync()
@@ -272,7 +273,8 @@ impl Shared {
         }
     }
 
-    /// `sync_started` stays set, so the sync counts as outstanding until the process exits.
+    /// Records a failed sync. `sync_started` stays set, so the sync counts as outstanding until the
+    /// process exits.
     fn fail(&self, error: Error) {
         self.failed.store(true, Ordering::Release);
         let on_failure = self.queue.lock().on_failure.take();
@@ -299,22 +301,22 @@ mod tests {
         store.write(batch).unwrap();
     }
 
-    fn never_fails(error: Error) {
+    fn panic_on_failure(error: Error) {
         panic!("{error}");
     }
 
     #[test]
     fn inline_syncer_syncs_during_request() {
         let store = MemoryStore::new();
-        let syncer = Syncer::inline(Arc::new(store.clone()), never_fails);
+        let syncer = Syncer::inline(Arc::new(store.clone()), panic_on_failure);
         put(&store);
-        let (response, responses) = mpsc::channel();
+        let (sender, responses) = mpsc::channel();
         let observed_store = store.clone();
         syncer.request(Box::new(move || {
-            response.send(observed_store.unsynced()).unwrap()
+            sender.send(observed_store.unsynced_batches()).unwrap()
         }));
         assert_eq!(responses.try_recv(), Ok(0));
-        assert_eq!((store.syncs(), syncer.stats().completed), (1, 1));
+        assert_eq!((store.sync_count(), syncer.stats().completed), (1, 1));
         assert_eq!(syncer.outstanding_since(), None);
     }
 
@@ -324,12 +326,12 @@ mod tests {
     fn pending_requests_share_one_sync() {
         const REQUESTS: usize = 100;
         let store = MemoryStore::new();
-        let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
-        let (response, responses) = mpsc::channel();
+        let syncer = Syncer::start(Arc::new(store.clone()), panic_on_failure).unwrap();
+        let (sender, responses) = mpsc::channel();
         let request = |number: usize| {
             put(&store);
-            let response = response.clone();
-            syncer.request(Box::new(move || response.send(number).unwrap()));
+            let sender = sender.clone();
+            syncer.request(Box::new(move || sender.send(number).unwrap()));
         };
         store.block_syncs(true);
         request(0);
@@ -343,7 +345,7 @@ mod tests {
         for number in 0..REQUESTS {
             assert_eq!(responses.recv().unwrap(), number);
         }
-        assert_eq!((store.syncs(), store.unsynced()), (2, 0));
+        assert_eq!((store.sync_count(), store.unsynced_batches()), (2, 0));
         assert_eq!(syncer.stats().completed, REQUESTS as u64);
     }
 
@@ -370,13 +372,13 @@ mod tests {
             failure.send(error).unwrap();
         })
         .unwrap();
-        let (response, responses) = mpsc::channel();
-        let second_response = response.clone();
+        let (sender, responses) = mpsc::channel();
+        let second_sender = sender.clone();
         store.fail_syncs(true);
-        syncer.request(Box::new(move || response.send(()).unwrap()));
+        syncer.request(Box::new(move || sender.send(()).unwrap()));
         assert!(matches!(failures.recv().unwrap(), Error::Io { .. }));
         store.fail_syncs(false);
-        syncer.request(Box::new(move || second_response.send(()).unwrap()));
+        syncer.request(Box::new(move || second_sender.send(()).unwrap()));
         assert!(syncer.outstanding_since().is_some());
         drop(syncer);
         assert!(responses.try_recv().is_err());
@@ -385,12 +387,12 @@ mod tests {
     #[test]
     fn drop_completes_pending_requests() {
         let store = MemoryStore::new();
-        let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
-        let (response, responses) = mpsc::channel();
+        let syncer = Syncer::start(Arc::new(store.clone()), panic_on_failure).unwrap();
+        let (sender, responses) = mpsc::channel();
         put(&store);
-        syncer.request(Box::new(move || response.send(()).unwrap()));
+        syncer.request(Box::new(move || sender.send(()).unwrap()));
         drop(syncer);
         assert!(responses.try_recv().is_ok());
-        assert_eq!(store.unsynced(), 0);
+        assert_eq!(store.unsynced_batches(), 0);
     }
 }

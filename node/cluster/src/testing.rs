@@ -135,7 +135,7 @@ pub struct MockPeers {
     calls: Mutex<Vec<(NodeId, Request)>>,
     /// Latency of each response.
     delay: Duration,
-    /// Attachments made so far; `None` if attaching fails.
+    /// Attachments made so far, or `None` if attach requests should fail.
     attachment_log: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
     grants: Mutex<Vec<Grant>>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
@@ -156,7 +156,7 @@ impl MockPeers {
         }
     }
 
-    /// Makes the links report these nodes as unreachable from now on.
+    /// Makes the peer links report these nodes as unreachable from now on.
     pub fn set_unreachable(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.unreachable.send_replace(nodes.into_iter().collect());
     }
@@ -173,7 +173,7 @@ impl MockPeers {
         attachments.last().cloned().unwrap()
     }
 
-    /// Returns the requests of all attachments so far.
+    /// Returns all attach requests received so far.
     pub fn attachments(&self) -> Vec<AttachRequest> {
         let attachments = self.attachment_log.as_ref().unwrap().lock();
         attachments
@@ -188,7 +188,7 @@ impl MockPeers {
     }
 
     /// Returns the credits granted so far.
-    pub fn granted(&self) -> Vec<Credits> {
+    pub fn granted_credits(&self) -> Vec<Credits> {
         let grants = self.grants.lock();
         let credits = grants.iter().map(|grant| Credits {
             entries: grant.entries,
@@ -199,12 +199,12 @@ impl MockPeers {
     }
 
     /// Returns the nodes called so far.
-    pub fn called(&self) -> Vec<NodeId> {
+    pub fn called_nodes(&self) -> Vec<NodeId> {
         self.calls.lock().iter().map(|(node, _)| *node).collect()
     }
 
     /// Returns the commands proposed so far.
-    pub fn proposed(&self) -> Vec<command::Command> {
+    pub fn proposed_commands(&self) -> Vec<command::Command> {
         let calls = self.calls.lock();
         let commands = calls
             .iter()
@@ -270,7 +270,7 @@ impl Peers for MockPeers {
         _: Duration,
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
-        // Unless the test overrides it, no rate limit is reached.
+        // Unless the test's handler responds itself, rate-limit charges always succeed.
         let default_response = || charge_response(&KeyedRateLimiter::default(), &request);
         let response = (self.handler)(node, &request).or_else(default_response);
         self.calls.lock().push((node, request));
@@ -346,7 +346,7 @@ fn context(shards: u32) -> Arc<NodeContext> {
             name: String::new(),
             ..Config::default()
         },
-        reloaded: watch::Sender::default(),
+        current_config: watch::Sender::default(),
         request_timeout: REQUEST_TIMEOUT,
         syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
         sync_counts: Arc::new(SyncCounts::new(1, 1, Arc::clone(&store)).unwrap()),

@@ -1,8 +1,8 @@
 //! Protocol-independent services for clients: sessions, accounts, media, push notifications, SMS
 //! and webhooks.
 //!
-//! Listeners reach them through [`service_handle`]. They reach shards only through [`limiter`],
-//! which charges the caller.
+//! Listeners access these services through [`service_handle`]. The services access shards only
+//! through [`limiter`], which charges each request to the caller's rate limits.
 
 pub mod accounts;
 pub mod jobs;

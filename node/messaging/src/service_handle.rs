@@ -10,9 +10,9 @@ use roost_proto::v1::{Code, Error};
 use crate::media::Media;
 use crate::session::Sessions;
 
-/// Handle to a node's services. Listeners accept requests from process start, but the handle is
-/// initialized only once the node has joined its cluster. Until then they respond that the node is
-/// not ready.
+/// Handle to a node's services. Listeners accept requests as soon as the process starts, but the
+/// handle is initialized only once the node has joined its cluster. Until then, the listeners
+/// respond that the node is not ready.
 pub struct ServiceHandle {
     /// State shared by all components of this node.
     pub context: Arc<NodeContext>,
@@ -37,7 +37,7 @@ impl ServiceHandle {
         drop(self.sessions.set(sessions));
     }
 
-    /// Returns the media service, or `None` while the node is waiting for its cluster.
+    /// Returns the media service, or `None` if the node has not joined its cluster yet.
     #[must_use]
     pub fn media(&self) -> Option<&Arc<Media>> {
         self.media.get()
@@ -46,7 +46,7 @@ impl ServiceHandle {
     /// Returns this node's sessions.
     ///
     /// # Errors
-    /// `UNAVAILABLE` while the node is waiting for its cluster.
+    /// `UNAVAILABLE` if the node has not joined its cluster yet.
     pub fn sessions(&self) -> Result<&Arc<Sessions>, Error> {
         const NOT_READY: &str = "the node is waiting for its cluster; see /readyz";
         let not_ready = || client_errors::retryable(Code::Unavailable, NOT_READY, 0);
@@ -56,7 +56,7 @@ impl ServiceHandle {
     /// Checks whether clients may be routed to this node, and updates the readiness metric.
     ///
     /// # Errors
-    /// Returns a description, for the operator, of what the node is waiting for.
+    /// Returns a message that explains to the operator what the node is waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         let result = match self.sessions.get() {
             Some(sessions) => sessions.router.readiness(),

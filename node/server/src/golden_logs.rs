@@ -133,7 +133,8 @@ impl GoldenDir {
             .collect();
         assert!(
             removed_lines.is_empty(),
-            "older binaries and clients still use these: {removed_lines:#?}"
+            "schema items were changed or removed, but older binaries and clients still use \
+             them: {removed_lines:#?}"
         );
     }
 }
@@ -227,7 +228,7 @@ fn schema_lines() -> BTreeSet<String> {
         .unwrap()
         .file
     {
-        describe(
+        add_schema_lines(
             file.package(),
             &file.message_type,
             &file.enum_type,
@@ -250,7 +251,7 @@ fn schema_lines() -> BTreeSet<String> {
     lines
 }
 
-fn describe(
+fn add_schema_lines(
     scope: &str,
     messages: &[DescriptorProto],
     enums: &[EnumDescriptorProto],
@@ -271,7 +272,7 @@ fn describe(
                 field.number()
             ));
         }
-        describe(&scope, &message.nested_type, &message.enum_type, lines);
+        add_schema_lines(&scope, &message.nested_type, &message.enum_type, lines);
     }
     for (enum_type, value) in enums.iter().flat_map(|definition| {
         definition
@@ -313,7 +314,8 @@ async fn golden_logs_produce_identical_bytes() {
     for kind in command_generator::kinds() {
         assert!(
             logged_commands.contains(&discriminant(&kind)),
-            "a new command needs a new feature level: {kind:?}"
+            "command is missing from the golden log; a new command requires a new feature level: \
+             {kind:?}"
         );
     }
 }

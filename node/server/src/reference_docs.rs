@@ -69,11 +69,11 @@ longest period in which a shard with a quorum did not respond. *Recovery* is the
 cluster was healthy again.
 
 {matrix}",
-        settings = settings(),
-        metrics = metrics(),
-        limits = limits(&root.join("node")),
-        suites = suites(&root.join("chaos-tests/tests")),
-        scenarios = scenarios(),
+        settings = format_settings(),
+        metrics = format_metrics(),
+        limits = format_limits(&root.join("node")),
+        suites = format_suites(&root.join("chaos-tests/tests")),
+        scenarios = format_scenarios(),
         matrix = matrix::format_table(&runs),
     );
     let file = root.join("docs/REFERENCE.md");
@@ -84,7 +84,7 @@ cluster was healthy again.
 }
 
 /// Returns a table for each config section.
-fn settings() -> String {
+fn format_settings() -> String {
     let sections = [
         ("", Config::documentation()),
         ("listen", Listen::documentation()),
@@ -158,19 +158,19 @@ fn setting_row(prefix: &str, setting: &Documentation, default: &Value) -> String
 
 /// Formats a number with the largest unit that divides it: `65536 (64 KiB)`.
 fn format_number(field: &str, number: &str) -> String {
-    const TIMES: [(u64, &str); 4] = [
+    const TIME_UNITS: [(u64, &str); 4] = [
         (86_400_000, "d"),
         (3_600_000, "h"),
         (60_000, "min"),
         (1_000, "s"),
     ];
-    const BYTES: [(u64, &str); 3] = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+    const BYTE_UNITS: [(u64, &str); 3] = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let units = match field {
-        field if field.ends_with("_ms") => &TIMES[..],
-        field if field.contains("bytes") => &BYTES[..],
+        field if field.ends_with("_ms") => &TIME_UNITS[..],
+        field if field.contains("bytes") => &BYTE_UNITS[..],
         _ => &[],
     };
-    let value: u64 = number.parse().expect("an integer");
+    let value: u64 = number.parse().expect("the value is an integer");
     let unit = units
         .iter()
         .find(|(unit, _)| value > 0 && value.is_multiple_of(*unit));
@@ -180,7 +180,7 @@ fn format_number(field: &str, number: &str) -> String {
     )
 }
 
-fn metrics() -> String {
+fn format_metrics() -> String {
     let rows = ALL.iter().map(|(kind, metric)| {
         let label = metric.label.map(|label| format!("`{label}`"));
         let (kind, label) = (kind.to_lowercase(), label.unwrap_or_default());
@@ -193,7 +193,7 @@ fn metrics() -> String {
 }
 
 /// Lists the node's limit constants with their doc comments.
-fn limits(source: &Path) -> String {
+fn format_limits(source: &Path) -> String {
     const EXCLUDED: [&str; 7] = [
         "build",
         "cli",
@@ -204,7 +204,7 @@ fn limits(source: &Path) -> String {
         "tests",
     ];
     let mut rows = String::new();
-    for (file, text) in sources(source) {
+    for (file, text) in read_sources(source) {
         if file.split('/').any(|part| EXCLUDED.contains(&part)) {
             continue;
         }
@@ -239,8 +239,8 @@ fn limits(source: &Path) -> String {
 }
 
 /// Lists the test files that run real processes, with the first paragraph of each.
-fn suites(tests: &Path) -> String {
-    let test_files = sources(tests)
+fn format_suites(tests: &Path) -> String {
+    let test_files = read_sources(tests)
         .into_iter()
         .filter(|(_, text)| text.contains("#[tokio::test"));
     let rows = test_files.map(|(name, text)| {
@@ -251,18 +251,18 @@ fn suites(tests: &Path) -> String {
     rows.collect()
 }
 
-fn scenarios() -> String {
+fn format_scenarios() -> String {
     let rows = scenario::list().into_iter();
     rows.map(|(name, description)| format!("| `{name}` | {description} |\n"))
         .collect()
 }
 
 /// Returns the Rust files under a directory, keyed by path without `.rs`.
-fn sources(directory: &Path) -> BTreeMap<String, String> {
+fn read_sources(directory: &Path) -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
-    while let Some(next) = directories.pop() {
-        for entry in fs::read_dir(next).expect("the checkout is readable") {
+    while let Some(current_dir) = directories.pop() {
+        for entry in fs::read_dir(current_dir).expect("the checkout is readable") {
             let path = entry.expect("the checkout is readable").path();
             if path.is_dir() {
                 directories.push(path);

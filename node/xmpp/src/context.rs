@@ -17,10 +17,10 @@ pub(crate) struct Xmpp {
     pub(crate) services: Arc<ServiceHandle>,
 }
 
-/// An error condition and its text.
+/// A stanza error condition and its descriptive text.
 pub(crate) type Failure = (&'static str, String);
 
-/// Prefix that turns the users' domain into the MUC domain.
+/// Prefix that is prepended to the users' domain to form the MUC domain.
 const MUC_DOMAIN_PREFIX: &str = "groups.";
 
 /// Normalizes a JID for comparison: lowercases the localpart and the domain, and strips a trailing
@@ -32,7 +32,7 @@ pub(crate) fn normalize_jid(address: &str) -> String {
 }
 
 impl Xmpp {
-    /// Returns the domain of all addresses.
+    /// Returns the domain of the users' JIDs.
     pub(crate) fn domain(&self) -> &str {
         &self.services.context.config.xmpp.domain
     }
@@ -45,8 +45,8 @@ impl Xmpp {
         2 * body + OVERHEAD_BYTES
     }
 
-    /// Returns the JID of a user or a group.
-    pub(crate) fn address(&self, user: &str) -> String {
+    /// Returns the bare JID of a user or a group.
+    pub(crate) fn bare_jid(&self, user: &str) -> String {
         match user.strip_prefix(GROUP_PREFIX) {
             Some(name) => format!("{name}@{}", self.muc_domain()),
             None => format!("{user}@{}", self.domain()),
@@ -64,13 +64,13 @@ impl Xmpp {
     }
 
     /// Returns the occupant JID of a group member.
-    pub(crate) fn occupant(&self, group: &str, user: &str) -> String {
-        format!("{}/{}", self.address(group), nickname(user))
+    pub(crate) fn occupant_jid(&self, group: &str, user: &str) -> String {
+        format!("{}/{}", self.bare_jid(group), nickname(user))
     }
 
     /// Returns the full JID of a user's device.
-    pub(crate) fn device_address(&self, user: &str, device: u32) -> String {
-        format!("{}/{device}", self.address(user))
+    pub(crate) fn full_jid(&self, user: &str, device: u32) -> String {
+        format!("{}/{device}", self.bare_jid(user))
     }
 
     /// Resolves a JID to a user or group, or returns the error condition for the client (RFC 6120,
@@ -122,8 +122,8 @@ pub(crate) fn to_failure(error: Error) -> Failure {
     (condition, error.message)
 }
 
-/// Returns a member's nickname: the phone number without its plus sign, which Converse.js cannot
-/// handle in nicknames.
+/// Returns a member's nickname: the phone number without its plus sign, because Converse.js cannot
+/// handle a plus sign in a nickname.
 pub(crate) fn nickname(user: &str) -> &str {
     user.strip_prefix('+').unwrap_or(user)
 }

@@ -3,7 +3,7 @@
 use crate::ns;
 use crate::xml::Element;
 
-/// Builds a form of this type (`form` or `result`). The first field must be its `FORM_TYPE`.
+/// Builds a form of the given type (`form` or `result`). The first field must be `FORM_TYPE`.
 pub(crate) fn form<'a>(
     kind: &str,
     fields: impl IntoIterator<Item = (&'static str, &'a str)>,

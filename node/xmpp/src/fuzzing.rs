@@ -24,12 +24,12 @@ pub fn xmpp_stream(input: &[u8]) {
         assert_eq!(
             reparsed.as_ref(),
             Ok(&element),
-            "an element did not survive a round trip"
+            "the element does not round-trip"
         );
         if let Some(request) = element.children().next().filter(|_| element.name() == "iq") {
             for target in [
-                IqTarget::Account,
-                IqTarget::Other("c@d"),
+                IqTarget::OwnAccount,
+                IqTarget::OtherAccount("c@d"),
                 IqTarget::Room("e@f"),
             ] {
                 iq::parse(request, "set", target, "a@b");
@@ -52,11 +52,11 @@ pub fn xmpp_stream(input: &[u8]) {
     }
 }
 
-/// Returns valid seed inputs.
+/// Returns valid streams for seeding the fuzzer.
 #[must_use]
 pub fn xmpp_streams() -> Vec<Vec<u8>> {
-    const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
-         xmlns:stream='http://etherx.jabber.org/streams'>";
+    const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' \
+         xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams'>";
     let elements = [
         "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGEAYg==</auth>",
         "<message type='chat' to='a@b/c' id='0123456789abcdef' xml:lang='en'><body>a &lt; b \

@@ -1,10 +1,12 @@
 //! Tracks a client's groups and orders the group messages that it receives.
 //!
-//! A group message may be held back, without blocking anything else:
+//! A group message may be held back, without blocking other traffic, in two cases:
 //!
-//! - until the client has joined the group's room, because it would otherwise drop the message;
-//! - until the preceding messages have arrived. Clients display a room in arrival order, and the
-//!   client's own messages come back by a different path than other members' messages.
+//! - until the client has joined the group's room, because the client would otherwise drop the
+//!   message;
+//! - until the preceding messages have arrived. Clients display a room's messages in arrival order,
+//!   and the client's own messages are echoed back by a different path than other members'
+//!   messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,11 +16,11 @@ use roost_client::Incoming;
 use roost_proto::v1::{Cursor, Envelope};
 use tokio::time::Instant;
 
-/// Time for which group messages are held until the client joins their room.
+/// Maximum time that group messages are held while waiting for the client to join their room.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which a message waits for its predecessors. Some never arrive, for example because the
-/// user's queue was full.
+/// Maximum time that a message waits for earlier messages. Some never arrive, for example because
+/// the user's queue was full.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client's state in a group's room.
@@ -26,7 +28,7 @@ const REORDER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum RoomState {
     /// The client has joined the room.
     Joined,
-    /// The client has not joined the room even though messages have arrived. It receives them as
+    /// The client did not join the room in time after messages arrived, so it receives them as
     /// direct messages.
     NotJoined,
 }
@@ -43,7 +45,7 @@ pub(crate) enum GroupMessage {
 #[derive(Debug, Default)]
 struct GroupState {
     room: Option<RoomState>,
-    /// Every message up to this seq has arrived or never will.
+    /// Every message up to this seq has either arrived or will never arrive.
     newest_seq: u64,
     /// Number of the client's messages whose seqs are not known yet.
     pending_sends: usize,
@@ -58,7 +60,7 @@ pub(crate) struct GroupSequencer {
 }
 
 impl GroupSequencer {
-    pub(crate) fn room(&self, group: &str) -> Option<RoomState> {
+    pub(crate) fn room_state(&self, group: &str) -> Option<RoomState> {
         self.groups.get(group)?.room
     }
 
@@ -103,7 +105,7 @@ impl GroupSequencer {
         }
     }
 
-    /// Accepts a queue entry. Returns it if it does not need to be held.
+    /// Adds a queue entry. Returns it immediately if it does not need to be held.
     pub(crate) fn push(&mut self, incoming: Incoming, now: Instant) -> Option<Incoming> {
         let Some((group, position)) = group_ref(&incoming) else {
             return Some(incoming);
@@ -112,7 +114,7 @@ impl GroupSequencer {
         let state = self.state_mut(&group);
         state.newest_seq = state.newest_seq.max(position);
         if matches!(incoming, Incoming::Notice(_)) {
-            // A notice may be how the client learns that the room exists.
+            // Never hold a notice, because it may be how the client learns that the room exists.
             return Some(incoming);
         }
         let deadline = match state.room {
@@ -214,7 +216,7 @@ mod tests {
         let next = std::iter::from_fn(|| groups.pop_ready(now, false));
         let seqs = next.map(|message| match message {
             GroupMessage::Entry(entry) => group_ref(&entry)
-                .map_or(0, |(_, position)| position.seq)
+                .map_or(0, |(_, message_ref)| message_ref.seq)
                 .to_string(),
             GroupMessage::Own(own_message) => {
                 format!("-{}", own_message.message_ref.unwrap_or_default().seq)
@@ -223,8 +225,8 @@ mod tests {
         seqs.collect::<Vec<_>>().join(" ")
     }
 
-    /// A client that joins no rooms receives other messages immediately, and the messages of all
-    /// groups after a single timeout.
+    /// A client that does not join any rooms receives direct messages immediately, and the messages
+    /// of all groups after a single timeout.
     #[test]
     fn groups_wait_for_join_concurrently() {
         let (mut groups, now) = (GroupSequencer::default(), Instant::now());
@@ -232,13 +234,16 @@ mod tests {
             assert_eq!(groups.push(entry(group, 1), now), None);
             assert_eq!(groups.push(entry(group, 2), now), None);
         }
-        assert!(groups.push(entry("", 3), now).is_some(), "a friend's");
+        assert!(
+            groups.push(entry("", 3), now).is_some(),
+            "a direct message should not be held"
+        );
         assert_eq!(drain_ready(&mut groups, now), "");
         groups.join("group.b", 0);
         assert_eq!(drain_ready(&mut groups, now), "1 2");
         assert_eq!(groups.next_deadline(), Some(now + JOIN_TIMEOUT));
         assert_eq!(drain_ready(&mut groups, now + JOIN_TIMEOUT), "1 2 1 2");
-        assert_eq!(groups.room("group.a"), Some(RoomState::NotJoined));
+        assert_eq!(groups.room_state("group.a"), Some(RoomState::NotJoined));
         assert_eq!(groups.push(entry("group.a", 3), now), None);
         assert_eq!(drain_ready(&mut groups, now), "3");
     }
@@ -262,7 +267,8 @@ mod tests {
         assert_eq!(
             drain_ready(&mut groups, now),
             "",
-            "a pending own message may precede them"
+            "entries should be held while the client's own message, which may precede them, is \
+             pending"
         );
         groups.record_response("group.a", own_message(8), now);
         assert_eq!(drain_ready(&mut groups, now), "6 -7 -8 9");

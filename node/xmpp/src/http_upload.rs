@@ -1,4 +1,4 @@
-//! File sharing for XMPP clients, which upload and download through links without logging in
+//! File sharing for XMPP clients, which upload and download through signed URLs without logging in
 //! (XEP-0363). XMPP clients see files from native clients as links (XEP-0066 and 0447), and native
 //! clients see files from XMPP clients as native files.
 
@@ -15,7 +15,7 @@ use roost_proto::v1::{Envelope, File, Stanza};
 use crate::context::{Failure, Xmpp, to_failure};
 use crate::message_translation::Outgoing;
 use crate::xml::Element;
-use crate::{allowlist, data_forms, ns};
+use crate::{data_forms, element_allowlist, ns};
 
 /// Returns the description of the upload service (XEP-0363, section 3).
 pub(crate) fn service_info(bytes_max: u64) -> Element {
@@ -50,15 +50,15 @@ pub(crate) async fn create_slot(
         media_type: field("content-type").to_owned(),
         ..NewFile::default()
     };
-    // The client may display the link without keeping a copy, so unlike a native device it does not
-    // count as having released the file.
+    // The client may display the URL without keeping a copy of the file. Unlike a native device, it
+    // is therefore not treated as having released the file.
     let id = media
-        .begin_link_upload(identity, new_file)
+        .begin_signed_url_upload(identity, new_file)
         .await
         .map_err(to_failure)?;
     let url = |purpose| {
-        let link = media.link(identity.user.as_str(), &id, purpose, field("filename"));
-        format!("{}{link}", xmpp.services.context.config.web_url())
+        let signed_path = media.signed_url(identity.user.as_str(), &id, purpose, field("filename"));
+        format!("{}{signed_path}", xmpp.services.context.config.web_url())
     };
     let url_element = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
     Ok(Element::new(ns::UPLOAD, "slot")
@@ -68,7 +68,7 @@ pub(crate) async fn create_slot(
 
 /// If a message links to one of its sender's uploads, adds the metadata that native clients need
 /// and grants the recipient access to the file. If that fails, for example because the file was
-/// already sent to someone else, native clients show the link.
+/// already sent to someone else, native clients show a plain link instead.
 pub(crate) async fn attach_file(
     xmpp: &Xmpp,
     identity: &Identity,
@@ -76,12 +76,20 @@ pub(crate) async fn attach_file(
     message: &Element,
     outgoing: Outgoing,
 ) -> Outgoing {
-    let link = message.child(ns::OUT_OF_BAND, "x");
-    let Some(link) = link.and_then(|link| link.child(ns::OUT_OF_BAND, "url")) else {
+    let url_element = message.child(ns::OUT_OF_BAND, "x");
+    let Some(url_element) =
+        url_element.and_then(|url_element| url_element.child(ns::OUT_OF_BAND, "url"))
+    else {
         return outgoing;
     };
     // Boxed, because most messages never need this large future.
-    let share_future = Box::pin(share_upload(xmpp, identity, to, message, link.text()));
+    let share_future = Box::pin(share_upload(
+        xmpp,
+        identity,
+        to,
+        message,
+        url_element.text(),
+    ));
     let Some(file) = share_future.await else {
         return outgoing;
     };
@@ -111,8 +119,11 @@ async fn share_upload(
         return None;
     }
     let media = xmpp.services.media()?;
-    let link = (owner, id, expires_ms.parse().ok()?, signature);
-    let (file, _) = media.resolve_link(Purpose::Download, link).await.ok()?;
+    let url_parts = (owner, id, expires_ms.parse().ok()?, signature);
+    let (file, _) = media
+        .resolve_signed_url(Purpose::Download, url_parts)
+        .await
+        .ok()?;
     if !file.row.is_complete || media.share(identity, id, to).await.is_err() {
         return None;
     }
@@ -128,29 +139,29 @@ async fn share_upload(
     })
 }
 
-/// Converts a file message to the form that XMPP clients understand: a link, which they display as
-/// an image. Returns `None` for other messages.
-pub(crate) fn as_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
+/// Converts a file message to the form that XMPP clients understand: a link, which they display
+/// inline if it is an image. Returns `None` for other messages.
+pub(crate) fn to_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
     if envelope.kind() != Kind::File || envelope.is_redacted {
         return None;
     }
     let file = File::decode(envelope.body.clone()).ok()?;
     let media = xmpp.services.media()?;
-    let link = media.link(&envelope.from, &file.id, Purpose::Download, &file.name);
-    let url = format!("{}{link}", xmpp.services.context.config.web_url());
+    let signed_path = media.signed_url(&envelope.from, &file.id, Purpose::Download, &file.name);
+    let url = format!("{}{signed_path}", xmpp.services.context.config.web_url());
     let out_of_band = Element::new(ns::OUT_OF_BAND, "x")
         .with_child(Element::new(ns::OUT_OF_BAND, "url").with_text(&*url));
     let file_sharing = file_sharing_element(&file, &url);
     let stanza = Stanza {
-        // Clients display the image only if there is no other text.
+        // Clients display the image inline only if the body contains nothing but the URL.
         text: if file.caption.is_empty() {
             url
         } else {
             format!("{}\n{url}", file.caption)
         },
-        payload: allowlist::pack(
+        payload: element_allowlist::pack(
             [&out_of_band, &file_sharing].into_iter(),
-            allowlist::is_allowed_in_message,
+            element_allowlist::is_allowed_in_message,
         ),
         ..Stanza::default()
     };

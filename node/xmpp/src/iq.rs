@@ -5,9 +5,9 @@ use roost_messaging::accounts::Identity;
 use crate::context::{Failure, Xmpp, resolve_user};
 use crate::muc::RoomRequest;
 use crate::pubsub::PubsubRequest;
-use crate::roster::RosterRequest;
+use crate::roster_blocklist_vcard::RosterRequest;
 use crate::xml::Element;
-use crate::{http_upload, muc, ns, pubsub, roster};
+use crate::{http_upload, muc, ns, pubsub, roster_blocklist_vcard};
 
 /// Features that the server advertises (XEP-0030).
 const FEATURES: [&str; 9] = [
@@ -45,15 +45,15 @@ pub(crate) enum IqTarget<'a> {
     /// The server itself, with the domains of its services.
     Server(&'a [String]),
     /// The upload service, with its maximum file size in bytes.
-    Uploads(u64),
+    UploadService(u64),
     /// The MUC service, which hosts the groups.
-    Rooms,
-    /// The group with this address.
+    MucService,
+    /// The group with this JID.
     Room(&'a str),
     /// The user's own account.
-    Account,
-    /// The account of the user with this address.
-    Other(&'a str),
+    OwnAccount,
+    /// The account of another user, who has this JID.
+    OtherAccount(&'a str),
 }
 
 /// The action that an IQ requires.
@@ -62,7 +62,7 @@ pub(crate) enum IqAction {
     /// Respond with this payload.
     Respond(Option<Element>),
     /// Enable or disable message carbons (XEP-0280).
-    Carbons(bool),
+    SetCarbons(bool),
     /// Send a request to the cluster.
     Cluster(ClusterRequest),
 }
@@ -73,12 +73,12 @@ pub(crate) enum ClusterRequest {
     Roster(RosterRequest),
     /// A request for items that the user or others have published.
     Pubsub(PubsubRequest),
-    /// A request to the room with this address.
+    /// A request to the room with this JID.
     Room(String, RoomRequest),
-    /// A request for the user's rooms.
-    Rooms,
+    /// A request for the list of the user's rooms.
+    ListRooms,
     /// A request for an upload slot (XEP-0363).
-    Slot(Element),
+    UploadSlot(Element),
 }
 
 /// Parses an IQ's payload. Returns `None` if the server does not support it.
@@ -95,41 +95,43 @@ pub(crate) fn parse(
             let request = ClusterRequest::Room(address.to_owned(), request);
             return Some(IqAction::Cluster(request));
         }
-        IqTarget::Rooms => {
+        IqTarget::MucService => {
             return match (kind, namespace) {
                 ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(muc::service_info()))),
-                ("get", ns::DISCO_ITEMS) => Some(IqAction::Cluster(ClusterRequest::Rooms)),
+                ("get", ns::DISCO_ITEMS) => Some(IqAction::Cluster(ClusterRequest::ListRooms)),
                 _ => None,
             };
         }
-        IqTarget::Uploads(bytes_max) => {
+        IqTarget::UploadService(bytes_max) => {
             return match (kind, namespace) {
                 ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(
                     http_upload::service_info(bytes_max),
                 ))),
-                ("get", ns::UPLOAD) => {
-                    Some(IqAction::Cluster(ClusterRequest::Slot(payload.clone())))
-                }
+                ("get", ns::UPLOAD) => Some(IqAction::Cluster(ClusterRequest::UploadSlot(
+                    payload.clone(),
+                ))),
                 _ => None,
             };
         }
-        IqTarget::Server(_) | IqTarget::Account | IqTarget::Other(_) => {}
+        IqTarget::Server(_) | IqTarget::OwnAccount | IqTarget::OtherAccount(_) => {}
     }
     let publisher = match target {
-        IqTarget::Other(address) => address,
+        IqTarget::OtherAccount(address) => address,
         _ => own_jid,
     };
     if [ns::PUBSUB, ns::PUBSUB_OWNER].contains(&namespace) {
-        return pubsub::parse(payload, target == IqTarget::Account, publisher).map(pubsub_action);
+        return pubsub::parse(payload, target == IqTarget::OwnAccount, publisher)
+            .map(pubsub_action);
     }
-    if let IqTarget::Other(address) = target {
+    if let IqTarget::OtherAccount(address) = target {
         let address = address.to_owned();
         return match (kind, namespace, name) {
             ("get", ns::VCARD, "vCard") => Some(roster_action(RosterRequest::Profile(address))),
             ("get", ns::LAST_ACTIVITY, "query") => {
                 Some(roster_action(RosterRequest::LastSeen(address)))
             }
-            // Does not reveal whether the account exists.
+            // The response is the same for every JID, so it does not reveal whether the account
+            // exists.
             ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
                 Some(IqAction::Respond(Some(disco_info(target))))
             }
@@ -144,7 +146,7 @@ pub(crate) fn parse(
         ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
             IqAction::Respond(Some(disco_info(target)))
         }
-        ("get", ns::DISCO_ITEMS, "query") if target == IqTarget::Account => {
+        ("get", ns::DISCO_ITEMS, "query") if target == IqTarget::OwnAccount => {
             pubsub_action(PubsubRequest::Topics(own_jid.to_owned()))
         }
         ("get", ns::DISCO_ITEMS, "query") => {
@@ -154,22 +156,22 @@ pub(crate) fn parse(
             };
             let item =
                 |domain: &String| Element::new(ns::DISCO_ITEMS, "item").with("jid", &**domain);
-            let service = services.iter().map(item);
+            let service_items = services.iter().map(item);
             let items = Element::new(ns::DISCO_ITEMS, "query");
-            IqAction::Respond(Some(items.with_children(service)))
+            IqAction::Respond(Some(items.with_children(service_items)))
         }
-        ("get", ns::UPLOAD, "request") if target != IqTarget::Account => {
-            IqAction::Cluster(ClusterRequest::Slot(payload.clone()))
+        ("get", ns::UPLOAD, "request") if target != IqTarget::OwnAccount => {
+            IqAction::Cluster(ClusterRequest::UploadSlot(payload.clone()))
         }
-        ("set", ns::CARBONS, "enable") => IqAction::Carbons(true),
-        ("set", ns::CARBONS, "disable") => IqAction::Carbons(false),
+        ("set", ns::CARBONS, "enable") => IqAction::SetCarbons(true),
+        ("set", ns::CARBONS, "disable") => IqAction::SetCarbons(false),
         ("get", ns::PRIVATE, "query") => {
             pubsub_action(PubsubRequest::Private(payload.children().next()?.clone()))
         }
         ("set", ns::PRIVATE, "query") => pubsub_action(PubsubRequest::SetPrivate(
             payload.children().next()?.clone(),
         )),
-        _ => roster_action(roster::parse(payload, kind, own_jid)?),
+        _ => roster_action(roster_blocklist_vcard::parse(payload, kind, own_jid)?),
     })
 }
 
@@ -188,13 +190,15 @@ pub(crate) async fn handle(
     cluster_request: ClusterRequest,
 ) -> Result<Option<Element>, Failure> {
     match cluster_request {
-        ClusterRequest::Roster(inner) => roster::handle(xmpp, identity, inner).await,
+        ClusterRequest::Roster(inner) => {
+            roster_blocklist_vcard::handle(xmpp, identity, inner).await
+        }
         ClusterRequest::Pubsub(inner) => pubsub::handle(xmpp, identity, inner).await,
         ClusterRequest::Room(address, inner) => {
             muc::handle(xmpp, identity, &resolve_user(xmpp, &address)?, inner).await
         }
-        ClusterRequest::Rooms => muc::list_rooms(xmpp, identity).await.map(Some),
-        ClusterRequest::Slot(request) => http_upload::create_slot(xmpp, identity, &request)
+        ClusterRequest::ListRooms => muc::list_rooms(xmpp, identity).await.map(Some),
+        ClusterRequest::UploadSlot(request) => http_upload::create_slot(xmpp, identity, &request)
             .await
             .map(Some),
     }

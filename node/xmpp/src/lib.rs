@@ -12,26 +12,25 @@
 //! A stream uses these modules:
 //!
 //! - [`context`] provides the domain's addresses and access to the node's services.
-//! - [`message_translation`] translates between stanzas and envelopes, and [`inbox`] translates queue entries
-//!   and other users' events. [`allowlist`] lists what clients may send each other, and
-//!   [`http_upload`] turns files into links.
-//! - [`replies_and_edits`] translates replies, reactions, edits and deletions, and [`message_ids`] finds
-//!   the message that they refer to.
-//! - [`iq`] parses IQ requests to the server. [`roster`] handles those for contacts, [`pubsub`]
-//!   those for published items, and [`muc`] those for groups. [`vcard`] and [`data_forms`] build
-//!   parts of the responses.
-//! - [`pending_stanzas`] counts the client's stanzas that have an outcome, and [`unacked`] tracks
-//!   what the client has not acknowledged (XEP-0198). [`receipts`] waits for receipts.
-//!   [`group_sequencer`] orders group messages.
+//! - [`message_translation`] translates between stanzas and envelopes, and [`queue_to_stanzas`]
+//!   translates queue entries and other users' events. [`element_allowlist`] defines what clients
+//!   may send each other, and [`http_upload`] exposes files as signed URLs.
+//! - [`replies_and_edits`] translates replies, reactions, edits and deletions, and [`message_ids`]
+//!   finds the message that they refer to.
+//! - [`iq`] parses IQ requests to the server. [`roster_blocklist_vcard`] handles the requests for
+//!   contacts, [`pubsub`] those for published items, and [`muc`] those for groups. [`vcard`] and
+//!   [`data_forms`] build parts of the responses.
+//! - For stream management (XEP-0198), [`pending_stanzas`] counts the client's stanzas that have
+//!   been fully handled, and [`unacked`] tracks the stanzas that the client has not acknowledged.
+//! - [`receipts`] waits for receipts, and [`group_sequencer`] orders group messages.
 //!
-//! `docs/XMPP_OFFSET.md` lists the supported features.
+//! `docs/XMPP.md` lists the supported features.
 
-mod allowlist;
 mod context;
 mod data_forms;
+mod element_allowlist;
 mod group_sequencer;
 mod http_upload;
-mod inbox;
 mod iq;
 mod login;
 mod message_ids;
@@ -40,9 +39,10 @@ mod muc;
 mod ns;
 mod pending_stanzas;
 mod pubsub;
+mod queue_to_stanzas;
 mod receipts;
 mod replies_and_edits;
-mod roster;
+mod roster_blocklist_vcard;
 mod scram;
 mod server;
 mod stream;

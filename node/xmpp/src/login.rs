@@ -19,7 +19,7 @@ use crate::transport::Transport;
 use crate::xml::{Element, Item};
 
 /// Maximum number of password attempts per stream.
-const ATTEMPTS_MAX: usize = 3;
+const LOGIN_ATTEMPTS_MAX: usize = 3;
 
 const PLAIN: &str = "PLAIN";
 const SCRAM: &str = "SCRAM-SHA-256";
@@ -31,7 +31,7 @@ pub(crate) struct Login {
     pub(crate) key: Bytes,
     /// The cursor that the device has already acknowledged.
     pub(crate) cursor: Cursor,
-    /// The last entry in the user's queue.
+    /// The cursor of the last entry in the user's queue.
     pub(crate) newest_cursor: Cursor,
 }
 
@@ -39,21 +39,21 @@ pub(crate) struct Login {
 type SaslFailure = (&'static str, &'static str);
 
 /// Authenticates a device by password, and then offers resource binding and stream resumption. If
-/// the stream features have already been offered, `first` is the client's response to them.
+/// the stream features have already been offered, `first_element` is the client's response to them.
 pub(crate) async fn log_in(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     connection: &Connection,
-    first: Option<Element>,
+    first_element: Option<Element>,
 ) -> Result<Login, CloseReason> {
-    if first.is_none() {
-        offer_features(xmpp, wire, [mechanisms()]).await?;
+    if first_element.is_none() {
+        offer_features(xmpp, transport, [mechanisms()]).await?;
     }
     let not_ready =
         |_| CloseReason::error("system-shutdown", "the node is waiting for its cluster");
     let accounts = &xmpp.services.sessions().map_err(not_ready)?.accounts;
-    let login = authenticate(xmpp, wire, accounts, connection, first).await?;
-    wire.restart(xmpp.stanza_bytes_max());
+    let login = authenticate(xmpp, transport, accounts, connection, first_element).await?;
+    transport.restart(xmpp.stanza_bytes_max());
     let optional = Element::new(ns::SESSION, "optional");
     let features = [
         Element::new(ns::BIND, "bind"),
@@ -63,7 +63,7 @@ pub(crate) async fn log_in(
         Element::new(ns::ROSTER_VERSIONS, "ver"),
         Element::new(ns::CLIENT_STATE, "csi"),
     ];
-    offer_features(xmpp, wire, features).await?;
+    offer_features(xmpp, transport, features).await?;
     Ok(login)
 }
 
@@ -77,75 +77,81 @@ pub(crate) fn mechanisms() -> Element {
 /// Responds to a stream header and offers features.
 pub(crate) async fn offer_features(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     features: impl IntoIterator<Item = Element>,
 ) -> Result<(), CloseReason> {
-    let header = wire.next(true).await;
-    // Even an error must be sent inside a stream.
-    wire.write_header(xmpp.stream_header());
+    let header = transport.next(true).await;
+    // Write the header first, because even an error must be sent inside a stream.
+    transport.write_header(xmpp.stream_header());
     let Item::Header(header) = header? else {
         return Err(CloseReason::error(
             "not-well-formed",
-            "the stream has no header",
+            "missing stream header",
         ));
     };
     if !header.is(ns::STREAMS, "stream") && !header.is(ns::FRAMING, "open") {
         return Err(CloseReason::error(
             "invalid-namespace",
-            "this is not an XMPP stream",
+            "not an XMPP stream",
         ));
     }
     if header
         .attribute("to")
         .is_some_and(|to| normalize_jid(to) != xmpp.domain())
     {
-        let reason = format!("this server serves the domain {}", xmpp.domain());
+        let reason = format!("unknown host; this server's domain is {}", xmpp.domain());
         return Err(CloseReason::error("host-unknown", reason));
     }
-    wire.write_element(&Element::new(ns::STREAMS, "features").with_children(features));
+    transport.write_element(&Element::new(ns::STREAMS, "features").with_children(features));
     Ok(())
 }
 
-pub(crate) async fn next_element(wire: &mut impl Transport) -> Result<Element, CloseReason> {
-    match wire.next(true).await? {
+pub(crate) async fn next_element(transport: &mut impl Transport) -> Result<Element, CloseReason> {
+    match transport.next(true).await? {
         Item::Element(element) => Ok(element),
         Item::End => Err(CloseReason::Closed),
         Item::Header(_) => Err(CloseReason::error(
             "not-well-formed",
             "unexpected stream header",
         )),
-        Item::TooLarge(_) => Err(CloseReason::error("policy-violation", "log in first")),
+        Item::TooLarge(_) => Err(CloseReason::error(
+            "policy-violation",
+            "the element is too large for an unauthenticated stream",
+        )),
     }
 }
 
 /// Runs SASL attempts until one succeeds.
 async fn authenticate(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     accounts: &Accounts,
     connection: &Connection,
-    mut first: Option<Element>,
+    mut first_element: Option<Element>,
 ) -> Result<Login, CloseReason> {
-    for _ in 0..ATTEMPTS_MAX {
-        let auth = match first.take() {
+    for _ in 0..LOGIN_ATTEMPTS_MAX {
+        let auth = match first_element.take() {
             Some(auth) => auth,
-            None => next_element(wire).await?,
+            None => next_element(transport).await?,
         };
         if !auth.is(ns::SASL, "auth") {
-            return Err(CloseReason::error("not-authorized", "log in first"));
+            return Err(CloseReason::error(
+                "not-authorized",
+                "authentication is required",
+            ));
         }
         let result = match auth.attribute("mechanism") {
-            Some(PLAIN) => plain(xmpp, wire, &auth).await?,
-            Some(SCRAM) => scram(xmpp, wire, accounts, connection, &auth).await?,
+            Some(PLAIN) => authenticate_plain(xmpp, transport, &auth).await?,
+            Some(SCRAM) => authenticate_scram(xmpp, transport, accounts, connection, &auth).await?,
             _ => Err((
                 "invalid-mechanism",
-                "this server offers SCRAM-SHA-256 and PLAIN",
+                "unsupported mechanism; use SCRAM-SHA-256 or PLAIN",
             )),
         };
         let (credential, response) = match result {
-            Ok(proof) => proof,
+            Ok(verified) => verified,
             Err((condition, text)) => {
-                send_failure(wire, condition, text);
+                send_failure(transport, condition, text);
                 continue;
             }
         };
@@ -153,7 +159,7 @@ async fn authenticate(
         match accounts.log_in(connection, credential).await {
             Ok((identity, authenticated)) => {
                 let success = Element::new(ns::SASL, "success");
-                wire.write_element(&if response.is_empty() {
+                transport.write_element(&if response.is_empty() {
                     success
                 } else {
                     success.with_text(STANDARD.encode(response))
@@ -169,7 +175,7 @@ async fn authenticate(
                     },
                 });
             }
-            Err(error) => send_failure(wire, sasl_condition(&error), &error.message),
+            Err(error) => send_failure(transport, sasl_condition(&error), &error.message),
         }
     }
     Err(CloseReason::error(
@@ -178,17 +184,18 @@ async fn authenticate(
     ))
 }
 
-/// A credential, and the text that proves to the client that the server knows its password.
+/// A credential, and the server's final message, which proves to the client that the server knows
+/// its password.
 type SaslResult = Result<(Credential, String), SaslFailure>;
 
-async fn plain(
+async fn authenticate_plain(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     auth: &Element,
 ) -> Result<SaslResult, CloseReason> {
-    let text = match decode_step(auth) {
+    let text = match decode_sasl_data(auth) {
         // The client is waiting for an empty challenge (RFC 6120, section 6.4.2).
-        Some(text) if text.is_empty() => send_challenge(wire, "").await?,
+        Some(text) if text.is_empty() => send_challenge(transport, "").await?,
         text => text,
     };
     let credential = text.and_then(|text| parse_plain(&text, xmpp.domain()));
@@ -198,20 +205,21 @@ async fn plain(
         .ok_or(malformed))
 }
 
-async fn scram(
+async fn authenticate_scram(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     accounts: &Accounts,
     connection: &Connection,
     auth: &Element,
 ) -> Result<SaslResult, CloseReason> {
     let malformed = ("malformed-request", "malformed SCRAM message");
-    let Some(first) = decode_step(auth).and_then(|text| ClientFirst::parse(&text)) else {
+    let Some(client_first) = decode_sasl_data(auth).and_then(|text| ClientFirst::parse(&text))
+    else {
         return Ok(Err(malformed));
     };
-    let user = parse_user(&first.user, xmpp.domain());
-    let challenge = first.challenge(&user, &Uuid::new_v4().simple().to_string());
-    let Some(last) = send_challenge(wire, &challenge.text).await? else {
+    let user = parse_user(&client_first.user, xmpp.domain());
+    let challenge = client_first.challenge(&user, &Uuid::new_v4().simple().to_string());
+    let Some(client_final) = send_challenge(transport, &challenge.text).await? else {
         return Ok(Err(malformed));
     };
     let devices = accounts.devices_with_password(connection, &user).await;
@@ -224,9 +232,10 @@ async fn scram(
             )));
         }
     };
-    let (device, key, response) = match challenge.verify(&last, &devices) {
+    let (device, key, response) = match challenge.verify(&client_final, &devices) {
         Some(proof) => (proof.device, proof.key, proof.server_final),
-        // The login fails with this random key, and counts as a wrong-key attempt.
+        // Continue with a random key, so that the login fails and counts as an attempt with a wrong
+        // key.
         None => (0, rand::random(), String::new()),
     };
     let credential = Credential {
@@ -240,17 +249,18 @@ async fn scram(
 /// Sends a challenge and returns the client's response, or `None` if the client sent something
 /// else.
 async fn send_challenge(
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     challenge: &str,
 ) -> Result<Option<String>, CloseReason> {
-    wire.write_element(&Element::new(ns::SASL, "challenge").with_text(STANDARD.encode(challenge)));
-    let response = next_element(wire).await?;
+    transport
+        .write_element(&Element::new(ns::SASL, "challenge").with_text(STANDARD.encode(challenge)));
+    let response = next_element(transport).await?;
     let is_response = response.is(ns::SASL, "response");
-    Ok(is_response.then(|| decode_step(&response)).flatten())
+    Ok(is_response.then(|| decode_sasl_data(&response)).flatten())
 }
 
-/// Decodes the base64 text of a SASL step, where "=" stands for empty data.
-fn decode_step(step: &Element) -> Option<String> {
+/// Decodes the base64 data of a SASL element, where "=" stands for empty data.
+fn decode_sasl_data(step: &Element) -> Option<String> {
     let text = step.text();
     let text = match text.trim() {
         "=" => "",
@@ -279,10 +289,10 @@ fn parse_user(name: &str, domain: &str) -> String {
     }
 }
 
-fn send_failure(wire: &mut impl Transport, condition: &'static str, text: &str) {
+fn send_failure(transport: &mut impl Transport, condition: &'static str, text: &str) {
     let condition = Element::new(ns::SASL, condition);
     let text = Element::new(ns::SASL, "text").with_text(text);
-    wire.write_element(
+    transport.write_element(
         &Element::new(ns::SASL, "failure")
             .with_child(condition)
             .with_child(text),
@@ -298,27 +308,27 @@ fn sasl_condition(error: &v1::Error) -> &'static str {
     }
 }
 
-/// Binds a resource. It is always the device number, whatever the client requested (RFC 6120,
-/// section 7.7.2), so that the device has the same address after every login.
+/// Binds a resource. The resource is always the device number, regardless of what the client
+/// requested (RFC 6120, section 7.7.2), so that the device has the same JID after every login.
 pub(crate) fn bind(
     xmpp: &Xmpp,
-    wire: &mut impl Transport,
+    transport: &mut impl Transport,
     identity: &Identity,
     request: &Element,
 ) -> Result<(), CloseReason> {
     if request.child(ns::BIND, "bind").is_none() {
         return Err(CloseReason::error(
             "not-authorized",
-            "bind a resource first",
+            "resource binding is required",
         ));
     }
-    let address = xmpp.device_address(identity.user.as_str(), identity.device);
+    let address = xmpp.full_jid(identity.user.as_str(), identity.device);
     let address = Element::new(ns::BIND, "jid").with_text(address);
     let bind_result = Element::new(ns::BIND, "bind").with_child(address);
     let response = Element::new(ns::CLIENT, "iq")
         .with("type", "result")
         .with("id", request.attribute("id").unwrap_or_default());
-    wire.write_element(&response.with_child(bind_result));
+    transport.write_element(&response.with_child(bind_result));
     Ok(())
 }
 
@@ -351,7 +361,7 @@ mod tests {
 
     #[test]
     fn decodes_sasl_steps_from_base64() {
-        let step = |text: &str| decode_step(&Element::new(ns::SASL, "auth").with_text(text));
+        let step = |text: &str| decode_sasl_data(&Element::new(ns::SASL, "auth").with_text(text));
         assert_eq!(step("YWJj").as_deref(), Some("abc"));
         assert_eq!(step("=").as_deref(), Some(""));
         assert_eq!(step("").as_deref(), Some(""));

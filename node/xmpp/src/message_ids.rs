@@ -1,8 +1,9 @@
 //! Maps between XMPP message ids and the message refs that a [`Reference`] uses. Performs no I/O.
 //!
 //! In a room, most references use the stanza id (XEP-0359), which encodes the message ref. For all
-//! other references, a stream tracks the latest messages that its client sent or received, and
-//! saves them as a note in the account for the device's next stream.
+//! other references, a stream tracks the latest messages that its client sent or received. It saves
+//! these mappings in a *note* (a private per-device item in the account), which the device's next
+//! stream loads.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,14 +14,15 @@ use roost_proto::v1::{Envelope, Reference, Relation};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Maximum number of id mappings per device. The oldest one is evicted.
+/// Maximum number of id mappings per device. At the limit, the oldest mapping is evicted.
 const MAPPINGS_MAX: usize = 256;
 
 /// Maximum number of id mappings per chat, so that a busy chat cannot evict the mappings of all
 /// other chats.
 const CHAT_MAPPINGS_MAX: usize = 64;
 
-/// Delay before an open stream saves new mappings. It is long because a full note is about 40 KB.
+/// Delay before an open stream saves new mappings. The delay is long because a full note is about
+/// 40 KB.
 const SAVE_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The id mappings of one device, oldest first.
@@ -28,7 +30,7 @@ const SAVE_DELAY: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct MessageIdMap {
     mappings: VecDeque<IdMapping>,
     /// Whether the previous stream's note has been loaded. The note is not overwritten until then.
-    is_restored: bool,
+    is_note_loaded: bool,
     /// Time of the first unsaved change to `mappings`.
     changed_at: Option<Instant>,
 }
@@ -40,14 +42,15 @@ struct IdMapping {
     /// The other user, or the group.
     chat: String,
     author: String,
-    form: ContentKind,
+    #[serde(rename = "form")]
+    kind: ContentKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ContentKind {
     Text,
-    /// A file message. It is never corrected, because an XMPP correction would replace the file's
-    /// link, whereas an edit changes only the caption.
+    /// A file message. Its edits are never translated to XMPP corrections, because a correction
+    /// would replace the file's link, whereas an edit changes only the caption.
     File,
     /// An edit. Its id maps to the ref of the edited message, because some apps refer to a message
     /// by its latest correction.
@@ -58,7 +61,7 @@ enum ContentKind {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RelatedMessage {
     pub(crate) id: String,
-    /// User id, or empty if unknown.
+    /// The author's user id, or empty if unknown.
     pub(crate) author: String,
 }
 
@@ -88,7 +91,7 @@ impl MessageIdMap {
                 id: id.to_owned(),
                 chat: chat.to_owned(),
                 author: envelope.from.clone(),
-                form: kind,
+                kind,
             });
         }
     }
@@ -115,8 +118,8 @@ impl MessageIdMap {
             .filter(move |mapping| mapping.chat == chat)
     }
 
-    /// Resolves an `id` from `own_user`'s client to a reference. Returns `None` if the message ref
-    /// is unknown.
+    /// Resolves an `id` sent by `own_user`'s client to a reference. Returns `None` if the message
+    /// ref is unknown.
     pub(crate) fn resolve_reference(
         &self,
         (chat, own_user): (&str, &str),
@@ -126,7 +129,7 @@ impl MessageIdMap {
         let redacts = matches!(relation, Relation::Edit | Relation::Deletion);
         let is_in_room = UserId::is_group(chat) && relation != Relation::Edit;
         let (message_ref, author) = match parse_stanza_id(id).filter(|_| is_in_room) {
-            // The group checks that the user may delete the message.
+            // The group's shard checks that the user may delete the message.
             Some(message_ref) => {
                 let existing = self
                     .in_chat(chat)
@@ -137,7 +140,8 @@ impl MessageIdMap {
                     existing.map_or(default_author, |mapping| &mapping.author),
                 )
             }
-            // Two users may have chosen the same id.
+            // Two users may have chosen the same id, so an edit or deletion matches only the user's
+            // own messages.
             None => {
                 let is_match = |mapping: &&IdMapping| {
                     mapping.id == id && (!redacts || mapping.author == own_user)
@@ -154,7 +158,8 @@ impl MessageIdMap {
     }
 
     /// Returns the message that an envelope in `chat` relates to, or `None` if the client's id for
-    /// it is unknown. The envelope has a `group` only if the client displays it in a room.
+    /// that message is unknown. The envelope's `group` is set only if the client displays the
+    /// envelope in a room.
     pub(crate) fn related_message(
         &self,
         chat: &str,
@@ -164,11 +169,12 @@ impl MessageIdMap {
         let mut message_ref = Cursor::from(relates_to.message_ref?);
         let (is_group, is_in_room) = (UserId::is_group(chat), !envelope.group.is_empty());
         if is_group {
-            // The group checked the sender's permission only for its current incarnation.
+            // Use the envelope's incarnation, because the group checked the sender's permission
+            // only for its current incarnation.
             message_ref.incarnation = envelope.message_ref?.incarnation;
         }
-        // In a direct chat, message refs are per author. Outside the room, each group member
-        // appears as a separate chat.
+        // In a direct chat, message refs are unique only per author. If the client is not in the
+        // room, each group member appears as a separate chat.
         let author = if is_group {
             &envelope.from
         } else {
@@ -179,12 +185,12 @@ impl MessageIdMap {
                 [0, mapping.message_ref.incarnation].contains(&message_ref.incarnation);
             let is_same_ref = is_same_ref
                 && mapping.message_ref.seq == message_ref.seq
-                && mapping.form != ContentKind::Edit;
+                && mapping.kind != ContentKind::Edit;
             is_same_ref && (is_in_room || mapping.author == *author)
         });
         let id = match relates_to.relation() {
             Relation::Edit => existing
-                .filter(|mapping| mapping.form == ContentKind::Text)?
+                .filter(|mapping| mapping.kind == ContentKind::Text)?
                 .id
                 .clone(),
             _ if is_in_room => format_stanza_id(message_ref),
@@ -196,14 +202,14 @@ impl MessageIdMap {
         Some(RelatedMessage { id, author })
     }
 
-    pub(crate) fn is_restored(&self) -> bool {
-        self.is_restored
+    pub(crate) fn is_note_loaded(&self) -> bool {
+        self.is_note_loaded
     }
 
     /// Loads the mappings from a previous stream's note and treats them as older than the current
     /// ones.
-    pub(crate) fn restore(&mut self, note: &str) {
-        self.is_restored = true;
+    pub(crate) fn load_note(&mut self, note: &str) {
+        self.is_note_loaded = true;
         let saved_mappings: Vec<IdMapping> = serde_json::from_str(note).unwrap_or_default();
         for mapping in saved_mappings
             .into_iter()
@@ -215,14 +221,14 @@ impl MessageIdMap {
 
     /// Returns the time at which an open stream must save the note.
     pub(crate) fn save_deadline(&self) -> Option<Instant> {
-        let changed_at = self.changed_at.filter(|_| self.is_restored);
+        let changed_at = self.changed_at.filter(|_| self.is_note_loaded);
         changed_at.map(|changed_at| changed_at + SAVE_DELAY)
     }
 
-    /// Serializes the note and marks it as saved. Returns `None` if the stored note needs no
-    /// update.
+    /// Serializes the note and marks it as saved. Returns `None` if the stored note does not need
+    /// to be updated.
     pub(crate) fn take_note(&mut self) -> Option<String> {
-        self.changed_at.take_if(|_| self.is_restored)?;
+        self.changed_at.take_if(|_| self.is_note_loaded)?;
         serde_json::to_string(&self.mappings).ok()
     }
 }
@@ -299,23 +305,23 @@ mod tests {
         Some(format!("{author} {id}"))
     }
 
-    /// A user can modify only their own messages, and only within the same chat, even if both users
-    /// have the same id and the same message ref.
+    /// A user can modify only their own messages, and only within the same chat, even if messages
+    /// from both users have the same id and the same message ref.
     #[test]
     fn ids_and_refs_are_scoped_by_author_and_chat() {
         let mut ids = MessageIdMap::default();
         ids.record("bob", &envelope_from("ann"), cursor(1), "same");
         ids.record("bob", &envelope_from("bob"), cursor(2), "same");
-        ids.record("bob", &envelope_from("bob"), cursor(1), "his");
+        ids.record("bob", &envelope_from("bob"), cursor(1), "bobs");
         assert_eq!(resolve(&ids, "bob", Edit, "same").unwrap(), "ann 1");
-        assert_eq!(resolve(&ids, "bob", Reply, "his").unwrap(), "bob 1");
-        assert_eq!(resolve(&ids, "bob", Deletion, "his"), None);
-        assert_eq!(resolve(&ids, "eve", Reply, "his"), None);
+        assert_eq!(resolve(&ids, "bob", Reply, "bobs").unwrap(), "bob 1");
+        assert_eq!(resolve(&ids, "bob", Deletion, "bobs"), None);
+        assert_eq!(resolve(&ids, "eve", Reply, "bobs"), None);
         assert_eq!(resolve(&ids, "bob", Reply, "1.1"), None);
         let lookup =
             |chat, author| related(&ids, chat, related_envelope(chat, Reaction, author, 1));
         assert_eq!(lookup("bob", "ann").unwrap(), "ann same");
-        assert_eq!(lookup("bob", "bob").unwrap(), "bob his");
+        assert_eq!(lookup("bob", "bob").unwrap(), "bob bobs");
         assert_eq!(lookup("eve", "bob"), None);
     }
 
@@ -334,11 +340,11 @@ mod tests {
         };
         assert_eq!(lookup(&ids, Deletion).unwrap(), " 1.7");
         assert_eq!(lookup(&ids, Edit), None);
-        ids.record(GROUP, &envelope_from("bob"), cursor(7), "his");
+        ids.record(GROUP, &envelope_from("bob"), cursor(7), "bobs");
         assert_eq!(lookup(&ids, Deletion).unwrap(), "bob 1.7");
-        assert_eq!(lookup(&ids, Edit).unwrap(), "bob his");
+        assert_eq!(lookup(&ids, Edit).unwrap(), "bob bobs");
         let outside = |from| related(&ids, GROUP, related_envelope(from, Reaction, "bob", 7));
-        assert_eq!(outside("bob").unwrap(), "bob his");
+        assert_eq!(outside("bob").unwrap(), "bob bobs");
         assert_eq!(outside("eve"), None);
     }
 
@@ -368,9 +374,9 @@ mod tests {
     }
 
     #[test]
-    fn busy_chat_does_not_evict_others_and_mappings_survive_restore() {
+    fn busy_chat_does_not_evict_other_chats_and_mappings_survive_reload() {
         let mut ids = MessageIdMap::default();
-        ids.record("bob", &envelope_from("bob"), cursor(1), "his");
+        ids.record("bob", &envelope_from("bob"), cursor(1), "bobs");
         for seq in 0..1000 {
             ids.record(
                 "eve",
@@ -382,14 +388,14 @@ mod tests {
         assert_eq!(
             ids.take_note(),
             None,
-            "the previous note has not been loaded yet"
+            "the note should not be saved before the previous one is loaded"
         );
-        ids.restore("");
+        ids.load_note("");
         let mut next = MessageIdMap::default();
-        next.restore(&ids.take_note().unwrap());
+        next.load_note(&ids.take_note().unwrap());
         assert_eq!((ids.take_note(), next.take_note()), (None, None));
         assert_eq!(next.mappings.len(), 1 + CHAT_MAPPINGS_MAX);
-        assert_eq!(resolve(&next, "bob", Reply, "his").unwrap(), "bob 1");
+        assert_eq!(resolve(&next, "bob", Reply, "bobs").unwrap(), "bob 1");
         assert_eq!(resolve(&next, "eve", Reply, "m999").unwrap(), "eve 999");
         for chat in 0..1000 {
             next.record(&chat.to_string(), &envelope_from("eve"), cursor(1), "m");

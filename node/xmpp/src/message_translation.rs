@@ -2,7 +2,7 @@
 //!
 //! A message with only plain text is sent as text, so that every client can read it. A message with
 //! other content is sent as a [`v1::Stanza`] that contains all of its elements that are on the
-//! [`allowlist`]. This server needs to understand only a few of them.
+//! [`element_allowlist`]. The server itself needs to understand only a few of those elements.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,18 +14,17 @@ use uuid::Uuid;
 
 use crate::message_ids::format_stanza_id;
 use crate::xml::Element;
-use crate::{allowlist, ns, replies_and_edits};
+use crate::{element_allowlist, ns, replies_and_edits};
 
-/// Minimum length of a stanza id that is used as the message id. Shorter ids are often counters
-/// that restart on each stream, so the cluster would treat the next stream's messages as
-/// duplicates.
-const ID_BYTES_MIN: usize = 16;
+/// Minimum length for a stanza id to be used as the message id. Shorter ids are often counters that
+/// restart on each stream, so the cluster would treat the next stream's messages as duplicates.
+const STANZA_ID_BYTES_MIN: usize = 16;
 
-/// Minimum age at which a message is delivered with its original send time (XEP-0203).
+/// Messages older than this are delivered with their original send time (XEP-0203).
 const DELAY_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// Placeholder for a text that was redacted before the client received it. The correction or
-/// retraction then replaces it.
+/// Placeholder for message text that was redacted before the client received it. The correction or
+/// retraction that follows replaces the placeholder.
 const REDACTED_TEXT: &str = "(this message was edited or deleted)";
 
 /// The meaning of a client's message stanza.
@@ -37,7 +36,7 @@ pub(crate) enum ParsedMessage {
     Displayed(String),
     /// The user started or stopped typing (XEP-0085).
     Typing(bool),
-    /// Nothing to forward, such as a receipt, which the server generates itself.
+    /// Nothing to forward. An example is a receipt, because the server generates receipts itself.
     Ignored,
 }
 
@@ -110,11 +109,12 @@ pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedM
     })
 }
 
-/// Returns the origin id (XEP-0359), a long stanza id, or else a new id: a duplicate is acceptable,
-/// but a lost message is not.
+/// Chooses the message id: the origin id (XEP-0359) if there is one, otherwise a sufficiently long
+/// stanza id, otherwise a new random id. A random id risks a duplicate, which is acceptable,
+/// whereas a lost message is not.
 fn message_id(origin: Option<&str>, stanza: &str) -> String {
     let is_valid = |id: &&str| (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
-    let long_id = Some(stanza).filter(|id| id.len() >= ID_BYTES_MIN);
+    let long_id = Some(stanza).filter(|id| id.len() >= STANZA_ID_BYTES_MIN);
     let client_id = origin.filter(is_valid).or(long_id.filter(is_valid));
     client_id.map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
 }
@@ -128,7 +128,7 @@ fn extract_content(message: &Element, relates_to: Option<&Reference>) -> (Option
     let other_elements = message.children();
     let other_elements =
         other_elements.filter(|element| !body.is_some_and(|body| std::ptr::eq(body, *element)));
-    let payload = allowlist::pack(other_elements, allowlist::is_allowed_in_message);
+    let payload = element_allowlist::pack(other_elements, element_allowlist::is_allowed_in_message);
     (native_text.or(body.map(Element::text)), payload)
 }
 
@@ -162,10 +162,10 @@ pub(crate) fn from_envelope(
 ) -> Option<Element> {
     let stanza = decode_stanza(envelope)?;
     let (kind, is_allowed): (_, fn(&Element) -> bool) = match &stanza.r#type[..] {
-        _ if !envelope.group.is_empty() => ("groupchat", allowlist::is_allowed_in_room),
-        "normal" => ("normal", allowlist::is_allowed_in_message),
-        "headline" => ("headline", allowlist::is_allowed_in_message),
-        _ => ("chat", allowlist::is_allowed_in_message),
+        _ if !envelope.group.is_empty() => ("groupchat", element_allowlist::is_allowed_in_room),
+        "normal" => ("normal", element_allowlist::is_allowed_in_message),
+        "headline" => ("headline", element_allowlist::is_allowed_in_message),
+        _ => ("chat", element_allowlist::is_allowed_in_message),
     };
     let id = if stanza.id.is_empty() {
         &envelope.id
@@ -177,15 +177,15 @@ pub(crate) fn from_envelope(
         .with("id", &**id)
         .with("from", from)
         .with("to", to);
-    let payload = allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
+    let payload = element_allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
     let has_text = !stanza.text.is_empty() && !replies_and_edits::replaces_text(&payload);
     let body = has_text.then(|| Element::new(ns::CLIENT, "body").with_text(stanza.text));
     Some(message.with_children(body).with_children(payload))
 }
 
-/// Adds the elements that the client needs to order, mark and timestamp a [`from_envelope`] stanza
-/// from its own queue. `cursor` is the message's position in the queue or, for a group message, in
-/// the group.
+/// Adds the elements that the client needs to order, mark and timestamp a message from its own
+/// queue. `message` is the result of [`from_envelope`]. `cursor` is the message's position in the
+/// queue or, for a group message, in the group.
 pub(crate) fn with_delivery_metadata(
     message: Element,
     envelope: &Envelope,
@@ -206,7 +206,7 @@ pub(crate) fn with_delivery_metadata(
     let is_delayed =
         now_ms.saturating_sub(envelope.sent_at_ms) > DELAY_THRESHOLD.as_millis() as u64;
     let extra = if is_delayed {
-        delay(bare_jid, envelope.sent_at_ms)
+        delay_element(bare_jid, envelope.sent_at_ms)
     } else {
         // Clears the sender's typing indicator.
         Element::new(ns::CHAT_STATES, "active")
@@ -217,7 +217,7 @@ pub(crate) fn with_delivery_metadata(
 /// Builds the carbon copy of a message sent by another of the user's devices (XEP-0280, section 7).
 pub(crate) fn carbon(sent_stanza: Element, sent_at_ms: u64, own_jid: &str, to: &str) -> Element {
     let forwarded = Element::new(ns::FORWARD, "forwarded")
-        .with_child(delay(own_jid, sent_at_ms))
+        .with_child(delay_element(own_jid, sent_at_ms))
         .with_child(sent_stanza);
     Element::new(ns::CLIENT, "message")
         .with("type", "chat")
@@ -227,7 +227,7 @@ pub(crate) fn carbon(sent_stanza: Element, sent_at_ms: u64, own_jid: &str, to: &
 }
 
 /// Builds the element that carries a message's send time (XEP-0203).
-fn delay(by: &str, sent_at_ms: u64) -> Element {
+fn delay_element(by: &str, sent_at_ms: u64) -> Element {
     let at = UNIX_EPOCH.checked_add(Duration::from_millis(sent_at_ms));
     let at = humantime::format_rfc3339_seconds(at.unwrap_or(UNIX_EPOCH));
     Element::new(ns::DELAY, "delay")
@@ -249,7 +249,7 @@ pub(crate) fn receipt(
         .with_child(Element::new(namespace, name).with("id", stanza_id))
 }
 
-/// Builds the result for an iq request (RFC 6120, section 8.2.3).
+/// Builds the result for an IQ request (RFC 6120, section 8.2.3).
 pub(crate) fn iq_result(request: &Element, to: &str, content: Option<Element>) -> Element {
     response_to(request, "iq", "result", to).with_children(content)
 }
@@ -364,7 +364,7 @@ mod tests {
         assert!(link.child("jabber:x:oob", "url").is_some());
     }
 
-    /// No client, whatever its protocol, can impersonate the server.
+    /// No client can impersonate the server, regardless of the protocol that it uses.
     #[test]
     fn drops_forged_payloads() {
         let forged = Stanza {

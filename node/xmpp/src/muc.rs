@@ -1,8 +1,9 @@
 //! Exposes groups as multi-user chat rooms (XEP-0045).
 //!
-//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member is an occupant, connected
-//! or not, because messages reach all of them. A member's [`nickname`] is their phone number. Only
-//! members may join. A client discovers its rooms through its bookmarks (XEP-0402).
+//! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member counts as an occupant,
+//! whether or not they are connected, because messages reach all members. A member's [`nickname`]
+//! is their phone number. Only members may join. A client discovers its rooms through its bookmarks
+//! (XEP-0402).
 
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
@@ -19,24 +20,24 @@ use crate::{context, data_forms, ns};
 const NAME_FIELD: &str = "muc#roomconfig_roomname";
 const MODERATED_FIELD: &str = "muc#roomconfig_moderatedroom";
 
-/// An iq request to a room.
+/// An IQ request to a room.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RoomRequest {
-    /// Room information (XEP-0045, section 6.4).
+    /// Gets the room's information (XEP-0045, section 6.4).
     Info,
-    /// The members with this affiliation (section 9.5).
+    /// Lists the members with this affiliation (section 9.5).
     Members(String),
     /// Sets the affiliations of these users (sections 9 and 10).
     SetMembers(Vec<(String, String)>),
-    /// The room's configuration form (section 10.2).
+    /// Gets the room's configuration form (section 10.2).
     Settings,
     SetSettings(Vec<(String, String)>),
-    /// The room's avatar (XEP-0054).
+    /// Gets the room's avatar (XEP-0054).
     VCard,
     SetVCard(Element),
 }
 
-/// Parses an iq request to a room.
+/// Parses an IQ request to a room.
 pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
     let items = || {
         payload
@@ -80,7 +81,7 @@ pub(crate) async fn handle(
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
     let existing = accounts
-        .group(caller, group.as_str())
+        .get_group(caller, group.as_str())
         .await
         .map_err(to_failure)?;
     let change = match request {
@@ -88,9 +89,9 @@ pub(crate) async fn handle(
         RoomRequest::Settings => return Ok(Some(settings_form(&existing))),
         RoomRequest::Members(affiliation) => {
             let members = existing.members.iter().filter(|member| {
-                !member.is_invited && affiliation_of(member.role()) == affiliation
+                !member.is_invited && role_to_affiliation(member.role()) == affiliation
             });
-            let items = members.map(|member| item(xmpp, ns::MUC_ADMIN, &existing, member));
+            let items = members.map(|member| member_item(xmpp, ns::MUC_ADMIN, &existing, member));
             let list = Element::new(ns::MUC_ADMIN, "query").with_children(items);
             return Ok(Some(list));
         }
@@ -187,8 +188,8 @@ fn affiliation_change(
 }
 
 /// Joins a room, creating it if it does not exist (XEP-0045, sections 7.2 and 10.1). Returns the
-/// group, the seq of its newest message, and the stanzas for the client: every occupant's presence,
-/// with the client's own last, and the subject.
+/// group, the seq of its newest message, and the stanzas for the client: the other occupants'
+/// presence, then the client's own presence, then the subject.
 pub(crate) async fn join(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -198,7 +199,7 @@ pub(crate) async fn join(
     let accounts = accounts(xmpp)?;
     let address = presence.attribute("to").unwrap_or_default();
     let group = resolve_user(xmpp, address)?;
-    let (group_state, is_new) = match accounts.group(caller, group.as_str()).await {
+    let (group_state, is_new) = match accounts.get_group(caller, group.as_str()).await {
         Err(error) if error.code() == Code::NotFound => {
             let request = CreateGroupRequest {
                 group: group.to_string(),
@@ -237,7 +238,7 @@ pub(crate) async fn join(
     );
     let subject = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
-        .with("from", xmpp.address(group.as_str()))
+        .with("from", xmpp.bare_jid(group.as_str()))
         .with("to", full_jid)
         .with_child(Element::new(ns::CLIENT, "subject"));
     stanzas.push(subject);
@@ -247,8 +248,8 @@ pub(crate) async fn join(
 /// Status code that marks the client's own presence.
 pub(crate) const SELF_PRESENCE: &str = "110";
 
-/// Builds the presence that reports that a user has left a room, with the reason in `codes`
-/// (XEP-0045, sections 7.14 and 9.4).
+/// Builds the presence stanza for a user who has left a room. `codes` are the status codes that
+/// give the reason (XEP-0045, sections 7.14 and 9.4).
 pub(crate) fn leave_presence(
     xmpp: &Xmpp,
     group: &str,
@@ -259,7 +260,7 @@ pub(crate) fn leave_presence(
     let item = Element::new(ns::MUC_USER, "item")
         .with("affiliation", "none")
         .with("role", "none")
-        .with("jid", xmpp.address(user));
+        .with("jid", xmpp.bare_jid(user));
     room_presence(xmpp, group, user, full_jid, item, codes).with("type", "unavailable")
 }
 
@@ -303,7 +304,7 @@ pub(crate) fn change_stanzas(
         .with_child(Element::new(ns::MUC_USER, "status").with("code", "104"));
     let settings = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
-        .with("from", xmpp.address(&notice.group))
+        .with("from", xmpp.bare_jid(&notice.group))
         .with("to", full_jid)
         .with_child(settings);
     presences.chain(leave_presences).chain([settings]).collect()
@@ -319,7 +320,7 @@ pub(crate) async fn user_rooms(
         .await
         .map_err(to_failure)?;
     let groups = groups.groups.into_iter();
-    let rooms = groups.map(|group| (xmpp.address(&group.group), group.name));
+    let rooms = groups.map(|group| (xmpp.bare_jid(&group.group), group.name));
     Ok(rooms.collect())
 }
 
@@ -407,7 +408,7 @@ fn settings_form(group: &Group) -> Element {
     Element::new(ns::MUC_OWNER, "query").with_child(data_forms::form("form", fields))
 }
 
-/// Builds a member's presence.
+/// Builds a member's presence stanza.
 fn occupant_presence(
     xmpp: &Xmpp,
     group: &Group,
@@ -415,7 +416,7 @@ fn occupant_presence(
     full_jid: &str,
     codes: &[&str],
 ) -> Element {
-    let item = item(xmpp, ns::MUC_USER, group, member);
+    let item = member_item(xmpp, ns::MUC_USER, group, member);
     room_presence(xmpp, &group.group, &member.user, full_jid, item, codes)
 }
 
@@ -431,25 +432,30 @@ fn room_presence(
     let codes = codes.map(|code| Element::new(ns::MUC_USER, "status").with("code", *code));
     let muc_user = Element::new(ns::MUC_USER, "x").with_child(item);
     Element::new(ns::CLIENT, "presence")
-        .with("from", xmpp.occupant(group, user))
+        .with("from", xmpp.occupant_jid(group, user))
         .with("to", full_jid)
         .with_child(muc_user.with_children(codes))
 }
 
-fn item(xmpp: &Xmpp, namespace: &'static str, group: &Group, member: &GroupMember) -> Element {
+fn member_item(
+    xmpp: &Xmpp,
+    namespace: &'static str,
+    group: &Group,
+    member: &GroupMember,
+) -> Element {
     let role = match member.role() {
         GroupRole::Owner | GroupRole::Admin => "moderator",
         _ if group.only_admins_post => "visitor",
         _ => "participant",
     };
     Element::new(namespace, "item")
-        .with("affiliation", affiliation_of(member.role()))
+        .with("affiliation", role_to_affiliation(member.role()))
         .with("role", role)
-        .with("jid", xmpp.address(&member.user))
+        .with("jid", xmpp.bare_jid(&member.user))
         .with("nick", nickname(&member.user))
 }
 
-fn affiliation_of(role: GroupRole) -> &'static str {
+fn role_to_affiliation(role: GroupRole) -> &'static str {
     match role {
         GroupRole::Owner => "owner",
         GroupRole::Admin => "admin",

@@ -1,8 +1,8 @@
 //! Tracks a client's stanzas until they complete.
 //!
-//! Stanzas are handled concurrently, because any of them may depend on an unresponsive shard. They
-//! are counted as handled in order (XEP-0198), because the client resends every stanza after the
-//! reported count.
+//! Stanzas are handled concurrently, because any of them may be waiting on an unresponsive shard.
+//! However, the count of handled stanzas (XEP-0198) advances strictly in order, because after a
+//! reconnect the client resends every stanza that follows the reported count.
 
 use std::collections::BTreeSet;
 
@@ -19,11 +19,11 @@ const OUT_OF_ORDER_MAX: usize = 4096;
 
 pub(crate) struct PendingStanzas<O> {
     pending: FuturesUnordered<BoxFuture<'static, (u64, O)>>,
-    /// The number of the next stanza.
+    /// The sequence number of the next stanza.
     next: u64,
-    /// All stanzas before this one are settled.
-    settled_before: u64,
-    /// Settled stanzas after `settled_before`.
+    /// All stanzas with a lower number have been handled.
+    handled_before: u64,
+    /// Stanzas after `handled_before` that have already been handled.
     out_of_order: BTreeSet<u64>,
     /// The number of the first stanza that the client counts.
     counted_from: u64,
@@ -34,7 +34,7 @@ impl<O: 'static> PendingStanzas<O> {
         Self {
             pending: FuturesUnordered::new(),
             next: 0,
-            settled_before: 0,
+            handled_before: 0,
             out_of_order: BTreeSet::new(),
             counted_from: 0,
         }
@@ -48,19 +48,19 @@ impl<O: 'static> PendingStanzas<O> {
             .push(outcome.map(move |outcome| (number, outcome)).boxed());
     }
 
-    /// Waits for the next outcome and returns it with the stanza's number for
-    /// [`PendingStanzas::settle`]. Returns `None` if no stanza is pending. Cancel-safe.
+    /// Waits for the next outcome and returns it with the stanza's number, which the caller passes
+    /// to [`PendingStanzas::mark_handled`]. Returns `None` if no stanza is pending. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<(u64, O)> {
         self.pending.next().await
     }
 
-    /// Marks a stanza as handled, so that the client need not resend it.
-    pub(crate) fn settle(&mut self, number: u64) {
-        if number >= self.settled_before {
+    /// Marks a stanza as handled, so that the client does not need to resend it.
+    pub(crate) fn mark_handled(&mut self, number: u64) {
+        if number >= self.handled_before {
             self.out_of_order.insert(number);
         }
-        while self.out_of_order.remove(&self.settled_before) {
-            self.settled_before += 1;
+        while self.out_of_order.remove(&self.handled_before) {
+            self.handled_before += 1;
         }
     }
 
@@ -68,19 +68,20 @@ impl<O: 'static> PendingStanzas<O> {
         self.pending.is_empty()
     }
 
-    /// Whether the client may send more.
+    /// Whether the server may read more stanzas from the client.
     pub(crate) fn has_capacity(&self) -> bool {
         self.pending.len() < PENDING_STANZAS_MAX && self.out_of_order.len() < OUT_OF_ORDER_MAX
     }
 
-    /// Starts the count at the next stanza, as the client does.
+    /// Starts counting from the next stanza, to match the client's count.
     pub(crate) fn start_counting(&mut self) {
         self.counted_from = self.next;
     }
 
-    /// Returns the number of counted stanzas that the client need not resend. Wraps around at 2^32.
+    /// Returns the number of handled stanzas since counting started. The client does not need to
+    /// resend these. Wraps around at 2^32.
     pub(crate) fn handled_count(&self) -> u32 {
-        self.settled_before.saturating_sub(self.counted_from) as u32
+        self.handled_before.saturating_sub(self.counted_from) as u32
     }
 }
 
@@ -90,8 +91,8 @@ mod tests {
 
     use super::*;
 
-    /// A stanza whose shard is unresponsive does not delay other responses, and is not counted as
-    /// handled.
+    /// A stanza whose shard is unresponsive does not delay other responses, but it keeps the
+    /// handled count from advancing.
     #[tokio::test]
     async fn pending_stanza_blocks_only_handled_count() {
         let mut stanzas = PendingStanzas::new();
@@ -102,13 +103,13 @@ mod tests {
         stanzas.push(ready("last"));
         let mut outcomes = Vec::new();
         while let Some(Some((number, outcome))) = stanzas.next().now_or_never() {
-            stanzas.settle(number);
+            stanzas.mark_handled(number);
             outcomes.push(outcome);
         }
         outcomes.sort_unstable();
         assert_eq!(outcomes, ["before the count", "first", "last"]);
         assert_eq!(stanzas.handled_count(), 1);
-        stanzas.settle(2);
+        stanzas.mark_handled(2);
         assert_eq!(stanzas.handled_count(), 3);
     }
 }

@@ -2,8 +2,8 @@
 //! client's read marks.
 //!
 //! A client may disconnect before its messages are delivered. Messages with outstanding receipts
-//! are therefore saved as a note in its account, and its next stream resumes tracking them, on any
-//! node.
+//! are therefore saved in a *note* (a private per-device item in the account), so that the client's
+//! next stream can resume tracking them on any node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use roost_client::{AcceptedMessage, Client, Cursor, Error, MessageSource, SendRe
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Maximum number of tracked messages and in-flight read marks. Further ones are dropped.
+/// Maximum combined number of tracked messages and in-flight read marks. Additional ones are
+/// dropped.
 const PENDING_MAX: usize = 1024;
 
 /// Maximum number of tracked messages saved in the note. The newest are kept.
@@ -41,16 +42,16 @@ pub(crate) struct StatusUpdate {
     /// The status that was awaited.
     pub(crate) target_status: Status,
     pub(crate) response: SendResult,
-    /// Input for [`ReceiptTracker::retain_until_acked`].
+    /// The value to pass to [`ReceiptTracker::retain_until_acked`].
     pub(crate) pending: PendingReceipt,
 }
 
-/// A message whose next receipt the client has not received yet.
+/// A message whose receipt the client is still waiting for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingReceipt {
     message: SentMessage,
     accepted: AcceptedMessage,
-    /// Whether the client knows that the message was delivered.
+    /// Whether the client has been notified that the message was delivered.
     is_delivered: bool,
 }
 
@@ -66,13 +67,13 @@ pub(crate) struct ReceiptTracker {
     client: Arc<Client>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     pending: BTreeMap<u64, PendingReceipt>,
-    /// Messages whose receipt was sent to the client but not yet acknowledged, each with the
-    /// stanza's number.
+    /// Messages whose receipt has been sent to the client but not acknowledged yet, each with the
+    /// number of the receipt stanza.
     unacked: VecDeque<(u64, PendingReceipt)>,
     next_number: u64,
     /// Time of the first unsaved change to `pending`.
     changed_at: Option<Instant>,
-    /// Whether the account has a note.
+    /// Whether a note is currently stored in the account.
     has_note: bool,
 }
 
@@ -154,7 +155,7 @@ impl ReceiptTracker {
                     self.remove_pending(number);
                     continue;
                 }
-                // The client has shut down. The next stream repeats the query.
+                // The in-process client has shut down. The next stream will repeat the query.
                 Err(_) => continue,
             };
             if let Some(pending) = self.remove_pending(number) {
@@ -168,7 +169,8 @@ impl ReceiptTracker {
         }
     }
 
-    /// Retains a message in the note until the client acknowledges the stanza with its receipt.
+    /// Keeps a message in the note until the client acknowledges the stanza that carries its
+    /// receipt.
     pub(crate) fn retain_until_acked(&mut self, stanza: u64, pending: PendingReceipt) {
         if self.unacked.len() == SAVED_MAX {
             self.unacked.pop_front();
@@ -197,8 +199,8 @@ impl ReceiptTracker {
         changed_at.map(|changed_at| changed_at + SAVE_DELAY)
     }
 
-    /// Serializes the note and marks it as saved. An empty string deletes the note, and `None`
-    /// means that it is up to date.
+    /// Serializes the note and marks it as saved. Returns an empty string if the stored note should
+    /// be deleted, and `None` if it is up to date.
     pub(crate) fn take_note(&mut self) -> Option<String> {
         self.changed_at.take()?;
         let unacked = self.unacked.iter().map(|(_, pending)| pending);
@@ -216,7 +218,7 @@ impl ReceiptTracker {
     }
 
     /// Resumes tracking the messages in a previous stream's note.
-    pub(crate) fn restore(&mut self, note: &str) {
+    pub(crate) fn load_note(&mut self, note: &str) {
         self.has_note |= !note.is_empty();
         let saved_receipts: Vec<PendingReceipt> = serde_json::from_str(note).unwrap_or_default();
         for pending in saved_receipts.into_iter().rev() {

@@ -2,9 +2,10 @@
 //! (XEP-0461), reactions (XEP-0444), corrections (XEP-0308), retractions (XEP-0424) and moderated
 //! retractions (XEP-0425). All functions are pure.
 //!
-//! An XMPP app's original elements are sent alongside the reference, so other apps receive them
-//! unchanged. If the earlier message is unknown ([`message_ids`](crate::message_ids)), the
-//! recipient gets a fallback text that describes what happened.
+//! An XMPP client's original elements are sent alongside the reference, so other XMPP clients
+//! receive them unchanged. If the earlier message is unknown (see
+//! [`message_ids`](crate::message_ids)), the recipient gets fallback text that describes what
+//! happened.
 
 use roost_proto::v1::{Envelope, Reference, Relation};
 
@@ -14,7 +15,7 @@ use crate::xml::Element;
 
 /// The XMPP element for each relation. The first match wins, because a corrected reply contains two
 /// of these elements.
-const ELEMENTS: [(Relation, &str, &str); 4] = [
+const RELATION_ELEMENTS: [(Relation, &str, &str); 4] = [
     (Relation::Deletion, ns::RETRACTIONS, "retract"),
     (Relation::Reaction, ns::REACTIONS, "reactions"),
     (Relation::Edit, ns::CORRECTIONS, "replace"),
@@ -25,7 +26,7 @@ const DELETED_TEXT: &str = "(an earlier message was deleted)";
 
 /// Returns the relation of a client's message to an earlier one, and the earlier message's id.
 pub(crate) fn parse_relation(message: &Element) -> Option<(Relation, &str)> {
-    ELEMENTS
+    RELATION_ELEMENTS
         .into_iter()
         .find_map(|(relation, namespace, name)| {
             Some((relation, message.child(namespace, name)?.attribute("id")?))
@@ -47,7 +48,7 @@ pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> 
     match (parse_relation(message)?.0, relates_to) {
         (Relation::Deletion, Some(_)) => Some(String::new()),
         (Relation::Deletion, None) => Some(DELETED_TEXT.to_owned()),
-        // Native clients support one reaction per user.
+        // Use the last reaction, because native clients support only one reaction per user.
         (Relation::Reaction, _) => {
             let reactions = message.child(ns::REACTIONS, "reactions")?.children();
             Some(reactions.last().map(Element::text).unwrap_or_default())
@@ -60,14 +61,16 @@ pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> 
 /// Whether these elements replace the message's [`native_text`].
 pub(crate) fn replaces_text(elements: &[Element]) -> bool {
     let has_element = |namespace, name| elements.iter().any(|element| element.is(namespace, name));
-    ELEMENTS.into_iter().any(|(relation, namespace, name)| {
-        let needs_body = matches!(relation, Relation::Edit | Relation::Reply);
-        has_element(namespace, name) && (!needs_body || has_element(ns::CLIENT, "body"))
-    })
+    RELATION_ELEMENTS
+        .into_iter()
+        .any(|(relation, namespace, name)| {
+            let needs_body = matches!(relation, Relation::Edit | Relation::Reply);
+            has_element(namespace, name) && (!needs_body || has_element(ns::CLIENT, "body"))
+        })
 }
 
-/// Removes the fallback quote (XEP-0428) that a reply includes for apps without reply support.
-/// Returns `None` if there is no quote or nothing else remains.
+/// Removes the fallback quote (XEP-0428) that a reply includes for clients without reply support.
+/// Returns `None` if there is no quote or if the body contains only the quote.
 fn strip_quote(message: &Element, body: &str) -> Option<String> {
     let is_quote = |element: &&Element| {
         element.is(ns::FALLBACK, "fallback") && element.attribute("for") == Some(ns::REPLIES)
@@ -129,8 +132,8 @@ pub(crate) fn apply_relation(
     Some(replace_children(message, content))
 }
 
-/// Builds the stanza for an admin's deletion. It comes from the room itself, which has checked the
-/// permission.
+/// Builds the stanza for a message deleted by an admin. The stanza comes from the room itself,
+/// because the room has checked the admin's permission.
 fn moderator_retraction(mut message: Element, id: String, moderator: String) -> Element {
     message.map_attribute("from", |occupant| {
         occupant.split('/').next().unwrap_or_default().to_owned()
@@ -196,7 +199,7 @@ mod tests {
         }
     }
 
-    /// Builds the envelope for an XMPP app's message. `is_known` indicates whether the earlier
+    /// Builds the envelope for an XMPP client's message. `is_known` indicates whether the earlier
     /// message's ref is known.
     fn xmpp_envelope(content: &str, is_known: bool) -> Envelope {
         let text = format!("<message xmlns='jabber:client' type='chat'>{content}</message>");
@@ -213,8 +216,8 @@ mod tests {
         }
     }
 
-    /// Builds the stanza that an XMPP app receives. `author` is set if the app has the earlier
-    /// message.
+    /// Builds the stanza that an XMPP client receives. `author` is set if the client has the
+    /// earlier message.
     fn stanza(envelope: &Envelope, author: Option<&str>) -> Option<Element> {
         let message = message_translation::from_envelope(envelope, "room/bob", "ann", 10_000)?;
         let related = author.map(|author| RelatedMessage {
@@ -232,8 +235,8 @@ mod tests {
         text
     }
 
-    /// Native clients receive either the text that goes with the reference or a self-contained
-    /// text. XMPP apps receive the original elements.
+    /// Native clients receive just the text that accompanies the reference if the earlier message
+    /// is known, and self-contained text otherwise. XMPP clients receive the original elements.
     #[test]
     fn xmpp_relations_reach_native_and_xmpp_clients() {
         let reply = "<body>&gt; 🍵?\nYes</body><reply xmlns='urn:xmpp:reply:0' id='m'/><fallback \
@@ -297,8 +300,8 @@ mod tests {
         assert_eq!(stanza(&removed_reaction, None), None);
     }
 
-    /// The room vouches only for the deletion that it checked, even if the sender's own element
-    /// refers to a different message.
+    /// The room's retraction names the message whose deletion the room checked, even if the
+    /// sender's own element refers to a different message.
     #[test]
     fn admin_deletion_is_sent_as_room_retraction() {
         let deletion = Envelope {

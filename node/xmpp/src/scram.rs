@@ -22,7 +22,7 @@ pub(crate) struct ClientFirst {
     client_first_bare: String,
 }
 
-/// The server's first message, and the data that the client's proof must cover.
+/// The server's first message, plus the data that the client's proof must cover.
 pub(crate) struct Challenge {
     pub(crate) text: String,
     gs2_header: String,
@@ -31,7 +31,7 @@ pub(crate) struct Challenge {
 }
 
 /// The result of a valid proof, which identifies the device whose password the client knows.
-pub(crate) struct Proof {
+pub(crate) struct VerifiedProof {
     pub(crate) device: u32,
     /// The device's key.
     pub(crate) key: [u8; SECRET_BYTES],
@@ -71,7 +71,7 @@ impl ClientFirst {
 impl Challenge {
     /// Parses the client's final message, `c=BINDING,r=NONCE,p=PROOF`, and finds the device whose
     /// password produced the proof.
-    pub(crate) fn verify(&self, message: &str, devices: &[Device]) -> Option<Proof> {
+    pub(crate) fn verify(&self, message: &str, devices: &[Device]) -> Option<VerifiedProof> {
         let (without_proof, proof) = message.rsplit_once(",p=")?;
         let header = STANDARD.encode(&self.gs2_header);
         let expected = format!("c={header},r={}", self.nonce);
@@ -90,7 +90,7 @@ impl Challenge {
             }
             (Hash::of(&key) == stored_key).then(|| {
                 let signature = hmac_sha256(&device.server_key, auth_message.as_bytes());
-                Proof {
+                VerifiedProof {
                     device: device.device,
                     key,
                     server_final: format!("v={}", STANDARD.encode(signature)),
@@ -129,12 +129,13 @@ mod tests {
             challenge.client_first_bare, challenge.text
         );
         let signature = hmac_sha256(Hash::of(&keys.client).as_bytes(), auth_message.as_bytes());
-        let proof = std::iter::zip(keys.client, signature).map(|(key, sign)| key ^ sign);
+        let proof = std::iter::zip(keys.client, signature)
+            .map(|(key, signature_byte)| key ^ signature_byte);
         let proof = STANDARD.encode(proof.collect::<Vec<u8>>());
         format!("{without_proof},p={proof}")
     }
 
-    /// A client authenticates as the device whose password it knows, and as no other.
+    /// A client authenticates only as the device whose password it knows.
     #[test]
     fn proof_identifies_device() {
         let first = ClientFirst::parse(&format!("n,,n={USER},r=abc")).unwrap();

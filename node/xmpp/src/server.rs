@@ -95,8 +95,8 @@ impl XmppServer {
 
     async fn serve_tls(&self, stream: TcpStream, tls: &TlsAcceptor, connection: &Connection) {
         match tls.accept(stream).await {
-            // Boxed because it is moved into other futures, each of which would reserve space for
-            // it.
+            // Box the TLS stream: it is moved into other futures, each of which would reserve space
+            // for it.
             Ok(stream) => {
                 let transport = TcpTransport::new(Box::new(stream));
                 Box::pin(self.serve_connection(transport, connection, None)).await;
@@ -110,16 +110,17 @@ impl XmppServer {
         &self,
         stream: TcpStream,
         tls: &TlsAcceptor,
-        needs_tls: bool,
+        requires_tls: bool,
         connection: &Connection,
     ) {
         let mut transport = TcpTransport::new(stream);
-        let first = match self.offer_tls(&mut transport, needs_tls).await {
-            Ok(first) => first,
+        let first_element = match self.offer_tls(&mut transport, requires_tls).await {
+            Ok(first_element) => first_element,
             Err(reason) => return self.close_stream(&mut transport, reason).await,
         };
-        if !first.is(ns::TLS, "starttls") {
-            return Box::pin(self.serve_connection(transport, connection, Some(first))).await;
+        if !first_element.is(ns::TLS, "starttls") {
+            return Box::pin(self.serve_connection(transport, connection, Some(first_element)))
+                .await;
         }
         transport.write_element(&Element::new(ns::TLS, "proceed"));
         if transport.flush().await.is_err() {
@@ -132,52 +133,55 @@ impl XmppServer {
         }
     }
 
-    /// Offers STARTTLS and returns the client's first element. If `needs_tls` is set, nothing else
-    /// is offered or accepted.
+    /// Offers STARTTLS and returns the client's first element. If `requires_tls` is set, nothing
+    /// else is offered or accepted.
     async fn offer_tls(
         &self,
         transport: &mut impl Transport,
-        needs_tls: bool,
+        requires_tls: bool,
     ) -> Result<Element, CloseReason> {
         let offer = Element::new(ns::TLS, "starttls");
-        let features = if needs_tls {
+        let features = if requires_tls {
             vec![offer.with_child(Element::new(ns::TLS, "required"))]
         } else {
             vec![offer, login::mechanisms()]
         };
         login::offer_features(&self.xmpp, transport, features).await?;
         match transport.next(true).await? {
-            Item::Element(element) if !needs_tls || element.is(ns::TLS, "starttls") => Ok(element),
+            Item::Element(element) if !requires_tls || element.is(ns::TLS, "starttls") => {
+                Ok(element)
+            }
             Item::End => Err(CloseReason::Closed),
             _ => Err(CloseReason::error(
                 "policy-violation",
-                "this server needs STARTTLS",
+                "this server requires STARTTLS",
             )),
         }
     }
 
-    /// Serves a connection until it closes. `first` is the client's first element after the
-    /// features, if it has already been read.
+    /// Serves a connection until it closes. `first_element` is the first element that the client
+    /// sent after the stream features, if it has already been read.
     async fn serve_connection(
         &self,
         mut transport: impl Transport,
         connection: &Connection,
-        first: Option<Element>,
+        first_element: Option<Element>,
     ) {
-        let open_future = Box::pin(self.open_stream(&mut transport, connection, first));
+        let open_future = Box::pin(self.open_stream(&mut transport, connection, first_element));
         let timed_out = |_| Err(CloseReason::error("connection-timeout", "login timed out"));
         let result = timeout(HELLO_TIMEOUT, open_future).await;
         match result.unwrap_or_else(timed_out) {
             Ok(mut stream) => {
-                // Pin this connection too, because a resumed stream's session pinned only its first
-                // connection.
+                // Pin this connection too: the session of a resumed stream has only pinned the
+                // connection on which it was opened.
                 let _pinned = connection.pin();
                 let reason = Box::pin(stream.serve(&mut transport)).await;
                 if reason == CloseReason::ConnectionLost {
                     return stream.detach();
                 }
                 if reason == CloseReason::Closed {
-                    // A message without a response is not acknowledged, so the client resends it.
+                    // If the cluster does not respond to a message, it stays unacknowledged and the
+                    // client resends it.
                     drop(stream.drain_pending(&mut transport).await);
                 }
                 // Save the state that the client's next stream needs.
@@ -194,9 +198,9 @@ impl XmppServer {
         &self,
         transport: &mut impl Transport,
         connection: &Connection,
-        first: Option<Element>,
+        first_element: Option<Element>,
     ) -> Result<Box<Stream>, CloseReason> {
-        let login = login::log_in(&self.xmpp, transport, connection, first).await?;
+        let login = login::log_in(&self.xmpp, transport, connection, first_element).await?;
         loop {
             let request = login::next_element(transport).await?;
             if !request.is(ns::SM, "resume") {
@@ -210,7 +214,8 @@ impl XmppServer {
                 }
                 tokio::spawn(stream.close());
             }
-            // The client binds a resource instead, and everything unacknowledged is redelivered.
+            // Resumption failed. The client binds a resource instead, and everything unacknowledged
+            // is redelivered.
             let condition = Element::new(ns::STANZA_ERRORS, "item-not-found");
             transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
         }

@@ -5,7 +5,7 @@ use roost_proto::v1::{Code, Error};
 use crate::transport::ReadError;
 use crate::xml;
 
-/// The reason why a stream closes, as reported to the client.
+/// The reason for closing a stream, as reported to the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     /// The connection was lost.

@@ -21,11 +21,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::xml::{Element, Item, Reader};
 use crate::{ns, xml};
 
-/// Maximum size of an element before login, when it carries only names and a password.
+/// Maximum size of an element before login, when elements carry only names and a password.
 pub(crate) const PRE_AUTH_BYTES_MAX: usize = 8 * 1024;
 
 /// Maximum number of bytes buffered for a client that is not reading. At the limit, the server
-/// stops reading the client's requests and queues no more messages.
+/// stops reading the client's requests and stops queuing messages for it.
 const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 
 /// Timeout for flushing the final bytes to a client.
@@ -70,7 +70,8 @@ pub(crate) trait Transport: Send {
     /// Whether the output buffer is below its limit. If not, nothing is read from the client.
     fn has_capacity(&self) -> bool;
 
-    /// Expects a new stream on the same connection, with elements of at most `bytes_max` bytes.
+    /// Prepares to read a new stream on the same connection, with elements of at most `bytes_max`
+    /// bytes.
     fn restart(&mut self, bytes_max: usize);
 
     /// Queues the stream's closing tag.
@@ -124,7 +125,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> TcpTransport<S> {
         if !self.is_flushed {
             ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
             self.is_flushed = true;
-            // An idle stream holds no buffers.
+            // Free the buffer, so that an idle stream does not hold on to memory.
             self.output = BytesMut::new();
         }
         Poll::Ready(Ok(()))
@@ -179,7 +180,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Transport for TcpTransport<S> {
         self.has_sent_header = true;
         let mut text = String::from("<?xml version='1.0'?>");
         header.write("", &mut text);
-        // The header is a start tag, whose content follows later.
+        // The header is only a start tag. The element's content follows later.
         let start_tag = text.trim_end_matches("/>");
         self.output.extend_from_slice(start_tag.as_bytes());
         self.output.extend_from_slice(b" xmlns='jabber:client'>");
@@ -362,7 +363,7 @@ mod tests {
         assert!(client.read(&mut buffer).await.unwrap() > 0);
         for _ in 0..3 {
             let read = timeout(PROXY_TIMEOUT, client.read(&mut buffer)).await;
-            let length = read.expect("a keepalive").unwrap();
+            let length = read.expect("timed out waiting for a keepalive").unwrap();
             assert_eq!(&buffer[..length], keepalive);
         }
     }

@@ -15,8 +15,8 @@ use crate::xml::Element;
 /// cannot be resumed.
 const REPLAY_BYTES_MAX: usize = 1 << 20;
 
-/// The server requests an ack when the replay buffer reaches this many stanzas, or
-/// `ACK_THRESHOLD_BYTES`.
+/// The server requests an ack when the replay buffer reaches this many stanzas or
+/// `ACK_THRESHOLD_BYTES` bytes.
 const ACK_THRESHOLD_STANZAS: usize = 32;
 const ACK_THRESHOLD_BYTES: usize = REPLAY_BYTES_MAX / 4;
 
@@ -86,27 +86,28 @@ impl Unacked {
         self.acked
     }
 
-    /// Records an entry received from the queue. Its delivery may be deferred, and later entries
-    /// are not acknowledged before it.
+    /// Records an entry received from the queue. Its delivery may be deferred, in which case later
+    /// entries cannot be acknowledged until it is.
     pub(crate) fn record_entry(&mut self, cursor: Cursor) {
         self.entries.push_back((None, cursor));
     }
 
     /// Records that the entry has been fully delivered as of the last stanza sent. An entry that is
-    /// hidden from the client has no stanza, so its ack depends only on earlier entries.
+    /// hidden from the client does not produce a stanza, so its ack depends only on earlier
+    /// entries.
     pub(crate) fn record_delivered(&mut self, cursor: Cursor, has_stanza: bool) {
         let search_result = self
             .entries
             .binary_search_by_key(&cursor, |(_, position)| *position);
-        if let Some((stanza, _)) = search_result
+        if let Some((stanza_number, _)) = search_result
             .ok()
             .and_then(|position| self.entries.get_mut(position))
         {
-            *stanza = Some(if has_stanza { self.sent } else { 0 });
+            *stanza_number = Some(if has_stanza { self.sent } else { 0 });
         }
     }
 
-    /// Whether the server should request an acknowledgement.
+    /// Whether the server should request an acknowledgment.
     pub(crate) fn should_request_ack(&self) -> bool {
         let is_above_threshold = |replay: &ReplayBuffer| {
             replay.stanzas.len() >= ACK_THRESHOLD_STANZAS || replay.bytes >= ACK_THRESHOLD_BYTES
@@ -141,7 +142,8 @@ impl Unacked {
     /// Like [`Unacked::ack`], but takes an XEP-0198 count, which wraps around at 2^32.
     ///
     /// # Errors
-    /// Fails if the client has counted more stanzas than were sent.
+    /// Fails if stream management is not enabled, or if the client has counted more stanzas than
+    /// were sent.
     pub(crate) fn ack_count(&mut self, count: u32) -> Result<Option<Cursor>, ()> {
         let sent_before_enable = self.sent_before_enable.ok_or(())?;
         let previous_count = self.acked.saturating_sub(sent_before_enable);
@@ -243,7 +245,10 @@ mod tests {
         deliver_entry(&mut unacked, 2);
         assert!(unacked.should_request_ack());
         assert_eq!(unacked.ack(1), None);
-        assert!(!unacked.should_request_ack(), "the client has answered");
+        assert!(
+            !unacked.should_request_ack(),
+            "the client has already responded"
+        );
         unacked.sent(stanza(2));
         unacked.record_delivered(cursor(1), true);
         assert_eq!(unacked.ack(2), Some(cursor(2)));

@@ -34,13 +34,13 @@ pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
     let avatar: String = avatar.split_whitespace().collect();
     let invalid = |_| ("bad-request", "the avatar is not valid base64".to_owned());
     let avatar = STANDARD.decode(avatar).map_err(invalid)?;
-    let kind = photo.and_then(|photo| text(photo, "TYPE"));
+    let media_type = photo.and_then(|photo| text(photo, "TYPE"));
     Ok(Profile {
         name: names.next().unwrap_or_default(),
         avatar_type: if avatar.is_empty() {
             String::new()
         } else {
-            kind.unwrap_or_else(|| "image/png".to_owned())
+            media_type.unwrap_or_else(|| "image/png".to_owned())
         },
         avatar: avatar.into(),
         ..Profile::default()
@@ -56,8 +56,8 @@ mod tests {
 
     #[test]
     fn vcard_round_trips_name_and_avatar() {
-        let text = "<vCard xmlns='vcard-temp'><FN>Ann \
-             Example</FN><PHOTO><TYPE>image/png</TYPE><BINVAL>iVBO\nRw==</BINVAL></PHOTO><URL>https://a.example</URL></vCard>";
+        let text = "<vCard xmlns='vcard-temp'><FN>Ann Example</FN><PHOTO><TYPE>image/png</TYPE>\
+             <BINVAL>iVBO\nRw==</BINVAL></PHOTO><URL>https://a.example</URL></vCard>";
         let parsed = parse_vcard(&xml::parse(text, 1000).unwrap()).unwrap();
         assert_eq!(parsed.name, "Ann Example");
         assert_eq!(

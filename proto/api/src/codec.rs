@@ -1,7 +1,7 @@
 //! Protobuf codec with small buffers for the client protocol.
 //!
-//! Each session is a mostly idle stream that stays open for days and holds two of these buffers
-//! throughout. A buffer grows when a message does not fit.
+//! Each session is a mostly idle stream that stays open for days and holds two of these buffers for
+//! its entire lifetime. A buffer grows when a message does not fit.
 
 use std::marker::PhantomData;
 

@@ -8,7 +8,7 @@ pub use roost::accounts::v1 as accounts;
 pub use roost::v1;
 
 impl v1::Reference {
-    /// Whether the message edits or deletes the earlier one.
+    /// Whether the message edits or deletes the referenced message.
     #[must_use]
     pub fn redacts(&self) -> bool {
         use v1::Relation::{Deletion, Edit};

@@ -13,8 +13,8 @@ pub use roost_api::{accounts, codec, status, v1};
 pub const CLIENT_DESCRIPTORS: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
 
-/// All .proto files as an encoded `FileDescriptorSet`. A test compares them with those of earlier
-/// versions.
+/// All .proto files as an encoded `FileDescriptorSet`. A test compares these descriptors with those
+/// of earlier versions.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 impl storage::GroupEdit {

@@ -1,4 +1,4 @@
-/** Display names of users and groups. */
+/** Display names for users and groups. */
 
 import {
   type CachedProfile,

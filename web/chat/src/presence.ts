@@ -21,8 +21,8 @@ export function usePresence(): void {
     document.addEventListener('visibilitychange', publish)
     let subscriptions = new PresenceSubscriptions(roost)
     const unsubscribe = roost.subscribe((event) => {
-      // Forget which requests were sent, because they are lost if the cluster is restored from a
-      // backup before the next session.
+      // Resend requests after reconnecting: the cluster may have been restored from a backup and
+      // lost them.
       if (event.type === 'connection' && event.state.type !== 'online')
         subscriptions = new PresenceSubscriptions(roost)
       if (event.type === 'changed' || event.type === 'connection') void subscriptions.sync()
@@ -44,8 +44,8 @@ class PresenceSubscriptions {
     if (this.roost.connection.type !== 'online') return
     for (const { id, hasSentMessage, profile } of await this.roost.getChats()) {
       if (!isDirectChat(id) || !hasSentMessage || profile?.isBlocked) continue
-      // Allow a new request in case this subscription is later revoked, because the other user can
-      // only approve a pending request.
+      // Clear the sent flag so that we ask again if the subscription is revoked. The other user
+      // cannot grant it again without a pending request.
       if (profile?.isSubscribed) this.#sentRequests.delete(`${id} ${Subscription.SUBSCRIBE}`)
       if (!profile?.isSubscribed && !profile?.isPendingOut)
         await this.#sendOnce(id, Subscription.SUBSCRIBE)
@@ -98,7 +98,7 @@ export function usePresenceLabel(user: string, isSubscribed: boolean): string {
   if (isOnline) return strings.online
   if (lastSeenMs === 0) return ''
   const day = formatDay(lastSeenMs)
-  // Weekdays and months stay capitalized.
+  // Lowercase only "Today" and "Yesterday"; weekdays and months stay capitalized.
   const isRelativeDay = day === strings.today || day === strings.yesterday
   return strings.lastSeenAt(
     strings.dayAt(isRelativeDay ? day.toLocaleLowerCase() : day, formatTime(lastSeenMs)),

@@ -40,8 +40,8 @@ const REQUEST_TIMEOUT_MS = 15_000
 const RATE_LIMIT_CODES = [Code.TOO_MANY_REQUESTS, Code.OVERLOADED]
 const DELAY_MIN_MS = 250
 /**
- * Longest server-suggested delay for which a call is retried automatically. If the server suggests
- * a longer one, the error is thrown to the caller.
+ * Longest server-suggested delay that a call waits out before retrying automatically. If the server
+ * suggests a longer one, the error is thrown to the caller.
  */
 const DELAY_MAX_MS = 15_000
 /** Maximum total time that one call spends waiting between retries. */

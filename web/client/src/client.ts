@@ -10,7 +10,6 @@ import { type AccountsClient, createAccountsClient, ServerError } from './accoun
 import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
 import { getText, isImage } from './core/body.js'
-import { enqueueDownload } from './core/files.js'
 import { addSignInNotice, storeContact } from './core/inbox.js'
 import { deleteMessage, getOrCreateChat } from './core/messages.js'
 import {
@@ -34,6 +33,7 @@ import {
   updateProfile,
   type WriteTransaction,
 } from './core/store.js'
+import { enqueueDownload } from './core/transfer_state.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Subscription } from './gen/roost/v1/messaging_pb.js'
 import { ProfileFetcher } from './profiles.js'

@@ -11,7 +11,7 @@ import { toOutgoing, tryDecode } from './core/body.js'
 import { applyEntries } from './core/inbox.js'
 import { applySendResponse, storeSendTimes } from './core/outbox.js'
 import { applyReceipts } from './core/receipts.js'
-import { applyWelcome, listSendable } from './core/restore.js'
+import { applyWelcome, listSendable } from './core/resend_after_restore.js'
 import {
   type Cursor,
   covers,
@@ -63,7 +63,7 @@ export class Connection {
   /** Chats with a flush already scheduled. */
   readonly #scheduledFlushes = new Set<string>()
   /**
-   * Chats whose read mark cannot be sent until the server confirms this device's acknowledgement.
+   * Chats whose read mark cannot be sent until the server confirms this device's acknowledgment.
    */
   readonly #pendingReadMarks = new Set<string>()
   /** Last read mark sent, by chat. */

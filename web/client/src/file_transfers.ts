@@ -6,13 +6,13 @@
  * chats.
  */
 
+import type { Account, Store, Transfer, WriteTransaction } from './core/store.js'
 import {
   recordDownloadDone,
   recordTransferFailed,
   recordUploadDone,
   recordUploadStarted,
-} from './core/files.js'
-import type { Account, Store, Transfer, WriteTransaction } from './core/store.js'
+} from './core/transfer_state.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
 import type { TabMessage } from './tab_leader.js'
 

@@ -107,7 +107,7 @@ export class ProfileFetcher {
     this.#needsContacts = false
   }
 
-  /** Returns the ids for which the server returned a profile. */
+  /** Returns the ids of the profiles that the server returned. */
   async #fetchProfiles(users: string[]): Promise<string[]> {
     const { profiles } = await this.options.accounts.getProfiles({ users })
     const fetchedProfiles = await Promise.all(

@@ -149,7 +149,7 @@ class ModelServer {
   }
 
   /**
-   * Reads one frame. Responds to it if it is an acknowledgement or status query, and returns it if
+   * Reads one frame. Responds to it if it is an acknowledgment or status query, and returns it if
    * it is a message.
    */
   async #serve(): Promise<Send | undefined> {
@@ -174,7 +174,7 @@ class ModelServer {
   }
 }
 
-for (const { name, steps, sent = '', received = '', hasGap = false } of suite.situations) {
+for (const { name, steps, sent = '', received = '', hasGap = false } of suite.scenarios) {
   test(name, { timeout: 30_000 }, async (test) => {
     const server = new MockServer()
     const roost = await server.open(test, await signedUpStore())

@@ -2,11 +2,11 @@ import assert from 'node:assert/strict'
 import { beforeEach, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import { deleteFile } from '../src/core/files.js'
 import { applyEntries } from '../src/core/inbox.js'
 import { enqueueMessage } from '../src/core/outbox.js'
-import { listSendable } from '../src/core/restore.js'
+import { listSendable } from '../src/core/resend_after_restore.js'
 import type { Account, Message, Store } from '../src/core/store.js'
+import { deleteFile } from '../src/core/transfer_state.js'
 import { FileTransfers } from '../src/file_transfers.js'
 import {
   Code,

@@ -113,7 +113,7 @@ class Scenario {
     })
   }
 
-  /** Delivers an entry from Bob and confirms its acknowledgement. */
+  /** Delivers an entry from Bob and confirms its acknowledgment. */
   async push(
     seq: bigint,
     id: string,

@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::load::job::{Pace, Sends, StartFn, Tasks, server};
-use crate::load::recipients::Recipients;
+use crate::load::job::{Pace, Sends, StartFn, Tasks, pick_server};
+use crate::load::recipient_selection::RecipientSelector;
 use crate::load::recorder::Recorder;
-use crate::wire::{Protocol, ServerEvent, Wire};
+use crate::wire::{BaselineClient, Protocol, ServerEvent};
 
 pub(super) async fn open(
     protocol: Protocol,
@@ -20,19 +20,20 @@ pub(super) async fn open(
     let Pace::Window(window) = sends.pace else {
         bail!("baselines only support closed-loop sends to offline users");
     };
-    let mut wires = Vec::new();
+    let mut clients = Vec::new();
     for user in sends.senders.iter() {
-        wires.push(Wire::open_sender(protocol, server(servers, user), user).await?);
+        clients
+            .push(BaselineClient::open_sender(protocol, pick_server(servers, user), user).await?);
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
-        let count = wires.len() as u64;
-        for (n, wire) in (0..).zip(wires) {
+        let count = clients.len() as u64;
+        for (index, client) in (0..).zip(clients) {
             let sender = Sender {
-                wire,
-                recipients: Recipients::new(sends.recipients, sends.choice, n, count),
+                client,
+                recipients: RecipientSelector::new(sends.recipients, sends.choice, index, count),
                 body_bytes: protocol.random_bytes(sends.body_bytes),
                 window,
-                remaining: sends.share(n, count),
+                remaining: sends.messages_for_sender(index, count),
                 recorder: Rc::clone(&recorder),
             };
             tasks.spawn_local(sender.run());
@@ -41,8 +42,8 @@ pub(super) async fn open(
 }
 
 struct Sender {
-    wire: Wire,
-    recipients: Recipients,
+    client: BaselineClient,
+    recipients: RecipientSelector,
     body_bytes: usize,
     window: usize,
     /// Messages left to send, or `None` to send indefinitely.
@@ -64,12 +65,12 @@ impl Sender {
                 let bodies = &self.recorder.bodies;
                 let body =
                     bodies.generate(due, self.recipients.state ^ slot as u64, self.body_bytes);
-                self.wire.publish(slot, to, &body);
+                self.client.publish(slot, to, &body);
             }
-            if let ServerEvent::Accepted(slot) = self.wire.next().await? {
+            if let ServerEvent::Accepted(slot) = self.client.next().await? {
                 let due = due_times
                     .get(slot)
-                    .context("response for an unknown slot")?;
+                    .context("received a response for an unknown window slot")?;
                 self.recorder.record_accepted(*due);
                 self.recorder.record_completed(1);
                 free_slots.push(slot);

@@ -1,5 +1,5 @@
-//! Pairs with both sender and receiver online. A message counts, and frees its slot in the window,
-//! once it reaches the receiver.
+//! Load in which both sender and receiver are online. A message counts as complete, and frees its
+//! slot in the in-flight window, once it reaches the receiver.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -7,10 +7,10 @@ use std::time::Instant;
 use anyhow::Result;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::load::job::{Pace, Pairs, StartFn, Tasks, server};
+use crate::load::job::{Pace, Pairs, StartFn, Tasks, pick_server};
 use crate::load::pacer;
 use crate::load::recorder::Recorder;
-use crate::wire::{Protocol, ServerEvent, Wire};
+use crate::wire::{BaselineClient, Protocol, ServerEvent};
 
 pub(super) async fn open(
     protocol: Protocol,
@@ -19,16 +19,17 @@ pub(super) async fn open(
     recorder: Rc<Recorder>,
 ) -> Result<StartFn> {
     let body_bytes = protocol.random_bytes(pairs.body_bytes);
-    let mut wires = Vec::new();
-    for (n, (sender, receiver)) in (0..).zip(pairs.senders.iter().zip(pairs.receivers.iter())) {
+    let mut connections = Vec::new();
+    for (index, (sender, receiver)) in (0..).zip(pairs.senders.iter().zip(pairs.receivers.iter())) {
         // Connect the receiver to the next server after the sender's, so that messages cross nodes.
-        let to = Wire::open_receiver(protocol, server(servers, n + 1), receiver).await?;
-        let from = Wire::open(protocol, server(servers, n), sender).await?;
-        wires.push((from, to, receiver));
+        let to = BaselineClient::open_receiver(protocol, pick_server(servers, index + 1), receiver)
+            .await?;
+        let from = BaselineClient::open(protocol, pick_server(servers, index), sender).await?;
+        connections.push((from, to, receiver));
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
         let mut paced_senders = Vec::new();
-        for (sender, receiver, to) in wires {
+        for (sender, receiver, to) in connections {
             let (due_tx, due_rx) = unbounded_channel();
             let free_slot_tx = match pairs.pace {
                 Pace::Window(window) => {
@@ -53,12 +54,12 @@ pub(super) async fn open(
 }
 
 async fn receive(
-    mut wire: Wire,
+    mut client: BaselineClient,
     free_slot_tx: Option<UnboundedSender<Instant>>,
     recorder: Rc<Recorder>,
 ) -> Result<()> {
     loop {
-        if let ServerEvent::Delivered(body) = wire.next().await? {
+        if let ServerEvent::Delivered(body) = client.next().await? {
             recorder.record_delivered(&body)?;
             recorder.record_completed(1);
             if let Some(due_tx) = &free_slot_tx {
@@ -70,7 +71,7 @@ async fn receive(
 
 /// Sends a message whenever one is due.
 async fn send(
-    mut wire: Wire,
+    mut client: BaselineClient,
     to: u32,
     mut due_rx: UnboundedReceiver<Instant>,
     body_bytes: usize,
@@ -82,12 +83,12 @@ async fn send(
             tokio::select! {
                 biased;
                 due = due_rx.recv() => break due,
-                event = wire.next() => { event?; }
+                event = client.next() => { event?; }
             }
         };
         let Some(due) = due else { break };
         let body = recorder.bodies.generate(due, slot as u64, body_bytes);
-        wire.publish(slot, to, &body);
+        client.publish(slot, to, &body);
     }
     Ok(())
 }

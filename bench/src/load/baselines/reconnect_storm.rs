@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use crate::load::job::{StartFn, server};
+use crate::load::job::{StartFn, pick_server};
 use crate::load::reconnect_storm::spawn_per_user;
 use crate::load::recorder::Recorder;
 use crate::users::Users;
-use crate::wire::{Protocol, ServerEvent, Wire};
+use crate::wire::{BaselineClient, Protocol, ServerEvent};
 
 pub(super) fn open(
     protocol: Protocol,
@@ -16,19 +16,19 @@ pub(super) fn open(
     recorder: Rc<Recorder>,
 ) -> StartFn {
     spawn_per_user(users, move |user, connect_permits| {
-        let (address, recorder) = (server(&servers, user).to_owned(), Rc::clone(&recorder));
+        let (address, recorder) = (pick_server(&servers, user).to_owned(), Rc::clone(&recorder));
         async move {
             let permit = connect_permits.acquire().await?;
-            let mut wire = Wire::open_with_backlog(protocol, &address, user).await?;
+            let mut client = BaselineClient::open_with_backlog(protocol, &address, user).await?;
             drop(permit);
             let mut remaining = messages;
             while remaining > 0 {
-                if let ServerEvent::Delivered(_) = wire.next().await? {
+                if let ServerEvent::Delivered(_) = client.next().await? {
                     remaining -= 1;
                     recorder.record_completed(1);
                 }
             }
-            Ok(wire)
+            Ok(client)
         }
     })
 }

@@ -2,7 +2,7 @@
 //! `cargo xtask kubernetes-test`.
 //!
 //! Each overlay is deployed to the current `kubectl` cluster, in a new namespace that is deleted
-//! afterwards. Under load, the test follows the README verbatim ([`readme`]) and injects typical
+//! afterward. Under load, the test follows the README verbatim ([`readme`]) and injects typical
 //! cluster faults. It then checks the history against the contract. Clients connect to the Service,
 //! so this host needs a route to it.
 
@@ -60,8 +60,8 @@ done
 sleep 10
 kubectl uncordon $hosts
 "#;
-/// Deletes a volume. Lowers the delay before the new volume replaces the old one from 10 minutes to
-/// 5 s.
+/// Deletes a volume, after lowering the delay before the new volume replaces the old one from 10
+/// minutes to 5 s.
 const LOSE_VOLUME: &str = r#"
 k set env statefulset roost ROOST_CLUSTER__REPLACE_AFTER_MS=5000
 k rollout status statefulset roost
@@ -122,7 +122,7 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
         &[
             ("from 3 to 5 pods", Documented("Scale up")),
             ("update", Documented("Update")),
-            ("update with a wrong tag", WrongTag),
+            ("update to a nonexistent tag", WrongTag),
             ("rollback", Documented("Roll back")),
             ("from 5 to 3 pods", Documented("Scale down")),
             ("host maintenance", Maintenance),
@@ -175,14 +175,15 @@ async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
         let pods = kubectl(&["get", "pods", "--output=wide"]).await;
         eprintln!("{}", pods.unwrap_or_else(|error| format!("{error:#}")));
     }
-    // Do not wait after killing a host: the deletion of its pod is never confirmed.
+    // Do not wait for the deletion if a host was killed, because the deletion of that host's pod is
+    // never confirmed.
     let wait = format!("--wait={}", !kills_host);
     let delete_result = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
     result.and(delete_result.map(drop))
 }
 
 /// A simulated operator who follows the README. Works in a directory that contains
-/// `kustomization.yaml` and a link to the repository's `deploy` directory.
+/// `kustomization.yaml` and a symlink to the repository's `deploy` directory.
 struct Operator {
     readme: String,
     directory: TempDir,
@@ -236,7 +237,7 @@ impl Operator {
         let workload_config = WorkloadConfig {
             seed: 1,
             messages: usize::MAX,
-            pipeline: 16,
+            pipeline_depth: 16,
             clients: usize::MAX,
             timeout: Duration::from_secs(7200),
         };
@@ -248,14 +249,18 @@ impl Operator {
                 description: (*name).to_owned(),
             });
             let start = Instant::now();
-            let result =
-                with_timeout(PROCEDURE_TIMEOUT, name, self.run_procedure(*procedure)).await;
+            let result = with_timeout(
+                PROCEDURE_TIMEOUT,
+                &format!("procedure {name:?} to finish"),
+                self.run_procedure(*procedure),
+            )
+            .await;
             result?.with_context(|| (*name).to_owned())?;
             let elapsed = start.elapsed();
             sleep(QUIET_PERIOD).await;
             ensure!(!load.has_failed(), "{name}: a client failed");
             let accepted = load.progress().accepted() - accepted_before;
-            ensure!(accepted > 0, "{name}: no message was accepted");
+            ensure!(accepted > 0, "{name}: no messages were accepted");
             println!(
                 "{name}: {:.0} s, {accepted} messages accepted",
                 elapsed.as_secs_f64()
@@ -268,7 +273,7 @@ impl Operator {
         }
         ensure!(
             violations.is_empty(),
-            "{} violations of the contract",
+            "{} contract violations",
             violations.len()
         );
         println!(
@@ -281,13 +286,13 @@ impl Operator {
     async fn run_procedure(&self, procedure: Procedure) -> Result<()> {
         match procedure {
             Documented(title @ ("Update" | "Roll back")) => {
-                check_rolling(self.follow_section(title, &[])).await??;
+                check_rolling_update(self.follow_section(title, &[])).await??;
             }
             Documented(title) => self.follow_section(title, &[]).await?,
             WrongTag => {
                 let wrong_tag = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
                 let update_result =
-                    check_rolling(self.follow_section("Update", &wrong_tag)).await?;
+                    check_rolling_update(self.follow_section("Update", &wrong_tag)).await?;
                 ensure!(
                     update_result.is_err(),
                     "the update succeeded with a nonexistent tag"
@@ -348,8 +353,10 @@ impl Operator {
         let count = file
             .lines()
             .find_map(|line| line.trim().strip_prefix("count: "));
-        let count: usize = count.context("missing pod count")?.parse()?;
-        poll_until(PROCEDURE_TIMEOUT, "all pods are ready", async || {
+        let count: usize = count
+            .context("kustomization.yaml does not specify a pod count")?
+            .parse()?;
+        poll_until(PROCEDURE_TIMEOUT, "all pods to be ready", async || {
             let (ready, all) = pod_counts().await?;
             ensure!(all <= count, "found {all} pods, expected {count}");
             Ok((ready == count).then_some(()))
@@ -357,7 +364,7 @@ impl Operator {
         .await?;
         poll_until(
             PROCEDURE_TIMEOUT,
-            "replicas are in different zones",
+            "replicas to be spread across zones",
             async || {
                 let zones = pod_zones().await?;
                 let all: BTreeSet<&String> = zones.values().collect();
@@ -394,7 +401,7 @@ async fn old_version_substitution(readme: &str) -> Result<Option<(String, String
     const APPLY: &str = "kubectl --namespace roost apply --kustomize .";
     let version: Value = serde_json::from_str(&kubectl(&["version", "--output=json"]).await?)?;
     let minor = version["serverVersion"]["minor"].as_str();
-    let minor = minor.context("missing Kubernetes version")?;
+    let minor = minor.context("kubectl did not report the server version")?;
     let minor: u32 = minor
         .trim_end_matches(|c: char| !c.is_ascii_digit())
         .parse()?;
@@ -409,16 +416,16 @@ async fn old_version_substitution(readme: &str) -> Result<Option<(String, String
     Ok(Some((APPLY.to_owned(), apply)))
 }
 
-/// Runs `work` and checks that at most one pod is unready at any time.
-async fn check_rolling(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
+/// Runs `work` and checks that at most one pod is unavailable at any time.
+async fn check_rolling_update(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
     tokio::select! {
         result = work => Ok(result),
-        error = watch_for_two_down() => Err(error),
+        error = wait_for_two_pods_down() => Err(error),
     }
 }
 
-/// Returns once two pods are unready at the same time, or kubectl fails.
-async fn watch_for_two_down() -> Error {
+/// Returns an error once two pods are unavailable at the same time, or when kubectl fails.
+async fn wait_for_two_pods_down() -> Error {
     loop {
         match pod_counts().await {
             Ok((ready, desired)) if ready + 1 < desired => {
@@ -443,7 +450,10 @@ async fn pod_counts() -> Result<(usize, usize)> {
 
 /// Returns the zone of each pod according to Kubernetes, or the pod's host if there are no zones.
 async fn pod_zones() -> Result<BTreeMap<String, String>> {
-    const HOSTS: &str = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}{end}"#;
+    const HOSTS: &str = concat!(
+        "--output=jsonpath={range .items[*]}{.metadata.name} ",
+        r#"{.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}{end}"#,
+    );
     const PODS: &str =
         r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
     let (hosts, pods) = (

@@ -19,7 +19,7 @@ pub(crate) enum Step {
 pub(crate) fn parse_section(readme: &str, title: &str) -> Result<Vec<Step>> {
     let (_, section) = readme
         .split_once(&format!("\n### {title}\n"))
-        .with_context(|| format!("the README has no section {title:?}"))?;
+        .with_context(|| format!("section {title:?} not found in the README"))?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let section = section.split("\n### ").next().unwrap_or_default();
     let blocks = section.split("\n```").skip(1).step_by(2);

@@ -1,7 +1,7 @@
 //! Translates changes in the SDK's store into history events.
 //!
-//! The store appears in the history as a single client across all SDK processes, so a kill does not
-//! excuse a gap, a duplicate or reordering.
+//! The store appears in the history as a single client across all SDK processes, so gaps,
+//! duplicates and reordering count as violations even across a kill.
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -13,7 +13,7 @@ use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, M
 const RECOVERY_GAP_MIN: u64 = 1 << 31;
 
 /// A copy of the messages seen in the store so far.
-pub(super) struct Mirror {
+pub(super) struct StoreMirror {
     history: History,
     client: ClientId,
     peer: Device,
@@ -21,13 +21,13 @@ pub(super) struct Mirror {
     /// Number of leading messages that are final and need not be checked again.
     finalized_count: usize,
     last_received: Option<MessageRef>,
-    /// Number of messages that the SDK has sent, and how many of them have been read.
-    pub(super) written: usize,
-    pub(super) read: usize,
-    pub(super) received: usize,
+    /// Number of messages that the SDK has sent, and how many of them the peer has read.
+    pub(super) sent_count: usize,
+    pub(super) read_count: usize,
+    pub(super) received_count: usize,
 }
 
-impl Mirror {
+impl StoreMirror {
     pub(super) fn new(history: &History, device: &Device, peer: Device) -> Self {
         Self {
             history: history.clone(),
@@ -36,33 +36,33 @@ impl Mirror {
             messages: Vec::new(),
             finalized_count: 0,
             last_received: None,
-            written: 0,
-            read: 0,
-            received: 0,
+            sent_count: 0,
+            read_count: 0,
+            received_count: 0,
         }
     }
 
-    /// Returns the first `order` value at which the store may have changed.
-    pub(super) fn first_mutable_order(&self) -> u64 {
+    /// Returns the lowest sort key at which the store may have changed.
+    pub(super) fn first_mutable_sort_key(&self) -> u64 {
         let last_final = self.messages[..self.finalized_count].last();
-        last_final.map_or(0, |message| message.order + 1)
+        last_final.map_or(0, |message| message.sort_key + 1)
     }
 
-    /// Marks all messages for another comparison, because a new process has reloaded them from the
-    /// file.
+    /// Marks all messages to be compared again, because a new process has reloaded them from the
+    /// store file.
     pub(super) fn recheck_all(&mut self) {
         self.finalized_count = 0;
     }
 
     /// Records the changes in `snapshot`, which contains the messages from
-    /// [`Mirror::first_mutable_order`] onward.
+    /// [`StoreMirror::first_mutable_sort_key`] onward.
     pub(super) fn apply(&mut self, snapshot: StoreSnapshot) -> Result<()> {
         let mut existing = self.messages.split_off(self.finalized_count).into_iter();
         for message in snapshot.messages {
-            match (existing.next(), message.sent) {
+            match (existing.next(), message.status) {
                 (Some(previous), _) => self.compare(&previous, &message)?,
                 (None, Some(_)) => self.record_send(&message)?,
-                (None, None) => self.record_delivery(&message, snapshot.is_told_of_loss)?,
+                (None, None) => self.record_delivery(&message, snapshot.has_loss_notice)?,
             }
             self.messages.push(message);
         }
@@ -70,7 +70,7 @@ impl Mirror {
             bail!("message {} is no longer in the store", lost_message.id);
         }
         let is_final =
-            |message: &&StoredMessage| matches!(message.sent, None | Some(SendStatus::Read));
+            |message: &&StoredMessage| matches!(message.status, None | Some(SendStatus::Read));
         self.finalized_count += self.messages[self.finalized_count..]
             .iter()
             .take_while(is_final)
@@ -88,20 +88,20 @@ impl Mirror {
         if previous == current {
             return Ok(());
         }
-        let is_same = (previous.order, &previous.id, &previous.text)
-            == (current.order, &current.id, &current.text);
+        let is_same = (previous.sort_key, &previous.id, &previous.text)
+            == (current.sort_key, &current.id, &current.text);
         ensure!(
-            is_same && previous.sent.is_some(),
+            is_same && previous.status.is_some(),
             "the store has {current:?} where it previously had {previous:?}"
         );
-        self.record_progress(previous.place, current)
+        self.record_progress(previous.message_ref, current)
     }
 
-    /// Records a send. The SDK chooses the message id, so the event is recorded only once the
-    /// message appears in the store. Its body is the text submitted in this turn.
+    /// Records a send. The SDK chooses the message id, so the event can be recorded only once the
+    /// message appears in the store. The recorded body is the text submitted in this turn.
     fn record_send(&mut self, message: &StoredMessage) -> Result<()> {
         let client = self.client;
-        // The SDK marks a chat as read when its user sends a message there.
+        // The SDK marks a chat as read when its user sends a message in that chat.
         if let Some(cursor) = self.last_received {
             let from = self.peer.user.clone();
             self.history.record(Event::ReadCalled {
@@ -114,11 +114,11 @@ impl Mirror {
             client,
             to: self.peer.user.clone(),
             id: message.id.clone(),
-            body: Digest::of(message_text(self.written).as_bytes()),
+            body: Digest::of(message_text(self.sent_count).as_bytes()),
             ttl_ms: None,
         });
-        self.written += 1;
-        match message.sent {
+        self.sent_count += 1;
+        match message.status {
             Some(SendStatus::Queued) => Ok(()),
             _ => self.record_progress(None, message),
         }
@@ -131,15 +131,15 @@ impl Mirror {
         message: &StoredMessage,
     ) -> Result<()> {
         let (client, to, id) = (self.client, self.peer.user.clone(), message.id.clone());
-        let status = match message.sent {
+        let status = match message.status {
             Some(SendStatus::Accepted) => DeliveryStatus::Accepted,
             Some(SendStatus::Delivered) => DeliveryStatus::Delivered,
             Some(SendStatus::Read) => DeliveryStatus::Read,
             Some(SendStatus::Rejected { code }) => bail!("{id} was rejected with code {code}"),
-            other => bail!("{id} became {other:?}"),
+            other => bail!("{id} has unexpected status {other:?}"),
         };
         if let Some(message_ref) = message
-            .place
+            .message_ref
             .filter(|message_ref| Some(*message_ref) != previous_ref)
         {
             let (to, id) = (to.clone(), id.clone());
@@ -156,19 +156,22 @@ impl Mirror {
             id,
             status,
         });
-        self.read += usize::from(status == DeliveryStatus::Read);
+        self.read_count += usize::from(status == DeliveryStatus::Read);
         Ok(())
     }
 
-    /// Records a delivery. The store does not report which seqs were skipped, so its loss notice
-    /// excuses only the seq jump caused by a recovery, not a smaller gap.
-    fn record_delivery(&mut self, message: &StoredMessage, is_loss_reported: bool) -> Result<()> {
+    /// Records a delivery. The store does not report which seqs were skipped. If it has a loss
+    /// notice, only the large seq jump caused by a recovery is recorded as skipped; a smaller gap
+    /// is still a violation.
+    fn record_delivery(&mut self, message: &StoredMessage, has_loss_notice: bool) -> Result<()> {
         let (client, message_ref) = (
             self.client,
-            message.place.context("the message has no message ref")?,
+            message
+                .message_ref
+                .context("the message has no message ref")?,
         );
         if let Some(previous) = self.last_received
-            && is_loss_reported
+            && has_loss_notice
             && message_ref.seq > previous.seq + RECOVERY_GAP_MIN
         {
             let seq = previous.seq + 1;
@@ -191,7 +194,7 @@ impl Mirror {
             cursor: message_ref,
         });
         self.last_received = Some(message_ref);
-        self.received += 1;
+        self.received_count += 1;
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 //! send continuously.
 //!
 //! A message or receipt counts only once it is in the SDK's store. The SDK's process is killed
-//! periodically, but only after it has made progress, so that a restart cannot mask an SDK that
-//! fails to reconnect on its own.
+//! periodically, but only after it has made progress. Otherwise, a restart could hide the fact that
+//! the SDK fails to reconnect on its own.
 
 mod history_adapter;
 mod subprocess;
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use history_adapter::Mirror;
+use history_adapter::StoreMirror;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_client::{Credentials, SendResult, Status};
@@ -30,13 +30,13 @@ use crate::test_cluster::{Servers, TestCluster, device};
 
 /// Delay between turns. In each turn, both users send one message.
 const TURN_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of messages, from both users, that await their final receipt.
-const WINDOW: usize = 200;
+/// Maximum number of messages, across both users, that are waiting for their final receipt.
+const OUTSTANDING_MESSAGES_MAX: usize = 200;
 /// Minimum number of turns for a run to be meaningful. The chat continues until this number is
 /// reached.
 const TURNS_MIN: usize = 10;
-/// Maximum number of messages read before the first kill. The interval between kills grows with the
-/// store.
+/// Maximum number of the SDK's messages that the peer reads before the first kill. The interval
+/// between kills increases as the store grows.
 const READS_BEFORE_KILL_MAX: usize = 20;
 /// Maximum delay between submitting a message and the kill, long enough for the kill to interrupt
 /// the store writes or the send.
@@ -70,7 +70,7 @@ impl SdkWorkload {
     /// Fails if the cluster rejects the request or has no certificate.
     pub async fn add(cluster: &TestCluster, seed: u64) -> Result<Self> {
         let [user, peer] = Self::USERS;
-        let device = cluster.add_device(user, "program").await?;
+        let device = cluster.add_device(user, "bot").await?;
         Ok(Self {
             history: cluster.history.clone(),
             servers: cluster.servers(),
@@ -91,7 +91,7 @@ impl SdkWorkload {
         let chat = Chat {
             sdk: self,
             peer: &peer,
-            mirror: Mirror::new(&self.history, &device(&self.device), device(&self.peer)),
+            mirror: StoreMirror::new(&self.history, &device(&self.device), device(&self.peer)),
             rng: StdRng::seed_from_u64(self.seed),
             updates: FuturesUnordered::new(),
             turns: 0,
@@ -105,7 +105,7 @@ impl SdkWorkload {
         Ok(stats)
     }
 
-    /// Makes the peer read everything immediately. Returns only on failure.
+    /// Makes the peer ack each message and mark it as read immediately. Returns only on failure.
     async fn read_forever(&self, peer: &RecordingClient) -> Result<()> {
         loop {
             let mut last = peer.next().await.context("the client has stopped")?;
@@ -122,7 +122,7 @@ impl SdkWorkload {
 struct Chat<'a> {
     sdk: &'a SdkWorkload,
     peer: &'a RecordingClient,
-    mirror: Mirror,
+    mirror: StoreMirror,
     rng: StdRng,
     /// Futures for the next status update of each of the peer's undelivered messages.
     updates: FuturesUnordered<LocalBoxFuture<'a, Result<SendUpdate, roost_client::Error>>>,
@@ -138,15 +138,16 @@ enum SendUpdate {
 impl Chat<'_> {
     async fn run(mut self, stop: watch::Receiver<bool>) -> Result<SdkStats> {
         let outstanding = self.exchange_messages(stop).await?;
-        // Do this after a timeout too, so that the checker reports what is missing.
+        // Record these events even after a timeout, so that the checker reports what is missing.
         self.mirror.record_settled();
         record_drained(&self.sdk.history, &self.sdk.device);
         record_drained(&self.sdk.history, &self.sdk.peer);
         ensure!(
             outstanding == 0,
-            "{outstanding} messages have no final receipt after {DELIVERY_TIMEOUT:?}"
+            "{outstanding} messages are still waiting for their final receipt after \
+             {DELIVERY_TIMEOUT:?}"
         );
-        let (sent, received) = (self.mirror.written, self.mirror.received);
+        let (sent, received) = (self.mirror.sent_count, self.mirror.received_count);
         ensure!(
             sent > 0 && received > 0,
             "{sent} messages were sent and {received} received"
@@ -158,34 +159,40 @@ impl Chat<'_> {
         })
     }
 
-    /// Returns the number of messages whose receipts did not arrive in time.
+    /// Chats until `stop` is set and all receipts have arrived, or until a timeout. Returns the
+    /// number of messages whose receipts did not arrive in time.
     async fn exchange_messages(&mut self, stop: watch::Receiver<bool>) -> Result<usize> {
         let mut process = self.sdk.launcher.start()?;
-        let (mut kill_at, mut written_at) = (self.next_kill(), Instant::now());
+        let (mut kill_at_read_count, mut last_sent_at) =
+            (self.next_kill_threshold(), Instant::now());
         loop {
             let is_stopped = *stop.borrow() && self.turns >= TURNS_MIN;
-            let outstanding =
-                self.updates.len() + self.mirror.written.saturating_sub(self.mirror.read);
-            if is_stopped && outstanding == 0 || written_at.elapsed() > DELIVERY_TIMEOUT {
-                // The final state must come from the file, not from a process's memory.
+            let outstanding = self.updates.len()
+                + self
+                    .mirror
+                    .sent_count
+                    .saturating_sub(self.mirror.read_count);
+            if is_stopped && outstanding == 0 || last_sent_at.elapsed() > DELIVERY_TIMEOUT {
+                // Restart once more, so that the final state comes from the store file rather than
+                // from the process's memory.
                 self.restart(process).await?;
                 return Ok(outstanding);
             }
-            if is_stopped || outstanding >= WINDOW {
+            if is_stopped || outstanding >= OUTSTANDING_MESSAGES_MAX {
                 self.sync_store(&mut process, None).await?;
-            } else if self.mirror.read < kill_at {
+            } else if self.mirror.read_count < kill_at_read_count {
                 self.run_turn(&mut process).await?;
-                written_at = Instant::now();
+                last_sent_at = Instant::now();
             } else {
                 process = self.kill_during_send(process).await?;
-                kill_at = self.next_kill();
+                kill_at_read_count = self.next_kill_threshold();
             }
             sleep(TURN_INTERVAL).await;
         }
     }
 
-    fn next_kill(&mut self) -> usize {
-        let read_count = self.mirror.read;
+    fn next_kill_threshold(&mut self) -> usize {
+        let read_count = self.mirror.read_count;
         read_count
             + self
                 .rng
@@ -203,10 +210,10 @@ impl Chat<'_> {
             .map(|response| response.map(SendUpdate::Response));
         self.updates.push(response.boxed_local());
         self.turns += 1;
-        let written_before = self.mirror.written;
-        self.sync_store(process, Some(message_text(written_before)))
+        let sent_before = self.mirror.sent_count;
+        self.sync_store(process, Some(message_text(sent_before)))
             .await?;
-        let stored_count = self.mirror.written - written_before;
+        let stored_count = self.mirror.sent_count - sent_before;
         ensure!(
             stored_count == 1,
             "a message was stored {stored_count} times"
@@ -218,8 +225,8 @@ impl Chat<'_> {
     /// resubmits it.
     async fn kill_during_send(&mut self, mut process: SdkProcess) -> Result<SdkProcess> {
         let (text, from) = (
-            message_text(self.mirror.written),
-            self.mirror.first_mutable_order(),
+            message_text(self.mirror.sent_count),
+            self.mirror.first_mutable_sort_key(),
         );
         process.send_request(Some(text), from).await?;
         let delay_ms = self.rng.random_range(0..=KILL_DELAY_MAX_MS);
@@ -236,15 +243,16 @@ impl Chat<'_> {
         Ok(process)
     }
 
-    /// Records the changes in the store, then the receipts that the peer received before the store
-    /// was read. The cause of each of those receipts must already be in the store.
+    /// Records the changes in the SDK's store, followed by the receipts that the peer received
+    /// before the store was read. The event that caused each of those receipts must already be in
+    /// the store.
     async fn sync_store(&mut self, process: &mut SdkProcess, text: Option<String>) -> Result<()> {
         let mut updates = Vec::new();
         while let Some(Some(next)) = self.updates.next().now_or_never() {
             updates.push(next?);
         }
         process
-            .send_request(text, self.mirror.first_mutable_order())
+            .send_request(text, self.mirror.first_mutable_sort_key())
             .await?;
         self.mirror.apply(process.read_snapshot().await?)?;
         updates
@@ -271,7 +279,7 @@ impl Chat<'_> {
     }
 }
 
-/// Returns the text of a user's message with the given number.
+/// Returns the text of the message with the given number.
 fn message_text(number: usize) -> String {
     format!("message {number}")
 }
@@ -285,7 +293,7 @@ impl fmt::Display for SdkStats {
         } = self;
         write!(
             f,
-            "the SDK sent {sent} messages and received {received}, and was killed {kills} times"
+            "the SDK sent {sent} messages, received {received}, and was killed {kills} times"
         )
     }
 }

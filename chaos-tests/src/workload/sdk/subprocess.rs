@@ -1,5 +1,5 @@
-//! Runs the SDK in a Node.js process. `web/tests/chaos.mjs` is on the other end of its stdin and
-//! stdout.
+//! Runs the SDK in a Node.js process. `web/tests/chaos_sdk_device.mjs` is on the other end of its
+//! stdin and stdout.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -15,31 +15,36 @@ use crate::history::MessageRef;
 use crate::test_cluster::{TestCluster, with_timeout};
 use crate::workload::DELIVERY_TIMEOUT;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/chaos.mjs");
+const SCRIPT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../web/tests/chaos_sdk_device.mjs"
+);
 
 /// The contents of the SDK's store.
 #[derive(Debug, Deserialize)]
 pub(super) struct StoreSnapshot {
     pub(super) messages: Vec<StoredMessage>,
-    /// Whether the user was notified that the server may have lost messages, as after a recovery.
-    pub(super) is_told_of_loss: bool,
+    /// Whether the user was notified that the server may have lost messages, for example after a
+    /// recovery.
+    pub(super) has_loss_notice: bool,
 }
 
 /// A message in the SDK's store.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct StoredMessage {
     /// Sort key within the chat.
-    pub(super) order: u64,
+    pub(super) sort_key: u64,
     pub(super) id: String,
     pub(super) text: String,
-    pub(super) place: Option<MessageRef>,
+    pub(super) message_ref: Option<MessageRef>,
     /// The status shown to the user, or `None` for a received message.
-    pub(super) sent: Option<SendStatus>,
+    pub(super) status: Option<SendStatus>,
 }
 
-/// The status of a message sent by the SDK.
+/// The status of a message sent by the SDK. The SDK's `unknown` status is omitted, because it
+/// occurs only after signing in as a new device, which the script never does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(tag = "is", rename_all = "snake_case")]
+#[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum SendStatus {
     Queued,
     Accepted,
@@ -49,7 +54,7 @@ pub(super) enum SendStatus {
     Rejected { code: i32 },
 }
 
-/// The configuration with which each of the device's processes starts.
+/// Starts SDK processes for one device, each with the same configuration.
 pub(super) struct SdkLauncher {
     certificate: PathBuf,
     settings: String,
@@ -63,7 +68,7 @@ impl SdkLauncher {
         chat: &str,
     ) -> Result<Self> {
         let Trust::File(certificate) = cluster.trust() else {
-            bail!("the nodes have no certificate");
+            bail!("the nodes do not have a TLS certificate");
         };
         let nodes = cluster.local.nodes().iter();
         let nodes: Vec<String> = nodes.map(roost_local::Node::web_url).collect();
@@ -102,8 +107,8 @@ pub(super) struct SdkProcess {
 }
 
 impl SdkProcess {
-    /// Submits an optional text for the SDK to send, and requests the stored messages with an
-    /// `order` of at least `from`.
+    /// Requests the stored messages whose sort key is at least `from`. If `text` is given, the SDK
+    /// first sends it as a message.
     pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));
         let result = self.input.write_all(line.as_bytes()).await;

@@ -1,7 +1,8 @@
-//! Extracts the gRPC messages in one direction of a connection from the bytes of its system calls.
+//! Extracts the gRPC messages sent in one direction of a connection from the bytes in the traced
+//! system calls.
 //!
-//! Supports only what a decrypted HTTP/2 connection requires: DATA frames by stream, and the gRPC
-//! length prefix.
+//! Supports only the minimum needed for a decrypted HTTP/2 connection: DATA frames, grouped by
+//! stream, and the gRPC length prefix.
 
 use std::collections::HashMap;
 
@@ -19,7 +20,7 @@ pub(super) struct GrpcDecoder {
 }
 
 impl GrpcDecoder {
-    /// Appends the bytes of one system call and returns the messages that they complete.
+    /// Appends the bytes of one system call and returns any messages that are now complete.
     pub(super) fn feed(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
         self.bytes.extend_from_slice(bytes);
         if !self.is_past_preface {

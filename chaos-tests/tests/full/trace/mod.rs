@@ -21,22 +21,23 @@ const BOB: &str = "+15550002";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGES: usize = 40;
 /// The traced system calls: file and socket reads and writes, and syncs.
-const TRACED_SYSCALLS: &str = "trace=write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fsync,fdatasync";
+const TRACED_SYSCALLS: &str = "trace=write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,\
+     recvfrom,recvmsg,fsync,fdatasync";
 /// Maximum number of bytes traced per call, larger than any single write.
 const TRACED_BYTES: &str = "4194304";
 /// A library that turns every sync into a no-op (Debian's `libeatmydata1`).
 const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
-/// Every vote and entry is synced before its response is sent, and *accepted* is sent only after
-/// two of three nodes have synced the message. Three nodes run under strace while messages are sent
-/// one at a time, with a leader kill in the middle to trigger votes. The traces are then checked
-/// against these three rules.
+/// Checks three rules: a vote is synced before its response is sent, an entry is synced before its
+/// response is sent, and *accepted* is sent only after two of three nodes have synced the message.
+/// Three nodes run under strace while messages are sent one at a time. The leader is killed halfway
+/// through to trigger votes.
 #[tokio::test]
 async fn votes_and_entries_are_synced_before_response() -> Result<()> {
     let counts = trace_and_check(&[]).await?;
     println!(
-        "{} accepted responses, {} append responses and {} granted votes were each preceded by \
-         their sync",
+        "{} `accepted` responses, {} append responses and {} granted votes were each sent after \
+         the corresponding sync",
         counts.accepted, counts.appends, counts.votes
     );
     Ok(())
@@ -49,8 +50,8 @@ async fn detects_missing_syncs() -> Result<()> {
     match trace_and_check(&[("LD_PRELOAD", NO_SYNC_LIBRARY)]).await {
         Ok(_) => {
             bail!(
-                "every response appeared to be synced although syncs were disabled, so the trace \
-                 proves nothing"
+                "the check passed even though syncs were disabled, so it cannot detect missing \
+                 syncs"
             )
         }
         Err(error) => {
@@ -69,19 +70,19 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<sync_before_response::C
     ensure_installed("strace", "/usr/bin/strace")?;
     let setup = Setup::nodes(3).shards(1).exclusive();
     let traces = tempfile::tempdir()?;
-    let file = |k: u16| traces.path().join(format!("node-{k}.strace"));
+    let trace_file = |node_number: u16| traces.path().join(format!("node-{node_number}.strace"));
     let mut cluster = TestCluster::prepare(setup, |config| {
         (1..=3)
-            .fold(config, |config: Config, k| {
+            .fold(config, |config: Config, node_number| {
                 let overrides = Overrides {
-                    prefix: strace_prefix(file(k)),
+                    prefix: strace_prefix(trace_file(node_number)),
                     env: env
                         .iter()
                         .map(|(name, value)| (name.into(), value.into()))
                         .collect(),
                     ..Overrides::default()
                 };
-                config.node(k, overrides)
+                config.node(node_number, overrides)
             })
             // Tracing slows nodes down.
             .ready_timeout(TIMEOUT)
@@ -89,14 +90,14 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<sync_before_response::C
     })?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let ids = send_across_kill(&mut cluster).await?;
+    let ids = send_during_failover(&mut cluster).await?;
     let nodes: Vec<NodeTrace> = cluster
         .local
         .nodes()
         .iter()
         .map(|node| {
-            let text =
-                fs::read_to_string(file(node.number())).context("failed to read the trace")?;
+            let text = fs::read_to_string(trace_file(node.number()))
+                .context("failed to read the trace")?;
             let ports = Ports {
                 client: node.client_address().port(),
                 peer: node.peer_address().port(),
@@ -115,7 +116,7 @@ async fn trace_and_check(env: &[(&str, &str)]) -> Result<sync_before_response::C
     Ok(counts)
 }
 
-async fn send_across_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
+async fn send_during_failover(cluster: &mut TestCluster) -> Result<Vec<String>> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
@@ -127,7 +128,7 @@ async fn send_across_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
         }
         let id = format!("traced-message-{number:04}");
         let pending = sender.send(BOB, &id, "traced", None).await?;
-        sender.wait_response(pending, TIMEOUT).await?;
+        sender.wait_for_response(pending, TIMEOUT).await?;
         ids.push(id);
     }
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
@@ -167,7 +168,7 @@ fn ensure_installed(package: &str, file: &str) -> Result<()> {
         let is_installed = apt.output().is_ok_and(|output| output.status.success());
         ensure!(
             is_installed,
-            "{file} is required: apt-get install {package}"
+            "{file} is required; run `apt-get install {package}`"
         );
     }
     Ok(())

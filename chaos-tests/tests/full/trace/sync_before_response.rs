@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
-use roost_chaos_tests::peer_capture;
-use roost_chaos_tests::peer_capture::{KeyLog, Side};
+use roost_chaos_tests::peer_tls_decryption;
+use roost_chaos_tests::peer_tls_decryption::{KeyLog, Side};
 use roost_proto::peer::Frame;
 use roost_proto::peer::message::Message;
 use roost_proto::peer::raft_request::Body;
@@ -23,7 +23,8 @@ const MAJORITY: usize = 2;
 /// Block size of the write-ahead log. Each block starts with a header, which may split a row.
 const BLOCK_BYTES: usize = 32 << 10;
 const BLOCK_HEADER_BYTES: usize = 7;
-/// Length of the vote that starts a vote request or response: format, term, candidate, and a flag.
+/// Length of the encoded vote at the start of a vote request or response: format, term, candidate,
+/// and a flag.
 const VOTE_BYTES: usize = 18;
 
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +59,7 @@ struct RaftExchange {
     replica: u64,
     request: Body,
     response: Vec<u8>,
-    responded_us: u64,
+    responded_at_us: u64,
 }
 
 /// Decryption state for both directions of a peer connection.
@@ -67,15 +68,15 @@ struct TlsConnection {
     /// TLS client random that identifies the connection. Set once the connecting node has sent
     /// data.
     random: Option<[u8; 32]>,
-    received: peer_capture::Decryptor,
-    sent: peer_capture::Decryptor,
+    received: peer_tls_decryption::Decryptor,
+    sent: peer_tls_decryption::Decryptor,
 }
 
 impl TlsConnection {
     /// Decrypts the data that a system call sent or received on an inbound peer connection.
     fn decrypt(&mut self, is_sent: bool, bytes: &[u8], keys: &KeyLog) -> Vec<u8> {
         if !is_sent && self.random.is_none() {
-            self.random = peer_capture::client_random(bytes);
+            self.random = peer_tls_decryption::client_random(bytes);
         }
         let random = self.random;
         let keys = |from| move || keys.keys(&random?, from);
@@ -175,7 +176,7 @@ impl NodeTrace {
                             replica,
                             request,
                             response: raft.body.to_vec(),
-                            responded_us: call.start_us,
+                            responded_at_us: call.start_us,
                         });
                     }
                 }
@@ -223,8 +224,8 @@ fn contains(data: &[u8], bytes: &[u8]) -> bool {
 pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<CheckCounts> {
     let mut counts = CheckCounts::default();
     for node in nodes {
-        for (id, sent_us) in &node.accepted {
-            check_accepted(nodes, id, *sent_us)?;
+        for (id, sent_at_us) in &node.accepted {
+            check_accepted(nodes, id, *sent_at_us)?;
             counts.accepted += 1;
         }
         for exchange in &node.exchanges {
@@ -247,10 +248,10 @@ pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<CheckCounts> 
     Ok(counts)
 }
 
-fn check_accepted(nodes: &[NodeTrace], id: &str, sent_us: u64) -> Result<()> {
+fn check_accepted(nodes: &[NodeTrace], id: &str, sent_at_us: u64) -> Result<()> {
     let synced_nodes = nodes
         .iter()
-        .filter(|node| node.is_synced(id.as_bytes(), sent_us));
+        .filter(|node| node.is_synced(id.as_bytes(), sent_at_us));
     let count = synced_nodes.count();
     ensure!(
         count >= MAJORITY,
@@ -273,8 +274,8 @@ fn check_append(
     let mut count = 0;
     for id in test_ids {
         ensure!(
-            node.is_synced(id.as_bytes(), exchange.responded_us),
-            "the response of {} to the entry for {id} {NOT_SYNCED}",
+            node.is_synced(id.as_bytes(), exchange.responded_at_us),
+            "the response from {} to the append of {id} {NOT_SYNCED}",
             node.name
         );
         count += 1;
@@ -282,24 +283,26 @@ fn check_append(
     Ok(count)
 }
 
-/// Checks that a granted vote was written to the log exactly as requested, under the replica's ID
-/// and ordinal 1. A repeated grant need not be written again, and a rejected vote is not written.
+/// Checks that a granted vote was written to the log exactly as requested, under a key made of the
+/// replica's ID and ordinal 1. A repeated grant need not be written again, and a rejected vote is
+/// not written.
 fn check_vote(node: &NodeTrace, exchange: &RaftExchange, request: &[u8]) -> Result<usize> {
     ensure!(
         request.len() > VOTE_BYTES && exchange.response.len() > VOTE_BYTES,
-        "unexpected format of a vote request or response"
+        "a vote request or response has an unexpected format"
     );
     let is_granted = exchange.response[VOTE_BYTES] == 1;
     if !is_granted {
         return Ok(0);
     }
-    // Length-prefixed key and value. The vote lies between the value's version and its checksum.
+    // The row is a length-prefixed key and value. In the value, the vote comes between the version
+    // and the checksum.
     let mut row = vec![9];
     row.extend(exchange.replica.to_be_bytes());
     row.extend([1, 1 + VOTE_BYTES as u8 + 4, 1]);
     row.extend(&request[..VOTE_BYTES]);
     ensure!(
-        node.is_synced(&row, exchange.responded_us),
+        node.is_synced(&row, exchange.responded_at_us),
         "a vote of {} {NOT_SYNCED}",
         node.name
     );
@@ -329,12 +332,12 @@ fn each_granted_vote_requires_its_own_write() {
     ];
     let ports = Ports { client: 1, peer: 2 };
     let node = NodeTrace::new("node-1", ports, calls, &KeyLog::default());
-    let votes = |replica, responded_us| {
+    let votes = |replica, responded_at_us| {
         let exchange = RaftExchange {
             replica,
             request: Body::Vote(vote.clone().into()),
             response: vote.clone(),
-            responded_us,
+            responded_at_us,
         };
         check_vote(&node, &exchange, &vote).map_err(|error| error.to_string())
     };

@@ -1,5 +1,5 @@
-//! No account enumeration: a user who has exhausted their lookup budget cannot determine whether a
-//! stranger has an account.
+//! Account enumeration is prevented: a user who has exhausted their lookup budget cannot determine
+//! whether a stranger has an account.
 //!
 //! Two clusters differ only in whether the stranger has an account. The attacker sends the same
 //! requests to both, and all responses must be identical except for timestamps and random values.
@@ -21,8 +21,8 @@ use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{self, Code, ServerFrame};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::raw_clients::{Grpc, Session, frame};
-use super::request_generator::{Generator, RequestKind, descriptor, normalize};
+use super::raw_clients::{GrpcConnection, Session, frame};
+use super::request_generator::{RequestGenerator, RequestKind, descriptor, normalize};
 use super::{Barrier, hello, log_in_xmpp, phone, query, raw_clients, request_generator, start};
 use crate::STEP_TIMEOUT;
 
@@ -33,7 +33,8 @@ const GROUP: &str = "group.own";
 /// A topic that the stranger publishes with open access, and a profile topic.
 const TOPICS: [&str; 2] = ["keys", "http://jabber.org/protocol/nick"];
 
-/// Number of requests generated per field of a request kind, and the maximum per kind.
+/// Number of requests generated per field of a request kind, and the maximum number of requests per
+/// kind.
 const REQUESTS_PER_FIELD: usize = 8;
 const REQUESTS_MAX: usize = 100;
 
@@ -43,7 +44,7 @@ const FIRST_PUSH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5
 /// One of the two clusters, with the attacker's connections.
 struct Fixture {
     cluster: TestCluster,
-    grpc: Grpc,
+    grpc: GrpcConnection,
     barrier: Barrier,
     attacker: Credentials,
     /// A session that was opened before the budget was exhausted.
@@ -56,8 +57,9 @@ struct Fixture {
     _sms_inbox: SmsInbox,
 }
 
-/// Creates the stranger's account, exposes as much as an account can, and brings it online.
-async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> {
+/// Creates the stranger's account, makes as much of it public as possible, and brings the stranger
+/// online.
+async fn add_stranger(cluster: &TestCluster, grpc: &GrpcConnection) -> Result<XmppClient> {
     let stranger = cluster.add_device(STRANGER, "phone").await?;
     let profile = Profile {
         name: "Stranger".to_owned(),
@@ -95,7 +97,7 @@ impl Fixture {
         let setup = Setup::nodes(1).shards(1);
         let setup = setup.toml("[session]\nmessages_per_second = 0\nbytes_per_second = 0");
         let (cluster, sms_inbox) = start(setup).await?;
-        let grpc = Grpc::connect(&cluster).await?;
+        let grpc = GrpcConnection::connect(&cluster).await?;
         let attacker = cluster.add_device(ATTACKER, "phone").await?;
         let observer = cluster.add_device(ATTACKER, "observer").await?;
         let group = CreateGroupRequest {
@@ -107,8 +109,8 @@ impl Fixture {
         Ok(Self {
             barrier: Barrier::new(&cluster).await?,
             xmpp: log_in_xmpp(&cluster, &attacker).await?,
-            early_session: grpc.session(hello(&attacker, false)).await?,
-            observer: grpc.session(hello(&observer, true)).await?,
+            early_session: grpc.open_session(hello(&attacker, false)).await?,
+            observer: grpc.open_session(hello(&observer, true)).await?,
             _stranger: match has_account {
                 true => Some(add_stranger(&cluster, &grpc).await?),
                 false => None,
@@ -120,8 +122,8 @@ impl Fixture {
         })
     }
 
-    /// Exhausts the lookup budget and incurs an hour of debt, so that the budget does not refill
-    /// during the test.
+    /// Exhausts the lookup budget and overdraws it by an hour's worth, so that the budget does not
+    /// refill during the test.
     async fn exhaust_lookup_budget(&mut self) -> Result<()> {
         for numbers in [0..1_000, 1_000..2_000, 2_000..2_099] {
             let find = FindContactsRequest {
@@ -138,17 +140,21 @@ impl Fixture {
             .call_ok(&self.attacker, "GetProfiles", &profiles)
             .await?;
         let mut numbers = 4_000..;
-        poll_until(STEP_TIMEOUT, "a rejected recipient", async || {
-            let to = phone(numbers.next().unwrap_or_default());
-            self.early_session.send(&empty_message(to)?);
-            let frame = self.early_session.expect_frame().await?;
-            let is_rejected = |rejection: &v1::Error| rejection.code() == Code::TooManyRequests;
-            let error = match frame {
-                Out::Send(response) => response.error,
-                _ => None,
-            };
-            Ok(error.filter(is_rejected).map(drop))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "a send to be rejected because the lookup budget is exhausted",
+            async || {
+                let to = phone(numbers.next().unwrap_or_default());
+                self.early_session.send(&empty_message(to)?);
+                let frame = self.early_session.expect_frame().await?;
+                let is_rejected = |rejection: &v1::Error| rejection.code() == Code::TooManyRequests;
+                let error = match frame {
+                    Out::Send(response) => response.error,
+                    _ => None,
+                };
+                Ok(error.filter(is_rejected).map(drop))
+            },
+        )
         .await
     }
 
@@ -170,9 +176,10 @@ impl Fixture {
                 let session = if kind.name() == "hello" {
                     self.grpc.start_session(request).await?
                 } else {
-                    let mut session = self.grpc.session(hello(&self.attacker, true)).await?;
+                    let mut session = self.grpc.open_session(hello(&self.attacker, true)).await?;
                     // The server accepts an ack only for entries that it has sent in this session,
-                    // so an ack must not race with the first push. An empty queue pushes nothing.
+                    // so an ack must not race with the first push. If the queue is empty, there is
+                    // no push.
                     if kind.name() == "ack" {
                         let first_push = async {
                             while !matches!(session.expect_frame().await?, Out::Entries(_)) {}
@@ -260,8 +267,8 @@ impl Fixture {
     }
 }
 
-/// Returns an `<iq>` about the stranger for every known element. Each omits the leading
-/// `<iq id='..'`, which the caller adds.
+/// Returns `<iq>` queries about the stranger for every known XML element. Each query omits the
+/// leading `<iq id='..'`, which the caller adds.
 fn queries() -> Result<Vec<String>> {
     let stranger = format!("{STRANGER}@localhost");
     let mut children = TOPICS
@@ -293,27 +300,27 @@ fn queries() -> Result<Vec<String>> {
 
 /// Evaluates an expression on both clusters, and records any difference under `$name`.
 macro_rules! compare {
-    ($differences:ident, $name:expr, $worlds:ident, |$world:ident| $request:expr) => {{
-        let (with, without) = &mut $worlds;
+    ($differences:ident, $name:expr, $fixtures:ident, |$fixture:ident| $request:expr) => {{
+        let (with, without) = &mut $fixtures;
         let (with, without) = tokio::try_join!(
             async {
-                let $world = with;
+                let $fixture = with;
                 $request.await
             },
             async {
-                let $world = without;
+                let $fixture = without;
                 $request.await
             }
         )?;
         if with != without {
-            let shown = format!("with an account {with:?}, without {without:?}");
-            $differences.entry($name.to_string()).or_insert(shown);
+            let description = format!("with an account: {with:?}; without: {without:?}");
+            $differences.entry($name.to_string()).or_insert(description);
         }
     }};
 }
 
 #[tokio::test]
-async fn exhausted_lookup_budget_hides_whether_a_number_has_an_account() -> Result<()> {
+async fn exhausted_lookup_budget_prevents_account_enumeration() -> Result<()> {
     let mut fixtures = tokio::try_join!(Fixture::start(true), Fixture::start(false))?;
     tokio::try_join!(
         fixtures.0.exhaust_lookup_budget(),
@@ -334,7 +341,7 @@ async fn exhausted_lookup_budget_hides_whether_a_number_has_an_account() -> Resu
         ));
     }
 
-    let mut generator = Generator::new(vec![STRANGER.to_owned()], vec![GROUP.to_owned()])?;
+    let mut generator = RequestGenerator::new(vec![STRANGER.to_owned()], vec![GROUP.to_owned()])?;
     for kind in RequestKind::all() {
         for _ in 0..(REQUESTS_PER_FIELD * kind.field_count()).clamp(1, REQUESTS_MAX) {
             let request = generator.request(&kind);

@@ -11,8 +11,8 @@ use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccoun
 use roost_proto::v1::Code;
 use tokio::time::Instant;
 
-use super::raw_clients::Grpc;
-use super::request_generator::{Generator, RequestKind};
+use super::raw_clients::GrpcConnection;
+use super::request_generator::{RequestGenerator, RequestKind};
 use super::{Barrier, add_users, hello, start};
 
 /// Number of requests of each kind in a flood.
@@ -22,7 +22,11 @@ const REQUESTS: usize = 300;
 const GROUPS: usize = 4;
 
 /// Creates groups with the attacker and the victims, and returns a generator that targets them.
-async fn prepare(grpc: &Grpc, attacker: &Credentials, victims: &[String]) -> Result<Generator> {
+async fn create_victim_groups(
+    grpc: &GrpcConnection,
+    attacker: &Credentials,
+    victims: &[String],
+) -> Result<RequestGenerator> {
     let address = |number| format!("group.{}-{number}", &attacker.user[1..]);
     let groups: Vec<String> = (0..GROUPS).map(address).collect();
     for group in &groups {
@@ -33,16 +37,16 @@ async fn prepare(grpc: &Grpc, attacker: &Credentials, victims: &[String]) -> Res
         };
         grpc.call_ok(attacker, "CreateGroup", &create).await?;
     }
-    let mut generator = Generator::new(victims.to_vec(), groups)?;
+    let mut generator = RequestGenerator::new(victims.to_vec(), groups)?;
     generator.group_ratio = 0.8;
     Ok(generator)
 }
 
 /// Sends requests of one kind as fast as possible. Returns the number of successful calls.
 async fn flood(
-    grpc: &Grpc,
+    grpc: &GrpcConnection,
     attacker: &Credentials,
-    generator: &mut Generator,
+    generator: &mut RequestGenerator,
     kind: &RequestKind,
 ) -> Result<u64> {
     let requests: Vec<_> = (0..REQUESTS).map(|_| generator.request(kind)).collect();
@@ -52,10 +56,10 @@ async fn flood(
         let responses: Vec<_> = calls.buffer_unordered(100).try_collect().await?;
         return Ok(responses.iter().flatten().count() as u64);
     }
-    // Close every other session immediately, so that it does not wait for its requests to be
-    // charged to the rate limit.
+    // Drop every other session immediately, without waiting for its requests to be charged against
+    // the rate limit.
     for (number, frames) in requests.chunks(REQUESTS / 10).enumerate() {
-        let mut session = grpc.session(hello(attacker, true)).await?;
+        let mut session = grpc.open_session(hello(attacker, true)).await?;
         frames.iter().for_each(|frame| session.send(frame));
         if number % 2 == 0 {
             session.finish().await?;
@@ -78,7 +82,7 @@ async fn queue_usage(cluster: &TestCluster, users: &[String]) -> Result<(u64, u6
 }
 
 #[tokio::test]
-async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<()> {
+async fn write_amplification_is_bounded_for_every_request_kind() -> Result<()> {
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 10;
     const BYTES_PER_SECOND: u64 = 20_000;
@@ -91,18 +95,19 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
          {BYTES_PER_SECOND}"
     );
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
-    // Measures the writes of one kind of request, as a percentage of the allowed entries or bytes.
+    // Measures the writes caused by one kind of request, as a percentage of the allowed entries or
+    // bytes.
     let measure = async |(number, kind): (usize, RequestKind)| {
         let first = number * (VICTIMS as usize + 1);
         let mut victims = add_users(&cluster, first..first + VICTIMS as usize + 1).await?;
         let attacker = victims.remove(0);
         let victims: Vec<_> = victims.into_iter().map(|victim| victim.user).collect();
         let (grpc, mut barrier) = (
-            Grpc::connect(&cluster).await?,
+            GrpcConnection::connect(&cluster).await?,
             Barrier::new(&cluster).await?,
         );
         let started_at = Instant::now();
-        let mut generator = prepare(&grpc, &attacker, &victims).await?;
+        let mut generator = create_victim_groups(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
         barrier.wait().await?;
         // The multipliers come from `docs/SECURITY.md`. The burst allowance is 10 s, plus up to 1 s
@@ -115,16 +120,22 @@ async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<(
         anyhow::Ok((percent, kind.name().to_owned()))
     };
     let kinds = stream::iter(RequestKind::all()).enumerate().map(measure);
-    let mut percents: Vec<_> = kinds.buffer_unordered(4).try_collect().await?;
-    percents.sort_by(|a, b| b.cmp(a));
-    println!("percent of the limit: {:?}", &percents[..5]);
-    ensure!(percents[0].0 <= 100, "a flood exceeded the limit");
-    ensure!(percents[0].0 >= 25, "no flood came close to the limit");
+    let mut percentages: Vec<_> = kinds.buffer_unordered(4).try_collect().await?;
+    percentages.sort_by(|a, b| b.cmp(a));
+    println!(
+        "highest usage, in percent of the limit: {:?}",
+        &percentages[..5]
+    );
+    ensure!(percentages[0].0 <= 100, "a flood exceeded the limit");
+    ensure!(
+        percentages[0].0 >= 25,
+        "none of the floods came close to the limit"
+    );
     cluster.tear_down().await
 }
 
-/// The attacker joins many groups at no cost, then tries to leave them all concurrently. Deleting
-/// the account removes the attacker from the remaining groups, with one notice per member.
+/// The attacker is added to many groups at no cost, then tries to leave them all concurrently.
+/// Deleting the account removes the attacker from the remaining groups, with one notice per member.
 #[tokio::test]
 async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     const GROUPS: u64 = 100;
@@ -136,7 +147,7 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     let members: Vec<_> = users.iter().map(|item| item.user.clone()).collect();
     let (attacker, victims) = (&users[0], &members[1..]);
     let (grpc, mut barrier) = (
-        Grpc::connect(&cluster).await?,
+        GrpcConnection::connect(&cluster).await?,
         Barrier::new(&cluster).await?,
     );
     let groups: Vec<_> = (0..GROUPS).map(|item| format!("group.{item}")).collect();
@@ -170,7 +181,7 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     let entries_max = 11 * MESSAGES_PER_SECOND * seconds + 4 * 2 * VICTIMS;
     ensure!(
         (VICTIMS..=entries_max).contains(&entries),
-        "{entries} of {entries_max} entries"
+        "{entries} entries were written; the limit is {entries_max}"
     );
 
     let delete = DeleteAccountRequest {
@@ -180,12 +191,15 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     grpc.call_ok(attacker, "DeleteAccount", &delete).await?;
     barrier.wait().await?;
     let entries = queue_usage(&cluster, victims).await?.0 - initial_entries;
-    ensure!(entries == GROUPS * VICTIMS, "{entries} entries in total");
+    ensure!(
+        entries == GROUPS * VICTIMS,
+        "unexpected total number of entries: {entries}"
+    );
     cluster.tear_down().await
 }
 
 #[tokio::test]
-async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
+async fn queue_fair_share_applies_to_every_request_kind() -> Result<()> {
     const ENTRIES_MAX: u64 = 160;
     // An eighth of the queue is exempt from the fair share, and one user gets half of the rest.
     const SHARE: u64 = ENTRIES_MAX / 8 + (ENTRIES_MAX - ENTRIES_MAX / 8) / 2;
@@ -199,8 +213,8 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     let attack = async |(number, kind)| {
         let pair = add_users(&cluster, 2 * number..2 * number + 2).await?;
         let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
-        let grpc = Grpc::connect(&cluster).await?;
-        let mut generator = prepare(&grpc, attacker, &victim).await?;
+        let grpc = GrpcConnection::connect(&cluster).await?;
+        let mut generator = create_victim_groups(&grpc, attacker, &victim).await?;
         // Follow up with messages, which use whatever remains of the attacker's share.
         for kind in [kind].into_iter().chain(send).chain(send) {
             flood(&grpc, attacker, &mut generator, kind).await?;
@@ -215,10 +229,13 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
         let (entries, _) = queue_usage(&cluster, &victim).await?;
         ensure!(
             entries > ENTRIES_MAX / 4,
-            "the flood is too weak: {entries}"
+            "the flood is too weak: only {entries} entries were queued"
         );
         if entries > SHARE {
-            violations.push(format!("{}: {entries} of {SHARE} entries", kind.name()));
+            violations.push(format!(
+                "{}: {entries} entries exceed the fair share of {SHARE}",
+                kind.name()
+            ));
         }
     }
     ensure!(violations.is_empty(), "{violations:#?}");

@@ -1,4 +1,5 @@
-//! Memory per connection is bounded, as measured by the kernel for a node with TLS.
+//! Memory per connection is bounded. The tests use the kernel's memory statistics for a node with
+//! TLS enabled.
 //!
 //! Each case starts its own node, because memory freed by one case would mask the growth in the
 //! next.
@@ -26,9 +27,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::budgets::{request_slot, upload};
-use super::raw_clients::{Duplex, Grpc, exchange, frame, framed, websocket_frame};
+use super::raw_clients::{
+    Duplex, GrpcConnection, exchange, frame, length_prefixed, websocket_frame,
+};
 use super::request_generator::PROTOCOL;
+use super::shared_budget_exhaustion::{request_upload_slot, upload};
 use super::{accounts, add_users, hello, log_in_xmpp, raw_clients, send_texts, start};
 use crate::invalid_connections::PREFACE;
 
@@ -39,14 +42,14 @@ const USER_KIB_MAX: u64 = 12 << 10;
 /// Limit per connection while a user has the maximum number of large responses in progress.
 const LARGE_READS_KIB_MAX: u64 = 32 << 10;
 
-const LARGE_READS: &str = "unread avatar lists";
+const LARGE_READS_CASE: &str = "unread avatar lists";
 
-/// Limit on the average memory per device, across all of a user's devices that do not read their
+/// Limit on the average memory per device, for a user with many devices that do not read their
 /// messages.
 const EXTRA_DEVICE_KIB_MAX: u64 = 2 << 10;
 
-/// Limit on the average memory per request, across a user's sessions that hold an incomplete frame,
-/// and across a user's unread downloads.
+/// Limit on the average memory per request. Applies to a user's sessions that each hold an
+/// incomplete frame, and to a user's unread downloads.
 const EXTRA_REQUEST_KIB_MAX: u64 = 512;
 
 /// Number of hostile connections per case, and the number of bytes that each tries to send.
@@ -54,7 +57,7 @@ const CONNECTIONS: usize = 6;
 const FLOOD_BYTES: usize = 24 << 20;
 
 /// Time after which a write is considered blocked by the node.
-const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Number of streams that a hostile connection tries to open.
 const STREAMS: usize = 3_000;
@@ -168,13 +171,19 @@ impl Transport {
         Ok(stream)
     }
 
-    /// Opens a session that receives its queue, and then stops reading.
-    async fn session(self, cluster: &TestCluster, user: &User) -> Result<ConnectionGuard> {
+    /// Opens a session that starts receiving its queue and then stops reading.
+    async fn open_stalled_session(
+        self,
+        cluster: &TestCluster,
+        user: &User,
+    ) -> Result<ConnectionGuard> {
         if self == Self::Grpc {
             let stream =
                 raw_clients::connect(cluster, cluster.local.node(1).client_address()).await?;
-            let grpc = Grpc::from_stream(stream, 1 << 10).await?;
-            return Ok(Box::new(grpc.session(hello(&user.device, true)).await?));
+            let grpc = GrpcConnection::from_stream(stream, 1 << 10).await?;
+            return Ok(Box::new(
+                grpc.open_session(hello(&user.device, true)).await?,
+            ));
         }
         let mut stream = self.open(cluster, Some(user)).await?;
         if self != Self::WebSocket {
@@ -184,8 +193,8 @@ impl Transport {
         Ok(Box::new(stream))
     }
 
-    /// Returns the floods for a client that never reads, each as a name, a prefix, and the bytes to
-    /// repeat.
+    /// Returns the floods that a client can send without ever reading. Each consists of a name, a
+    /// prefix, and the bytes to repeat.
     fn floods(self) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
         let repeat = |name, message: &[u8]| (name, Vec::new(), self.wrap(message));
         let mut floods = Vec::new();
@@ -259,7 +268,7 @@ async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], pattern: &[u8]) -> Co
     let chunk = pattern.repeat((64_usize << 10).div_ceil(pattern.len()));
     let chunks = std::iter::repeat_n(&chunk[..], FLOOD_BYTES / chunk.len());
     for bytes in [prefix].into_iter().chain(chunks) {
-        let write_result = timeout(BLOCKED_AFTER, stream.write_all(bytes)).await;
+        let write_result = timeout(BLOCKED_TIMEOUT, stream.write_all(bytes)).await;
         if !matches!(write_result, Ok(Ok(()))) {
             break;
         }
@@ -270,7 +279,7 @@ async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], pattern: &[u8]) -> Co
 /// Measures the growth of a node's peak memory.
 struct MemoryProbe {
     cluster: TestCluster,
-    before_kib: u64,
+    baseline_kib: u64,
 }
 
 impl MemoryProbe {
@@ -278,7 +287,7 @@ impl MemoryProbe {
         let (cluster, _) = start(Setup::nodes(1).shards(1).tls()).await?;
         Ok(Self {
             cluster,
-            before_kib: 0,
+            baseline_kib: 0,
         })
     }
 
@@ -289,9 +298,9 @@ impl MemoryProbe {
             .node(1)
             .pid()
             .context("the node is not running")?;
-        // Sets the peak to the current size (proc_pid_clear_refs(5)).
+        // Reset the peak RSS to the current RSS (proc_pid_clear_refs(5)).
         fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
-        self.before_kib = self.cluster.memory_kib(1)?;
+        self.baseline_kib = self.cluster.memory_kib(1)?;
         Ok(())
     }
 
@@ -313,11 +322,14 @@ impl MemoryProbe {
             }
         }
         let per_connection_kib =
-            peak_kib.saturating_sub(self.before_kib) / connections.len() as u64;
+            peak_kib.saturating_sub(self.baseline_kib) / connections.len() as u64;
         println!("{case}: {per_connection_kib} KiB per connection");
         self.cluster.tear_down().await?;
-        Ok((per_connection_kib > kib_max)
-            .then(|| format!("{case}: {per_connection_kib} of {kib_max} KiB")))
+        Ok((per_connection_kib > kib_max).then(|| {
+            format!(
+                "{case}: {per_connection_kib} KiB per connection exceeds the limit of {kib_max} KiB"
+            )
+        }))
     }
 }
 
@@ -329,12 +341,12 @@ fn assumed_session_kib() -> Result<u64> {
     let setting = lines.find(|line| line.starts_with("| `session.sessions_max`"));
     let number = setting.and_then(|line| line.split_once(" KiB each")?.0.rsplit(' ').next());
     Ok(number
-        .context("no session size found in the reference manual")?
+        .context("the memory per session was not found in the reference manual")?
         .parse()?)
 }
 
 #[tokio::test]
-async fn idle_session_fits_the_memory_assumed_by_sessions_max() -> Result<()> {
+async fn idle_session_stays_within_memory_assumed_by_sessions_max() -> Result<()> {
     const WARM_UP: usize = 50;
     const SESSIONS: usize = 400;
     let mut violations = Vec::new();
@@ -343,7 +355,8 @@ async fn idle_session_fits_the_memory_assumed_by_sessions_max() -> Result<()> {
         let users = add_transport_users(&probe.cluster, transport, WARM_UP + SESSIONS).await?;
         let connect =
             async |cluster: &TestCluster, users: &[User]| -> Result<Vec<ConnectionGuard>> {
-                let sessions = stream::iter(users).map(|user| transport.session(cluster, user));
+                let sessions =
+                    stream::iter(users).map(|user| transport.open_stalled_session(cluster, user));
                 sessions.buffered(10).try_collect().await
             };
         let _warm_up_sessions = connect(&probe.cluster, &users[..WARM_UP]).await?;
@@ -360,9 +373,9 @@ async fn idle_session_fits_the_memory_assumed_by_sessions_max() -> Result<()> {
     Ok(())
 }
 
-/// Each queue holds more than one window of messages that consist of the character that XML
-/// escaping expands the most. Then either several users connect one device each, or one user
-/// connects all of their devices.
+/// Each queue holds more than one window of messages, filled with the character that XML escaping
+/// expands the most. Then either several users connect one device each, or one user connects all of
+/// their devices.
 #[tokio::test]
 async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
     let mut violations = Vec::new();
@@ -379,7 +392,7 @@ async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
             probe.reset()?;
             let sessions = users
                 .iter()
-                .map(|user| transport.session(&probe.cluster, user));
+                .map(|user| transport.open_stalled_session(&probe.cluster, user));
             let connections = try_join_all(sessions).await?;
             let case = format!("{transport:?}, {devices} devices");
             violations.extend(probe.check(&case, connections, kib_max).await?);
@@ -407,7 +420,7 @@ async fn floods_and_endless_requests_use_bounded_memory_on_every_transport() -> 
                     anyhow::Ok(flood(stream, &prefix, &pattern).await)
                 });
                 let connections = try_join_all(floods).await?;
-                let case = format!("{transport:?}, {name}, login {is_authenticated}");
+                let case = format!("{transport:?}, {name}, authenticated: {is_authenticated}");
                 violations.extend(probe.check(&case, connections, kib_max).await?);
             }
         }
@@ -461,7 +474,7 @@ impl StreamAttack {
         let profiles = vec!["/roost.accounts.v1.Accounts/GetProfiles".to_owned()];
         let users = (0..AVATARS).map(super::phone).collect();
         let avatar_list = Self::Unread(profiles, GetProfilesRequest { users }.encode_to_vec());
-        attacks.push((LARGE_READS.to_owned(), avatar_list));
+        attacks.push((LARGE_READS_CASE.to_owned(), avatar_list));
         let floods = Transport::Grpc.floods().into_iter();
         attacks.extend(floods.map(|(name, _, frame)| (name.to_owned(), Self::Session(frame))));
         attacks
@@ -473,38 +486,39 @@ impl StreamAttack {
         device: Option<&Credentials>,
     ) -> Result<ConnectionGuard> {
         let stream = raw_clients::connect(cluster, cluster.local.node(1).client_address()).await?;
-        // With a one-byte window, the node produces each response but cannot send it.
-        let grpc = Grpc::from_stream(stream, 1).await?;
+        // With a one-byte flow control window, the node produces each response but cannot send it.
+        let grpc = GrpcConnection::from_stream(stream, 1).await?;
         if let Some(device) = device {
             grpc.call_ok(device, "ListDevices", &ListDevicesRequest {})
                 .await?;
         }
         let (paths, body, is_complete) = match self {
-            Self::Incomplete(paths) => (paths, framed(&[0; 8_000]).slice(..8_000), false),
-            Self::Unread(paths, request) => (paths, framed(request), true),
+            Self::Incomplete(paths) => (paths, length_prefixed(&[0; 8_000]).slice(..8_000), false),
+            Self::Unread(paths, request) => (paths, length_prefixed(request), true),
             Self::Session(pattern) => {
                 let hello = device.map(|credentials| In::Hello(hello(credentials, true)));
                 let mut session = grpc
                     .start_session(&v1::ClientFrame { frame: hello })
                     .await?;
-                let frames = framed(pattern).repeat(10_000);
+                let frames = length_prefixed(pattern).repeat(10_000);
                 drop(session.outgoing.send_data(frames.into(), false));
-                tokio::time::sleep(BLOCKED_AFTER).await;
+                tokio::time::sleep(BLOCKED_TIMEOUT).await;
                 return Ok(Box::new(session));
             }
         };
         let mut streams = Vec::new();
         for path in paths.iter().cycle().take(STREAMS) {
             // The node may close the connection or reject further streams.
-            let open_result = timeout(BLOCKED_AFTER, grpc.open(device, path)).await;
+            let open_result = timeout(BLOCKED_TIMEOUT, grpc.open(device, path)).await;
             let Ok(Ok((mut response, mut request))) = open_result else {
                 break;
             };
             drop(request.send_data(body.clone(), is_complete));
-            // Waiting for some responses keeps the node busy with requests that it accepts.
+            // Occasionally wait for a response, so that the node keeps accepting requests and stays
+            // busy.
             let should_wait = is_complete && streams.len() % 50 == 0;
             let response_head = match should_wait {
-                true => timeout(BLOCKED_AFTER, &mut response).await.ok(),
+                true => timeout(BLOCKED_TIMEOUT, &mut response).await.ok(),
                 false => None,
             };
             streams.push((response_head, response, request));
@@ -516,9 +530,9 @@ impl StreamAttack {
 #[tokio::test]
 async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Result<()> {
     let mut violations = Vec::new();
-    for (name, streams) in StreamAttack::all(&super::phone(0)) {
+    for (name, attack) in StreamAttack::all(&super::phone(0)) {
         let user_kib_max = match name.as_str() {
-            LARGE_READS => LARGE_READS_KIB_MAX,
+            LARGE_READS_CASE => LARGE_READS_KIB_MAX,
             _ => USER_KIB_MAX,
         };
         for (is_authenticated, kib_max) in [(false, UNAUTHENTICATED_KIB_MAX), (true, user_kib_max)]
@@ -529,16 +543,16 @@ async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Re
                 avatar: vec![7; 64 << 10].into(),
                 ..Profile::default()
             };
-            let grpc = Grpc::connect(&probe.cluster).await?;
+            let grpc = GrpcConnection::connect(&probe.cluster).await?;
             for device in &devices {
                 grpc.call_ok(device, "SetProfile", &profile).await?;
             }
             probe.reset()?;
             let runs = devices.iter().take(CONNECTIONS);
             let runs =
-                runs.map(|device| streams.run(&probe.cluster, is_authenticated.then_some(device)));
+                runs.map(|device| attack.run(&probe.cluster, is_authenticated.then_some(device)));
             let connections = try_join_all(runs).await?;
-            let case = format!("{name}, login {is_authenticated}");
+            let case = format!("{name}, authenticated: {is_authenticated}");
             violations.extend(probe.check(&case, connections, kib_max).await?);
         }
     }
@@ -555,12 +569,12 @@ async fn incomplete_frames_in_many_sessions_use_bounded_memory() -> Result<()> {
     for frame_bytes in [190_000, 1_000_000] {
         let mut probe = MemoryProbe::start().await?;
         let device = add_users(&probe.cluster, 0..1).await?.remove(0);
-        let grpc = Grpc::connect(&probe.cluster).await?;
-        let incomplete = framed(&vec![0; frame_bytes]).slice(..frame_bytes);
+        let grpc = GrpcConnection::connect(&probe.cluster).await?;
+        let incomplete = length_prefixed(&vec![0; frame_bytes]).slice(..frame_bytes);
         probe.reset()?;
         let mut connections: Vec<ConnectionGuard> = Vec::new();
         for _ in 0..SESSIONS {
-            let mut session = grpc.session(hello(&device, false)).await?;
+            let mut session = grpc.open_session(hello(&device, false)).await?;
             session.outgoing.send_data(incomplete.clone(), false)?;
             connections.push(Box::new(session));
         }
@@ -582,14 +596,14 @@ async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
     let mut probe = MemoryProbe {
         cluster,
-        before_kib: 0,
+        baseline_kib: 0,
     };
     let cluster = &probe.cluster;
     let mut owner = log_in_xmpp(cluster, &add_users(cluster, 0..1).await?[0]).await?;
-    let (put, get) = request_slot(&mut owner, FILE_BYTES).await?;
+    let (put, get) = request_upload_slot(&mut owner, FILE_BYTES).await?;
     upload(cluster, &put, FILE_BYTES).await?;
     let stream = raw_clients::connect(cluster, cluster.local.node(1).client_address()).await?;
-    let grpc = Grpc::from_stream(stream, 1).await?;
+    let grpc = GrpcConnection::from_stream(stream, 1).await?;
     probe.reset()?;
     let mut connections: Vec<ConnectionGuard> = Vec::new();
     for _ in 0..DOWNLOADS {
@@ -608,7 +622,7 @@ async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
 #[tokio::test]
 async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()> {
     let settings_frame = b"\0\0\0\x04\0\0\0\0\0";
-    let greetings: [(&[u8], &[u8]); 5] = [
+    let preambles: [(&[u8], &[u8]); 5] = [
         (b"GET / HTTP/1.1\r\nhost: ", b"x"),
         (b"", b"GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n"),
         (PREFACE, settings_frame),
@@ -620,7 +634,9 @@ async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()>
     ];
     let mut probe = MemoryProbe::start().await?;
     let settings = fs::read_to_string(probe.cluster.local.node(1).config_file())?;
-    let (_, listen) = settings.split_once("[listen]").context("no listeners")?;
+    let (_, listen) = settings
+        .split_once("[listen]")
+        .context("the config file has no [listen] section")?;
     let lines = listen.lines().take_while(|line| !line.starts_with('['));
     let ports = lines.filter_map(|line| line.split('"').nth(1)?.parse().ok());
     let ports: Vec<SocketAddr> = ports.collect();
@@ -629,16 +645,16 @@ async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()>
     let mut floods = Vec::new();
     for (port, (prefix, pattern)) in ports
         .iter()
-        .flat_map(|address| greetings.map(|greeting| (*address, greeting)))
+        .flat_map(|address| preambles.map(|preamble| (*address, preamble)))
     {
         floods.push(flood(
             Box::new(TcpStream::connect(port).await?),
             prefix,
             pattern,
         ));
-        // Some ports have no TLS or reject this client.
+        // Some ports do not use TLS, or reject this client.
         if let Ok(Ok(stream)) =
-            timeout(BLOCKED_AFTER, raw_clients::connect(&probe.cluster, port)).await
+            timeout(BLOCKED_TIMEOUT, raw_clients::connect(&probe.cluster, port)).await
         {
             floods.push(flood(stream, prefix, pattern));
         }
@@ -646,7 +662,7 @@ async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()>
     let connections = futures::future::join_all(floods).await;
     // If even one connection buffered its entire flood, the average would exceed this limit.
     let kib_max = (FLOOD_BYTES >> 10) as u64 / connections.len() as u64;
-    let violation = probe.check("greetings", connections, kib_max).await?;
+    let violation = probe.check("preambles", connections, kib_max).await?;
     ensure!(violation.is_none(), "{violation:?}");
     Ok(())
 }

@@ -6,11 +6,11 @@ use roost_chaos_tests::xmpp_client::{XmppClient, attribute};
 use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::v1::Subscription;
 
-use super::raw_clients::Grpc;
+use super::raw_clients::GrpcConnection;
 use super::{Barrier, accounts, add_users, log_in_xmpp, query, send_texts, start};
 
-/// Reads up to the message with this text, responding to pings along the way. Returns everything
-/// received.
+/// Reads until the message with this text arrives, responding to pings along the way. Returns
+/// everything received.
 async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
     let mut received = String::new();
     loop {
@@ -27,8 +27,8 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
     }
 }
 
-/// The group's messages are held until the client joins the room, and meanwhile fill the client's
-/// window.
+/// The group's messages are held until the client joins the room, and in the meantime they fill the
+/// client's receive window.
 #[tokio::test]
 async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
@@ -40,7 +40,7 @@ async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()
         name: "busy".to_owned(),
         members: vec![victim.user.clone()],
     };
-    let grpc = Grpc::connect(&cluster).await?;
+    let grpc = GrpcConnection::connect(&cluster).await?;
     grpc.call_ok(attacker, "CreateGroup", &create).await?;
     send_texts(&cluster, attacker, &create.group, 300, b"x").await?;
     Barrier::new(&cluster).await?.wait().await?;
@@ -50,7 +50,8 @@ async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()
     cluster.tear_down().await
 }
 
-/// An ack request behind a large backlog would time out before it reached a slow client.
+/// If the ack request were queued behind a large backlog, it would time out before it reached a
+/// slow client.
 #[tokio::test]
 async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     const MESSAGES: u64 = 12;
@@ -66,13 +67,13 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     )
     .await?;
     client.send_raw("<presence/>").await?;
-    let (mut received, mut since_request) = (0, 0);
+    let (mut received, mut messages_since_ack_request) = (0, 0);
     while received < MESSAGES {
         let element = client.read_element().await?;
         if element.starts_with("<message") {
-            (received, since_request) = (received + 1, since_request + 1);
+            (received, messages_since_ack_request) = (received + 1, messages_since_ack_request + 1);
             ensure!(
-                since_request <= 3,
+                messages_since_ack_request <= 3,
                 "no ack request after {received} messages"
             );
         } else if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
@@ -80,13 +81,13 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
             client
                 .send_raw(&format!("<iq type='result' id='{id}'/>"))
                 .await?;
-            since_request = 0;
+            messages_since_ack_request = 0;
         }
     }
     cluster.tear_down().await
 }
 
-/// The victim acknowledges nothing during the flood, like a client on a slow link.
+/// The victim does not acknowledge anything during the flood, like a client on a slow link.
 #[tokio::test]
 async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
@@ -127,13 +128,13 @@ async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     let bytes_ahead = read_until(&mut client, "hello").await?.len();
     ensure!(
         (64 << 10..AHEAD_BYTES_MAX).contains(&bytes_ahead),
-        "{bytes_ahead} bytes"
+        "{bytes_ahead} bytes were queued ahead of the message"
     );
     cluster.tear_down().await
 }
 
-/// A client whose parser fails never acknowledges the message, so it is redelivered after each
-/// login.
+/// A client whose parser fails on a message never acknowledges it, so the message would be
+/// redelivered after each login.
 #[tokio::test]
 async fn strips_xml_that_some_parsers_reject() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;

@@ -1,22 +1,23 @@
-//! The abuse limits in `docs/SECURITY.md`, and the legitimate load that they must allow.
+//! Tests for the abuse limits in `docs/SECURITY.md`, and for the legitimate load that those limits
+//! must allow.
 //!
 //! The tests derive their requests from the protocol descriptors and the node's source code, so
-//! they also cover requests that are added later.
+//! they automatically cover requests that are added later.
 
 mod account_enumeration;
 mod amplification;
-mod budgets;
 mod connection_memory;
 mod head_of_line_blocking;
-mod legitimate_load;
+mod limits_allow_bursts;
 mod raw_clients;
 mod request_generator;
+mod shared_budget_exhaustion;
 
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use raw_clients::{Grpc, Session};
+use raw_clients::{GrpcConnection, Session};
 use roost_chaos_tests::fake_sms_inbox::SmsInbox;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::xmpp_client::{Account, XmppClient, attribute};
@@ -41,7 +42,7 @@ fn phone(number: usize) -> String {
     format!("+49151{number:08}")
 }
 
-/// Creates an account for each of these numbers.
+/// Creates an account for each phone number in this range.
 async fn add_users(
     cluster: &TestCluster,
     numbers: std::ops::Range<usize>,
@@ -92,8 +93,8 @@ async fn send_texts(
     count: u64,
     body: &[u8],
 ) -> Result<()> {
-    let grpc = Grpc::connect(cluster).await?;
-    let mut session = grpc.session(hello(from, false)).await?;
+    let grpc = GrpcConnection::connect(cluster).await?;
+    let mut session = grpc.open_session(hello(from, false)).await?;
     for position in 1..=count {
         session.send(&text_frame(to.to_owned(), position, body.to_vec())?);
         let frame = session.expect_frame().await?;
@@ -124,11 +125,11 @@ async fn query(client: &mut XmppClient, id: &str, iq: &str) -> Result<String> {
 
 /// Waits for the asynchronous effects of earlier requests in a single-shard cluster.
 struct Barrier {
-    grpc: Grpc,
+    grpc: GrpcConnection,
     owner: Credentials,
     session: Session,
     group: String,
-    renames: usize,
+    rename_count: usize,
 }
 
 impl Barrier {
@@ -136,8 +137,8 @@ impl Barrier {
         // The canary prefix exempts the account from the message rate limits.
         let name = format!("canary-{:x}", rand::random::<u32>());
         let owner = cluster.add_device(&name, "phone").await?;
-        let grpc = Grpc::connect(cluster).await?;
-        let session = grpc.session(hello(&owner, true)).await?;
+        let grpc = GrpcConnection::connect(cluster).await?;
+        let session = grpc.open_session(hello(&owner, true)).await?;
         let create = CreateGroupRequest {
             group: format!("group.{name}"),
             name: "barrier".to_owned(),
@@ -149,17 +150,18 @@ impl Barrier {
             owner,
             session,
             group: create.group,
-            renames: 0,
+            rename_count: 0,
         })
     }
 
-    /// Sends notices through the outbox, where they queue behind all existing rows. Does so three
-    /// times, because adding a member takes three trips through the outbox: the invitation, its
-    /// response, and the notice to the other members.
+    /// Waits until the outbox has processed all earlier rows, by renaming a group and waiting for
+    /// the notice, which queues behind those rows. Repeats this three times, because adding a
+    /// member takes three trips through the outbox: the invitation, its response, and the notice to
+    /// the other members.
     async fn wait(&mut self) -> Result<()> {
         for _ in 0..3 {
-            self.renames += 1;
-            let name = format!("barrier {};", self.renames);
+            self.rename_count += 1;
+            let name = format!("barrier {};", self.rename_count);
             let rename = ChangeGroupRequest {
                 group: self.group.clone(),
                 name: name.clone(),

@@ -1,4 +1,4 @@
-//! Low-level clients for each transport that neither retry nor back off.
+//! Low-level clients for each transport. They neither retry nor back off.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub(super) fn authorization(device: &Credentials) -> String {
 }
 
 /// Prefixes a message with its length, as gRPC does.
-pub(super) fn framed(message: &[u8]) -> Bytes {
+pub(super) fn length_prefixed(message: &[u8]) -> Bytes {
     let length = (message.len() as u32).to_be_bytes();
     [&[0][..], &length, message].concat().into()
 }
@@ -79,20 +79,20 @@ fn status_to_error(status: &Status) -> v1::Error {
 
 /// One HTTP/2 connection.
 #[derive(Clone)]
-pub(super) struct Grpc {
-    requests: SendRequest<Bytes>,
+pub(super) struct GrpcConnection {
+    request_sender: SendRequest<Bytes>,
     /// The value of `x-forwarded-for`.
     forwarded_for: Option<String>,
 }
 
-impl Grpc {
+impl GrpcConnection {
     pub(super) async fn connect(cluster: &TestCluster) -> Result<Self> {
         let stream = connect(cluster, cluster.local.node(1).client_address()).await?;
         Self::from_stream(stream, 1 << 20).await
     }
 
-    /// Starts HTTP/2 on `stream`. `window` is the number of bytes that the node may send on an
-    /// unread stream.
+    /// Starts HTTP/2 on `stream`. `window` is the number of bytes that the node may send on a
+    /// stream that the client does not read.
     pub(super) async fn from_stream(stream: Box<dyn Duplex>, window: u32) -> Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window);
@@ -101,7 +101,7 @@ impl Grpc {
         tokio::spawn(connection);
         let address = None;
         Ok(Self {
-            requests,
+            request_sender: requests,
             forwarded_for: address,
         })
     }
@@ -109,7 +109,7 @@ impl Grpc {
     /// Returns a handle to the same connection that acts as a proxy for the client at `address`.
     pub(super) fn with_forwarded_for(&self, address: &str) -> Self {
         Self {
-            requests: self.requests.clone(),
+            request_sender: self.request_sender.clone(),
             forwarded_for: Some(address.to_owned()),
         }
     }
@@ -131,7 +131,7 @@ impl Grpc {
         let (response, mut outgoing) = self.request(None, request).await?;
         // The node may have responded already.
         drop(outgoing.send_data(body, true));
-        Ok(with_timeout(STEP_TIMEOUT, path, response).await??)
+        Ok(with_timeout(STEP_TIMEOUT, &format!("a response to {path}"), response).await??)
     }
 
     async fn request(
@@ -145,11 +145,12 @@ impl Grpc {
         if let Some(address) = &self.forwarded_for {
             request = request.header("x-forwarded-for", address);
         }
-        let mut requests = self.requests.clone().ready().await?;
+        let mut requests = self.request_sender.clone().ready().await?;
         Ok(requests.send_request(request.body(())?, false)?)
     }
 
-    /// Calls a method of the accounts service. The inner error comes from the node.
+    /// Calls a method of the accounts service. The inner `Result` holds the node's response or
+    /// error.
     pub(super) async fn call(
         &self,
         device: Option<&Credentials>,
@@ -159,13 +160,20 @@ impl Grpc {
         let path = format!("/roost.accounts.v1.Accounts/{method}");
         let (response, mut body) = self.open(device, &path).await?;
         // The node may have responded already.
-        drop(body.send_data(framed(&request.encode_to_vec()), true));
+        drop(body.send_data(length_prefixed(&request.encode_to_vec()), true));
         let mut response = Response::Pending(response);
-        let message = with_timeout(STEP_TIMEOUT, method, response.next()).await??;
-        message.transpose().context("the response has no message")
+        let message = with_timeout(
+            STEP_TIMEOUT,
+            &format!("a response to {method}"),
+            response.next(),
+        )
+        .await??;
+        message
+            .transpose()
+            .context("the response does not contain a message")
     }
 
-    /// Like [`Grpc::call`], but fails if the node returns an error.
+    /// Like [`GrpcConnection::call`], but fails if the node returns an error.
     pub(super) async fn call_ok(
         &self,
         device: &Credentials,
@@ -174,7 +182,7 @@ impl Grpc {
     ) -> Result<Bytes> {
         match self.call(Some(device), method, request).await? {
             Ok(response) => Ok(response),
-            Err(error) => bail!("{method}: {error:?}"),
+            Err(error) => bail!("{method} failed: {error:?}"),
         }
     }
 
@@ -190,7 +198,7 @@ impl Grpc {
     }
 
     /// Starts a session and waits for its `Welcome`.
-    pub(super) async fn session(&self, hello: Hello) -> Result<Session> {
+    pub(super) async fn open_session(&self, hello: Hello) -> Result<Session> {
         let hello = frame(client_frame::Frame::Hello(hello));
         let mut session = self.start_session(&hello).await?;
         let first = session.expect_frame().await?;
@@ -250,9 +258,10 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Enqueues a frame. If the node has closed the session, its last frame gives the reason.
+    /// Enqueues a frame. Errors are ignored: if the node has closed the session, its last frame
+    /// gives the reason.
     pub(super) fn send(&mut self, frame: &impl Message) {
-        let frame = framed(&frame.encode_to_vec());
+        let frame = length_prefixed(&frame.encode_to_vec());
         drop(self.outgoing.send_data(frame, false));
     }
 

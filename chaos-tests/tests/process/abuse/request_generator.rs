@@ -17,7 +17,8 @@ use rand::{Rng as _, SeedableRng as _};
 use roost_chaos_tests::test_cluster::list_files;
 
 pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS).expect("valid descriptors")
+    DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS)
+        .expect("the protocol descriptors should be valid")
 });
 
 /// A kind of request in the native protocol.
@@ -40,7 +41,7 @@ impl RequestKind {
             "add the new service to these tests"
         );
         let accounts = PROTOCOL.get_service_by_name("roost.accounts.v1.Accounts");
-        let accounts = accounts.expect("the accounts service");
+        let accounts = accounts.expect("the accounts service should exist");
         let frame = descriptor("roost.v1.ClientFrame");
         let calls = accounts.methods().map(Self::Call);
         calls.chain(frame.fields().map(Self::Frame)).collect()
@@ -67,11 +68,11 @@ impl RequestKind {
 
 pub(super) fn descriptor(name: &str) -> MessageDescriptor {
     let descriptor = PROTOCOL.get_message_by_name(name);
-    descriptor.expect("a message of the protocol")
+    descriptor.expect("the message type should exist in the protocol")
 }
 
-/// Fills messages with mostly valid values that target the given users and groups.
-pub(super) struct Generator {
+/// Generates requests with mostly valid field values that target the given users and groups.
+pub(super) struct RequestGenerator {
     rng: StdRng,
     users: Vec<String>,
     groups: Vec<String>,
@@ -80,7 +81,7 @@ pub(super) struct Generator {
     now_ms: u64,
 }
 
-impl Generator {
+impl RequestGenerator {
     pub(super) fn new(users: Vec<String>, groups: Vec<String>) -> Result<Self> {
         Ok(Self {
             rng: StdRng::seed_from_u64(0),
@@ -91,7 +92,7 @@ impl Generator {
         })
     }
 
-    /// Returns a request message, or a `ClientFrame`.
+    /// Generates a request of the given kind: either a call's request message or a `ClientFrame`.
     pub(super) fn request(&mut self, kind: &RequestKind) -> DynamicMessage {
         match kind {
             RequestKind::Call(method) => self.message(method.input()),
@@ -151,7 +152,8 @@ impl Generator {
         }
     }
 
-    /// Generates a string field. Fields get a user ID unless they are known to mean something else.
+    /// Generates a value for a string field. Defaults to a user ID unless the field is known to
+    /// hold something else.
     fn text(&mut self, field: &FieldDescriptor) -> String {
         let unique_name = format!("x{}", self.rng.random::<u32>());
         match (field.parent_message().name(), field.name()) {
@@ -167,7 +169,10 @@ impl Generator {
     }
 
     fn choose<T: Clone>(&mut self, values: &[T]) -> T {
-        values.choose(&mut self.rng).expect("a value").clone()
+        values
+            .choose(&mut self.rng)
+            .expect("the list of values should not be empty")
+            .clone()
     }
 }
 

@@ -5,9 +5,9 @@ metadata:
 spec:
   template:
     spec:
-      # If two nodes shared a host, its failure would cost their shards a majority. When there are
-      # more pods than hosts, they are spread evenly. Cordoned hosts are ignored, unless fewer than
-      # three hosts remain, in which case a pod stays pending.
+      # If two nodes shared a host and it failed, their shards would lose quorum. When there are
+      # more pods than hosts, the pods are spread evenly. Cordoned hosts are ignored, unless fewer
+      # than three hosts remain, in which case a pod stays pending.
       topologySpreadConstraints:
       - topologyKey: kubernetes.io/hostname
         maxSkew: 1

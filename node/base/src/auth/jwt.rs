@@ -1,9 +1,9 @@
 //! Validates JSON Web Tokens (RFC 7519) against the public keys in a JSON Web Key Set (RFC 7517).
 //! Supports EdDSA and the public-key algorithms of RFC 7518, section 3.1, except ES512.
 //!
-//! The key type determines the algorithm, never the token alone, and keys that a token references
-//! or embeds are ignored (RFC 8725, sections 3.1 and 3.10). The caller validates the timestamps.
-//! Errors never include any part of the token.
+//! The algorithm must match the key type and is never taken from the token alone. Keys that a token
+//! references or embeds are ignored (RFC 8725, sections 3.1 and 3.10). The caller validates the
+//! timestamps. Errors never include any part of the token.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -25,10 +25,13 @@ const KEYS_MAX: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The token is malformed.
-    #[error("not a JSON Web Token with the claims `sub` and `exp`")]
+    #[error("expected a JSON Web Token with `sub` and `exp` claims")]
     Malformed,
     /// The token is unsigned or uses an unsupported algorithm.
-    #[error("the token must be signed with EdDSA, ES256, ES384, or RS or PS with 256, 384 or 512")]
+    #[error(
+        "the token must be signed with EdDSA, ES256, ES384, RS256, RS384, RS512, PS256, PS384 or \
+         PS512"
+    )]
     Algorithm,
     /// The signature is invalid, or its key is unknown.
     #[error("the token is not signed by any of the app's keys (app.jwks)")]
@@ -58,8 +61,8 @@ pub struct Claims {
     pub not_before_ms: u64,
     /// Expiry time (`exp`).
     pub expires_ms: u64,
-    /// Identifies the token. Excludes the signature, because ES256 signatures are malleable: each
-    /// has a second valid form.
+    /// Hash that identifies the token. It excludes the signature, because ES256 signatures are
+    /// malleable: each has a second valid form.
     pub hash: Hash,
 }
 

@@ -1,10 +1,11 @@
-//! Authentication with device keys and the admin token. Performs no I/O except on the token file.
+//! Authentication with device keys and the admin token. The only I/O in this module is on the token
+//! file.
 //!
 //! Only SHA-256 hashes of secrets are stored, and they are compared in constant time. The exception
 //! is SCRAM's `ServerKey`, which authenticates the server to a client and is not sufficient to log
 //! in. Device keys and the admin token both consist of 32 machine-generated random bytes, so a slow
 //! password hash is unnecessary. Secrets are never printed: their types have a redacted `Debug` and
-//! no `Display`.
+//! do not implement `Display`.
 
 pub mod jwt;
 mod password;
@@ -167,7 +168,7 @@ impl AdminToken {
     ///
     /// # Errors
     /// [`Error::File`] if the file already exists or cannot be written.
-    pub fn write_new(&self, path: &Path) -> Result<(), Error> {
+    pub fn write_new_file(&self, path: &Path) -> Result<(), Error> {
         let to_error = file_error("write", path);
         let mut file = OpenOptions::new()
             .write(true)
@@ -184,10 +185,11 @@ impl AdminToken {
     /// # Errors
     /// [`Error::File`] if the new file cannot be written or renamed.
     pub fn replace(&self, path: &Path) -> Result<(), Error> {
-        let temp_path = path.with_extension("draft");
-        // A crash may have left this file behind. If removing it fails, so does the write below.
+        let temp_path = path.with_extension("tmp");
+        // A crash may have left the temp file behind. If removing it fails, the write below fails
+        // too.
         let _ = fs::remove_file(&temp_path);
-        self.write_new(&temp_path)?;
+        self.write_new_file(&temp_path)?;
         fs::rename(&temp_path, path).map_err(file_error("replace", path))
     }
 
@@ -235,7 +237,7 @@ impl ClusterSecret {
         let keys = hash(secret, "user", &[]);
         let word = |index: usize| {
             let bytes = keys[8 * index..8 * index + 8].try_into();
-            u64::from_be_bytes(bytes.expect("8 bytes"))
+            u64::from_be_bytes(bytes.expect("the slice is 8 bytes long"))
         };
         Self {
             secret: secret.to_vec(),
@@ -270,7 +272,8 @@ impl ClusterSecret {
     /// of these hashes per message, and HMAC-SHA-256 is several times as expensive.
     #[must_use]
     pub fn user_hash(&self, user: &str) -> UserHash {
-        // Deprecated only as the hasher for the standard library's own hash tables.
+        // `SipHasher` is deprecated only in its role as the hasher for the standard library's hash
+        // tables.
         #[expect(deprecated)]
         let half = |[first, second]: [u64; 2]| {
             let mut hasher = std::hash::SipHasher::new_with_keys(first, second);
@@ -287,9 +290,10 @@ impl ClusterSecret {
         hash(&self.secret, "code", &[user.as_bytes(), code.as_bytes()])
     }
 
-    /// Returns a MAC over the parts of a link, which proves that this cluster created the link.
+    /// Returns the signature of a signed URL: a MAC over the URL's parts, which proves that this
+    /// cluster issued it.
     #[must_use]
-    pub fn link_hash(&self, parts: &[&[u8]]) -> [u8; 32] {
+    pub fn url_signature(&self, parts: &[&[u8]]) -> [u8; 32] {
         hash(&self.secret, "link", parts)
     }
 
@@ -311,12 +315,12 @@ impl ClusterSecret {
     #[must_use]
     pub fn hash_u64(&self, purpose: &str, parts: &[&[u8]]) -> u64 {
         let hash = hash(&self.secret, purpose, parts);
-        u64::from_be_bytes(hash[..8].try_into().expect("8 bytes"))
+        u64::from_be_bytes(hash[..8].try_into().expect("the slice is 8 bytes long"))
     }
 }
 
 /// Computes an HMAC-SHA-256. The purpose and each part are followed by their length, so that
-/// different lists never produce the same input.
+/// different lists of parts never produce the same input.
 fn hash(secret: &[u8], purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     let mut context = hmac::Context::with_key(&key);
@@ -329,7 +333,7 @@ fn hash(secret: &[u8], purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
 }
 
 impl Default for ClusterSecret {
-    /// Returns the empty secret, for a plan that has none.
+    /// Returns the empty secret, for a plan that does not contain one.
     fn default() -> Self {
         Self::new(&[])
     }
@@ -385,7 +389,9 @@ mod tests {
     /// Hashes are stored permanently, so the algorithm must remain SHA-256.
     #[test]
     fn secret_hash_is_sha_256() {
-        let hash = DeviceKey::parse(&[0; 32]).expect("32 bytes").hash();
+        let hash = DeviceKey::parse(&[0; 32])
+            .expect("a 32-byte key should be valid")
+            .hash();
         assert_eq!(hash.as_bytes()[..4], [0x66, 0x68, 0x7a, 0xad]);
     }
 
@@ -423,21 +429,32 @@ mod tests {
 
     #[test]
     fn token_file_is_owner_only() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = dir.path().join("admin.token");
         let token = AdminToken::from_random([9; 32]);
-        token.write_new(&path).expect("written");
-        let mode = fs::metadata(&path).expect("there").permissions().mode();
+        token
+            .write_new_file(&path)
+            .expect("failed to write the token file");
+        let mode = fs::metadata(&path)
+            .expect("the file should exist")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert_eq!(AdminToken::read(&path).expect("read").hash(), token.hash());
+        assert_eq!(
+            AdminToken::read(&path)
+                .expect("failed to read the token file")
+                .hash(),
+            token.hash()
+        );
         assert!(
-            token.write_new(&path).is_err(),
+            token.write_new_file(&path).is_err(),
             "an existing file must not be overwritten"
         );
 
-        fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("changed");
+        fs::set_permissions(&path, Permissions::from_mode(0o640))
+            .expect("failed to set the permissions");
         let error = AdminToken::read(&path)
-            .expect_err("the file is accessible by other users")
+            .expect_err("a file accessible by other users must be rejected")
             .to_string();
         assert!(error.contains("0600"), "{error}");
     }
@@ -457,7 +474,7 @@ mod tests {
     #[test]
     fn debug_output_redacts_secrets() {
         let token = AdminToken::from_random([9; 32]);
-        let key = DeviceKey::parse(&[9; 32]).expect("32 bytes");
+        let key = DeviceKey::parse(&[9; 32]).expect("a 32-byte key should be valid");
         let formatted = format!("{token:?} {key:?} {:?}", token.hash());
         assert_eq!(
             formatted,

@@ -7,8 +7,8 @@ use ring::{hmac, pbkdf2};
 use super::SECRET_BYTES;
 
 /// PBKDF2 iteration count: the minimum recommended by RFC 7677, section 4. A higher count would
-/// only protect human-chosen passwords.
-pub const PASSWORD_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not 0");
+/// help only with human-chosen passwords.
+pub const PASSWORD_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("4096 is nonzero");
 
 /// Keys derived from a password. Does not implement `Debug`, which would leak them.
 pub struct PasswordKeys {
@@ -56,11 +56,16 @@ mod tests {
     /// The derived keys reproduce the example exchange in RFC 7677, section 3.
     #[test]
     fn keys_match_rfc_test_vector() {
-        let decode = |text| STANDARD.decode(text).expect("base64");
+        let decode = |text| {
+            STANDARD
+                .decode(text)
+                .expect("the text should be valid base64")
+        };
         let keys = PasswordKeys::derive_with_salt(&decode("W22ZaJ0SNY7soEsUEjb6gQ=="), b"pencil");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let auth_message = format!(
-            "n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,c=biws,r={nonce}"
+            "n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,c=biws,\
+             r={nonce}"
         );
         let stored = Hash::of(&keys.client);
         let signature = hmac_sha256(stored.as_bytes(), auth_message.as_bytes());

@@ -1,12 +1,12 @@
-//! Values derived from a single setting, because they must be consistent with each other.
+//! Values that are derived from a single setting so that they stay consistent with each other.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{Sms, SmsProvider, Storage, Web};
 
-/// Maximum size of unflushed writes. It is half the size of the write-ahead log, which would
-/// otherwise fill up and force an earlier flush.
+/// Maximum size of unflushed writes. It is half the size of the write-ahead log; with a higher
+/// limit, the log would fill up first and force an early flush.
 const WRITE_BUFFER_BYTES_MAX: u64 = 128 << 20;
 
 impl Storage {
@@ -17,8 +17,8 @@ impl Storage {
         self.memory_bytes / 6
     }
 
-    /// Size of the buffer in which the store holds recent writes before flushing them to files:
-    /// seven twelfths of `memory_bytes`, up to 128 MiB.
+    /// Size of the buffer that holds recent writes until the store flushes them to files: seven
+    /// twelfths of `memory_bytes`, up to 128 MiB.
     #[must_use]
     pub fn write_buffer_bytes(&self) -> u64 {
         (self.memory_bytes / 12 * 7).min(WRITE_BUFFER_BYTES_MAX)
@@ -30,8 +30,8 @@ impl Storage {
         self.memory_bytes - self.log_cache_bytes() - self.write_buffer_bytes()
     }
 
-    /// Age at which log entries are purged, even if a follower still needs them. That follower then
-    /// receives a snapshot.
+    /// Age at which log entries are purged, even if a follower still needs them. Such a follower
+    /// receives a snapshot instead.
     ///
     /// A deleted message stays in the log for this long, and a snapshot may then pin it for
     /// [`Self::snapshot_ttl`]. These two periods add up to half of `purge_deadline_ms`. The other

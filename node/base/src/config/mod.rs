@@ -2,7 +2,7 @@
 //! defaults.
 //!
 //! An unknown key, a value of the wrong type, or an out-of-range value is an error that names the
-//! key, so a node never starts with settings that differ from those specified. In the environment,
+//! key, so a node never silently ignores a setting. In the environment,
 //! `ROOST_RAFT__ELECTION_TIMEOUT_MS=500` sets `raft.election_timeout_ms`, and `ROOST__NAME=a` sets
 //! the top-level `name`. A variable whose name differs from a valid name only in its underscores is
 //! an error. Other variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes
@@ -56,15 +56,15 @@ pub enum Error {
         key: String,
     },
     /// A variable name differs from a valid one only in its underscores.
-    #[error("unknown variable {variable}: the correct name is {right}")]
+    #[error("unknown variable {variable}: the correct name is {correct_name}")]
     MisspelledVariable {
         /// The variable name as given.
         variable: String,
         /// The correct name.
-        right: String,
+        correct_name: String,
     },
     /// A variable or flag has a value of the wrong type.
-    #[error("{origin}: wrong type: {key} is {expected}")]
+    #[error("{origin}: wrong type: {key} must be {expected}")]
     WrongType {
         /// The variable or flag.
         origin: String,
@@ -92,15 +92,15 @@ pub enum Error {
         max: String,
     },
     /// On reload, the new settings specify a different data directory.
-    #[error("config: data_dir differs from that of the running node; is the file complete?")]
+    #[error("config: data_dir differs from the running node's; check that the file is complete")]
     DataDirChanged,
     /// On reload, the file ends in the middle of a line.
-    #[error("config: the file does not end with a newline; is it complete?")]
+    #[error("config: the file does not end with a newline; check that it is complete")]
     Unterminated,
     /// On reload, limits that were previously set are missing.
     #[error(
-        "config: the file no longer sets {}; is it complete? To return to a default, set it \
-         explicitly",
+        "config: the file no longer sets {}; check that it is complete. To return to a default, \
+         set it explicitly",
         .0.join(", ")
     )]
     Omitted(Vec<&'static str>),
@@ -128,25 +128,27 @@ pub enum Error {
 }
 
 impl Config {
-    /// Loads the config. `flags` (`key=value`) override `environment` (all variables of the
-    /// process), which overrides `file`, which overrides the defaults.
+    /// Loads the config. `flags` (`key=value`) override `environment` (all environment variables of
+    /// the process), which overrides `file`, which overrides the defaults.
     ///
     /// # Errors
-    /// Returns the first error and its origin. All are usage errors (exit code 64).
+    /// Returns the first error, including where the setting came from. All errors are usage errors
+    /// (exit code 64).
     pub fn load(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
         flags: impl IntoIterator<Item = String>,
     ) -> Result<Self, Error> {
         let text = file.map(read_file).transpose()?;
-        let explicit = explicit_settings(file.zip(text.as_deref()), environment, flags)?;
-        Self::with_defaults(explicit)
+        let explicit_table = explicit_settings(file.zip(text.as_deref()), environment, flags)?;
+        Self::with_defaults(explicit_table)
     }
 
-    /// Fills in defaults for the settings that are not in `explicit`, and validates the result.
-    fn with_defaults(explicit: Table) -> Result<Self, Error> {
+    /// Fills in defaults for the settings that are not in `explicit_table`, and validates the
+    /// result.
+    fn with_defaults(explicit_table: Table) -> Result<Self, Error> {
         let mut table = defaults();
-        merge(&mut table, explicit);
+        merge(&mut table, explicit_table);
         let config: Self = table
             .try_into()
             .map_err(|error| Error::Invalid(Box::new(error)))?;
@@ -218,7 +220,7 @@ impl Config {
     }
 
     /// Returns a non-loopback address that serves clients without TLS, if any. The status output
-    /// and the log warn about it.
+    /// and the log warn about such a listener.
     #[must_use]
     pub fn plaintext_listener(&self) -> Option<SocketAddr> {
         let Listen {
@@ -282,7 +284,7 @@ fn defaults() -> Table {
         .expect("every default is a string, a number in range, or a list")
 }
 
-/// Returns the explicitly set settings. `file` is the config file's path and content.
+/// Returns the settings that were set explicitly. `file` is the config file's path and content.
 fn explicit_settings(
     file: Option<(&Path, &str)>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -293,7 +295,7 @@ fn explicit_settings(
     let mut table = file.transpose()?.unwrap_or_default();
     let variables = variable_names(&defaults);
     for (name, text) in environment {
-        check_underscores(&name, &variables)?;
+        validate_underscores(&name, &variables)?;
         if let Some(path) = variable_path(&name) {
             set_value(&mut table, &defaults, &name, &path, &text)?;
         }
@@ -340,7 +342,7 @@ fn variable_names(defaults: &Table) -> Vec<String> {
 
 /// Rejects a variable with misplaced or missing underscores, such as `ROOST_DATA_DIR` for
 /// `ROOST__DATA_DIR`.
-fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
+fn validate_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
     let words = |name: &str| {
         let words = name.split('_').filter(|word| !word.is_empty());
         words.map(str::to_owned).collect::<Vec<_>>()
@@ -353,9 +355,9 @@ fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
         .iter()
         .find(|variable| words(variable) == name_words)
     {
-        Some(right) => Err(Error::MisspelledVariable {
+        Some(correct_name) => Err(Error::MisspelledVariable {
             variable: name.to_owned(),
-            right: right.clone(),
+            correct_name: correct_name.clone(),
         }),
         None => Ok(()),
     }
@@ -364,7 +366,7 @@ fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
 /// Returns the path of the setting that a variable refers to, if any.
 fn variable_path(name: &str) -> Option<Vec<String>> {
     let rest = name.strip_prefix("ROOST_")?;
-    // `ROOST__NAME`: the empty section is the top level.
+    // In `ROOST__NAME`, the empty section name denotes the top level.
     let rest = match rest.strip_prefix('_') {
         Some(top_level) => top_level,
         None if rest.contains("__") => rest,
@@ -419,15 +421,17 @@ fn parse_value(text: &str, default: &Value) -> Result<Value, &'static str> {
             .map(Value::Boolean)
             .map_err(|_| "true or false"),
         Value::Array(_) => parse_list(text).ok_or("a list such as a,b or [\"a\", \"b\"]"),
-        Value::Table(_) => Err("a section; set one of its keys instead"),
-        Value::Float(_) | Value::Datetime(_) => Err("of an unsupported type"),
+        Value::Table(_) => Err("set one key at a time, because it is a section"),
+        Value::Float(_) | Value::Datetime(_) => {
+            Err("set in the config file, because its type is not supported here")
+        }
     }
 }
 
 /// Parses a list that is either comma-separated or in TOML syntax.
 fn parse_list(text: &str) -> Option<Value> {
     let text = text.trim();
-    // Both brackets are checked, because `[::1]:7500` is an address.
+    // Check for both brackets, because an address such as `[::1]:7500` also starts with one.
     if text.starts_with('[') && text.ends_with(']') {
         let list: Value = toml::from_str::<Table>(&format!("list = {text}"))
             .ok()?

@@ -63,7 +63,7 @@ impl Config {
         let is_omitted = |key: &&str| {
             lookup(&explicit, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
         };
-        // Removing a temporary log filter is routine and loses no data.
+        // Removing a temporary log filter is routine and cannot cause data loss.
         let limits = RELOADABLE_SETTINGS
             .into_iter()
             .filter(|key| *key != "log.filter");
@@ -146,17 +146,19 @@ mod tests {
         new.queue.entries_max = 5;
         new.raft.election_timeout_ms = 500;
         new.name = "other name".to_owned();
-        let reloaded = old.apply_reload(&new).expect("valid settings");
-        assert_eq!(reloaded.changed, ["queue.entries_max"]);
+        let outcome = old
+            .apply_reload(&new)
+            .expect("the settings should be valid");
+        assert_eq!(outcome.changed, ["queue.entries_max"]);
         assert_eq!(
-            reloaded.pending_restart.len(),
+            outcome.pending_restart.len(),
             2,
             "{:?}",
-            reloaded.pending_restart
+            outcome.pending_restart
         );
         let mut expected = old;
         expected.queue.entries_max = 5;
-        assert_eq!(reloaded.config, expected);
+        assert_eq!(outcome.config, expected);
     }
 
     #[test]
@@ -205,7 +207,9 @@ mod tests {
     fn all_reloadable_settings_exist() {
         let table = Config::default().to_table();
         for key in RELOADABLE_SETTINGS {
-            let (section, name) = key.split_once('.').expect("a section");
+            let (section, name) = key
+                .split_once('.')
+                .expect("the key should include a section");
             assert!(table[section].get(name).is_some(), "{key}");
         }
     }

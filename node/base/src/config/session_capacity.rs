@@ -10,8 +10,8 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Memory budget per idle session. The most expensive transport, XMPP with TLS, uses 52 KiB.
 /// `chaos-tests/tests/process/abuse/connection_memory.rs` checks all transports against this value.
 const SESSION_BYTES: u64 = 56 << 10;
-/// Maximum session limit derived from memory. A higher limit must be set explicitly and requires
-/// more open files.
+/// Upper bound on the session limit that is derived from memory. A higher limit must be set
+/// explicitly and requires a higher open file limit.
 const SESSIONS_MAX: u64 = 100_000;
 
 /// Returns the number of sessions that fit in three quarters of the memory. The rest is reserved
@@ -75,14 +75,15 @@ mod tests {
 
     #[test]
     fn uses_lowest_limit_across_cgroup_v1_and_v2() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let write = |file: &str, text: &str| {
             let file = dir.path().join(file);
-            fs::create_dir_all(file.parent().expect("a directory")).expect("made");
-            fs::write(file, text).expect("written");
+            fs::create_dir_all(file.parent().expect("the file should have a parent"))
+                .expect("failed to create the directory");
+            fs::write(file, text).expect("failed to write the file");
         };
         let limit = |cgroups| cgroup_memory_limit(dir.path(), cgroups);
-        assert_eq!(limit("0::/\n"), None, "there is no such file");
+        assert_eq!(limit("0::/\n"), None, "the limit file does not exist");
         write("system.slice/memory.max", "5000\n");
         write("system.slice/roost.service/memory.max", "max\n");
         assert_eq!(limit("0::/system.slice/roost.service\n"), Some(5000));

@@ -30,7 +30,10 @@ const SECRET_BYTES: usize = 32;
 /// enforces. The doc comments become the text of `docs/REFERENCE.md`.
 macro_rules! section {
     ($(#[doc = $doc:literal])* $name:ident {
-        $($(#[doc = $field_doc:literal])* $field:ident: $type:ty = $default:expr $(, within $range:expr)?;)*
+        $(
+            $(#[doc = $field_doc:literal])*
+            $field:ident: $type:ty = $default:expr $(, within $range:expr)?;
+        )*
     }) => {
         $(#[doc = $doc])*
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +50,11 @@ macro_rules! section {
 
         impl $name {
             /// Rejects out-of-range numbers. `section` is the table name with a trailing dot.
-            #[allow(unused_variables, dead_code, reason = "a section may have no numeric settings")]
+            #[allow(
+                unused_variables,
+                dead_code,
+                reason = "some sections do not have numeric settings"
+            )]
             pub(super) fn check_ranges(&self, section: &str) -> Result<(), Error> {
                 $($(within(section, stringify!($field), self.$field, $range)?;)?)*
                 Ok(())
@@ -88,17 +95,17 @@ section! {
         /// node is identified by an id in its data directory.
         name: String = host_name();
         /// Allows serving clients on non-loopback addresses without `tls.certificate`, for use
-        /// behind a proxy that terminates TLS. Without this setting, a node configured that way
-        /// fails to start.
+        /// behind a proxy that terminates TLS. Without this setting, a node that would serve such
+        /// an address without TLS fails to start.
         insecure: bool = false;
         /// Interval between the canary messages that the node sends to itself through each shard to
         /// measure loss and latency. 0 disables the canary.
         canary_interval_ms: u64 = 0, within 0..=HOUR;
-        /// Time for which the node keeps accepting clients after a shutdown signal, while `/readyz`
-        /// already reports that it is stopping. Gives load balancers time to notice.
+        /// How long the node keeps accepting clients after a shutdown signal, while `/readyz`
+        /// already reports that it is stopping. This gives load balancers time to notice.
         drain_after_ms: u64 = 0, within 0..=MINUTE;
-        /// Exits when standard input closes, so that the node never outlives its parent process.
-        /// Intended for `roost dev` and tests.
+        /// Whether the node exits when standard input closes, so that it never outlives its parent
+        /// process. Intended for `roost dev` and tests.
         exit_with_stdin: bool = false;
         /// Listen addresses.
         listen: Listen = Listen::default();
@@ -177,10 +184,10 @@ section! {
     /// Addresses that this node advertises, as `host:port`. Each defaults to the corresponding
     /// address in `listen`.
     Advertise {
-        /// Address to which other nodes redirect their clients when they shut down. If it is empty
+        /// Address that other nodes redirect their clients to when they shut down. If it is empty
         /// and either the node listens on all addresses (`0.0.0.0`) or `proxy.client` is set,
-        /// clients are not redirected to this node. They reconnect to the address that they already
-        /// have, such as a load balancer's.
+        /// clients are not redirected to this node. Instead, they reconnect to the address that
+        /// they already have, such as that of a load balancer.
         client: String = String::new();
         /// Address for other nodes. Required if the node listens on all addresses, because other
         /// nodes cannot connect to `0.0.0.0`.
@@ -190,7 +197,7 @@ section! {
 
 section! {
     /// Reverse proxies and load balancers in front of the node. Per-address limits use the client
-    /// address that they report. See [Behind a proxy](OPERATIONS.md#behind-a-proxy).
+    /// address that the proxies report. See [Behind a proxy](OPERATIONS.md#behind-a-proxy).
     Proxy {
         /// IP addresses or CIDR ranges of the proxies, such as `10.0.0.0/24`. Connections from any
         /// other address are treated as direct clients.
@@ -237,14 +244,14 @@ section! {
     /// [APPS.md](APPS.md).
     App {
         /// URL or path of the JSON Web Key Set that verifies the user tokens signed by your
-        /// backend. It is reloaded after one minute, and when a token uses an unknown key. Empty
-        /// disables token login.
+        /// backend. The key set is reloaded after one minute, and when a token uses an unknown key.
+        /// Empty disables token login.
         jwks: String = String::new();
         /// Required `aud` claim of user tokens. The check rejects tokens that were signed with the
         /// same keys for another purpose.
         audience: String = "roost".to_owned();
-        /// Required `iss` claim of user tokens. Set it if the keys belong to a provider that has
-        /// other customers. Empty disables the check.
+        /// Required `iss` claim of user tokens. Set it if the keys belong to an identity provider
+        /// that also serves other customers. Empty disables the check.
         issuer: String = String::new();
         /// Webhook hosts that may be on a private network and may be called without TLS. All other
         /// webhooks require `https://` and a public address.
@@ -277,9 +284,9 @@ section! {
         /// means host 1 in data center `a`: replicas are spread across data centers first, and then
         /// across hosts. If empty, the node is its own zone.
         zone: String = String::new();
-        /// Time for which a node must be unresponsive before it is replaced by a node with a new
-        /// disk and the same name and peer address, unless a shard still needs the old disk. The
-        /// old disk can never rejoin.
+        /// How long a node must be unresponsive before a node with a new disk and the same name and
+        /// peer address can replace it. The node is not replaced while a shard still needs its
+        /// disk. Once replaced, the old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
     }
 }
@@ -297,7 +304,7 @@ section! {
         log_bytes_max: u64 = 512 * MIB, within MIB..=1024 * GIB;
         /// Rate limit for outgoing snapshots and backups, so that they do not delay messages. It is
         /// shared by all replicas on the node. A snapshot transfer that does not finish within one
-        /// sixth of `storage.purge_deadline_ms` restarts with a separate limit, which doubles on
+        /// sixth of `storage.purge_deadline_ms` restarts with its own rate limit, which doubles on
         /// each attempt.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
         /// Interval between consistency checks of each shard's replicas. Shards are checked one at
@@ -315,14 +322,14 @@ section! {
         entries_max: u64 = 100_000, within 1..=100_000_000;
         /// Maximum size of a user's queue. A full queue behaves as described for `entries_max`.
         bytes_max: u64 = 64 * MIB, within MIB..=64 * GIB;
-        /// Maximum time to live of a message, and the default if the sender sets none. Larger
-        /// values are rejected with `INVALID`.
+        /// Maximum time to live of a message, and the default if the sender does not set one.
+        /// Larger values are rejected with `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
         /// Maximum size of a message body. Larger sends fail with the final error `TOO_LARGE`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
-        /// Time for which a message id is retained for deduplication, counted from its acceptance
-        /// and again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to
-        /// whole days.
+        /// How long a message id is retained for deduplication, counted from its acceptance and
+        /// again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to whole
+        /// days.
         dedup_window_ms: u64 = 7 * DAY, within MINUTE..=365 * DAY;
         /// Maximum number of message ids retained per sender device and shard. Beyond this limit,
         /// the oldest ids are evicted before `dedup_window_ms` has elapsed, and messages as old as
@@ -342,7 +349,7 @@ section! {
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable
         /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.
         messages_per_second: u32 = 200, within 0..=1_000_000;
-        /// Like `messages_per_second`, for the bytes of message bodies.
+        /// Like `messages_per_second`, but limits the total size of message bodies in bytes.
         bytes_per_second: u64 = MIB, within 0..=GIB;
         /// Time after which an offline device is removed, unless it is the account's last device.
         /// Messages are then no longer retained for it.
@@ -353,8 +360,8 @@ section! {
 section! {
     /// Disk usage and caches.
     Storage {
-        /// Percentage of the file system's bytes and inodes to keep free. If less is free, the node
-        /// transfers leadership away and rejects sends with the retryable error `DISK_LOW`. 0
+        /// Percentage of the file system's bytes and inodes to keep free. Below this reserve, the
+        /// node transfers leadership away and rejects sends with the retryable error `DISK_LOW`. 0
         /// disables the reserve.
         disk_reserve_percent: u32 = 10, within 0..=90;
         /// Memory for caches and write buffers. The node needs additional memory, mainly for
@@ -400,7 +407,7 @@ section! {
         file_bytes_max: u64 = 100 * MIB, within 1..=GIB;
         /// Maximum total size of one user's files. Beyond it, uploads fail with `QUEUE_FULL`.
         user_bytes_max: u64 = GIB, within MIB..=1024 * GIB;
-        /// Maximum time for which a file is retained after its upload.
+        /// Maximum time that a file is retained after its upload.
         ttl_ms: u64 = 30 * DAY, within MINUTE..=3650 * DAY;
         /// Rate limit shared by all client uploads to this node, so that they do not delay
         /// messages.
@@ -434,10 +441,11 @@ section! {
         apns_url: String = "https://api.push.apple.com".to_owned();
         /// For browsers: file containing the private key that signs Web Push requests (VAPID).
         web_key_file: PathBuf = PathBuf::new();
-        /// Contact address for browser vendors, such as `mailto:admin@example.com`.
+        /// Contact address at which browser vendors can reach you, such as
+        /// `mailto:admin@example.com`.
         web_contact: String = String::new();
-        /// Allowed hosts of browser push services. Clients supply the endpoint URL, so all other
-        /// hosts are rejected. `*.` matches any subdomain.
+        /// Allowed hosts of browser push services. All other hosts are rejected, because the
+        /// endpoint URL is supplied by the client. `*.` matches any subdomain.
         web_hosts: Vec<String> = web_hosts();
         /// For all other devices: URL of your own push webhook. A non-loopback URL must use
         /// `https://` unless `insecure` is set.

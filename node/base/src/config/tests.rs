@@ -4,9 +4,9 @@ use super::*;
 
 /// Writes `text` to a temporary file. Returns the directory guard and the file's path.
 fn temp_config_file(text: &str) -> (tempfile::TempDir, PathBuf) {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = dir.path().join("node.toml");
-    fs::write(&path, text).expect("written");
+    fs::write(&path, text).expect("failed to write the config file");
     (dir, path)
 }
 
@@ -23,13 +23,13 @@ fn load(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> Result<Conf
 
 fn load_error(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
     load(text, environment, flags)
-        .expect_err("must be rejected")
+        .expect_err("the config should be rejected")
         .to_string()
 }
 
 #[test]
 fn defaults_are_valid() {
-    let config = Config::load(None, [], []).expect("defaults");
+    let config = Config::load(None, [], []).expect("the defaults should be valid");
     assert_eq!(config, Config::default());
     assert_eq!(config.listen.client.to_string(), "127.0.0.1:7400");
     assert_eq!(config.bootstrap_nodes(), ["127.0.0.1:7500"]);
@@ -43,7 +43,8 @@ fn later_sources_override_earlier_ones() {
         ("ROOST_QUEUE__TTL_MAX_MS", "401"),
         ("ROOST__NAME", "variable"),
     ];
-    let config = load(text, &environment, &["queue.entries_max=80"]).expect("valid");
+    let config =
+        load(text, &environment, &["queue.entries_max=80"]).expect("the config should be valid");
     assert_eq!(config.queue.entries_max, 80, "flag");
     assert_eq!(config.queue.ttl_max_ms, 401, "environment");
     assert_eq!(config.queue.body_bytes_max, 500, "file");
@@ -60,7 +61,7 @@ fn values_are_parsed_by_setting_type() {
         ("ROOST__EXIT_WITH_STDIN", "true"),
         ("ROOST_LOG__FORMAT", "json"),
     ];
-    let config = load("", &environment, &[]).expect("valid");
+    let config = load("", &environment, &[]).expect("the config should be valid");
     let tokens: Vec<&str> = config.cluster.tokens.iter().map(Token::reveal).collect();
     assert_eq!(tokens, ["12345", "new"]);
     assert_eq!(
@@ -80,7 +81,7 @@ fn ignores_unrelated_variables() {
         ("RAFT__ELECTION_TIMEOUT_MS", "9"),
     ];
     assert_eq!(
-        load("", &environment, &[]).expect("valid"),
+        load("", &environment, &[]).expect("the config should be valid"),
         Config::default()
     );
 }
@@ -110,7 +111,7 @@ fn rejects_variable_with_wrong_underscores() {
 
 #[test]
 fn lists_accept_toml_or_comma_syntax() {
-    let read = |text: &str| {
+    let parse_nodes = |text: &str| {
         let token = ("ROOST_CLUSTER__TOKENS", "a");
         let config = load("", &[("ROOST_CLUSTER__INITIAL_NODES", text), token], &[]);
         config.map(|config| config.cluster.initial_nodes)
@@ -121,11 +122,15 @@ fn lists_accept_toml_or_comma_syntax() {
         r#"["127.0.0.1:7500", "[::1]:7500", "c:7500"]"#,
         " ['127.0.0.1:7500','[::1]:7500','c:7500'] ",
     ] {
-        assert_eq!(read(text).expect(text), nodes);
+        assert_eq!(parse_nodes(text).expect(text), nodes);
     }
-    assert!(read("[]").expect("a list").is_empty());
+    assert!(
+        parse_nodes("[]")
+            .expect("an empty list should be valid")
+            .is_empty()
+    );
     for text in ["[127.0.0.1:7500]", "[7500]", r#"["127.0.0.1:7500"], []"#] {
-        let error = read(text).expect_err(text).to_string();
+        let error = parse_nodes(text).expect_err(text).to_string();
         assert!(
             error.contains(r#"a list such as a,b or ["a", "b"]"#),
             "{error}"
@@ -134,7 +139,7 @@ fn lists_accept_toml_or_comma_syntax() {
 }
 
 #[test]
-fn error_names_unknown_key() {
+fn error_mentions_unknown_key() {
     for (text, key) in [
         ("[raft]\nheart_beat = 1", "heart_beat"),
         ("[rafts]\nelection_timeout_ms = 1", "rafts"),
@@ -161,7 +166,7 @@ fn error_names_unknown_key() {
 }
 
 #[test]
-fn error_names_expected_type() {
+fn error_mentions_expected_type() {
     let error = load_error("[raft]\nelection_timeout_ms = \"50\"", &[], &[]);
     assert!(
         error.contains("election_timeout_ms = \"50\"") && error.contains("line 2"),
@@ -169,7 +174,7 @@ fn error_names_expected_type() {
     );
     let error = load_error("", &[("ROOST_RAFT__ELECTION_TIMEOUT_MS", "fast")], &[]);
     assert!(
-        error.contains("raft.election_timeout_ms is an integer"),
+        error.contains("raft.election_timeout_ms must be an integer"),
         "{error}"
     );
     let error = load_error("", &[("ROOST__INSECURE", "yes")], &[]);
@@ -215,7 +220,8 @@ fn rejects_invalid_values() {
 fn non_loopback_listeners_require_tls_or_opt_in() {
     let exposed_config = "[listen]\nclient = \"0.0.0.0:7400\"";
     assert!(load_error(exposed_config, &[], &[]).contains("insecure = true"));
-    let config = load(exposed_config, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
+    let config = load(exposed_config, &[("ROOST__INSECURE", "true")], &[])
+        .expect("the config should be valid");
     assert_eq!(
         config.advertised_client(),
         "",
@@ -228,15 +234,17 @@ fn non_loopback_listeners_require_tls_or_opt_in() {
         &[],
         &["insecure=true", "advertise.client=roost.example:7400"],
     )
-    .expect("valid");
+    .expect("the config should be valid");
     assert_eq!(config.advertised_client(), "roost.example:7400");
     assert_eq!(config.advertised_peer(), "127.0.0.1:7500");
     assert_eq!(config.plaintext_listener(), Some(config.listen.client));
     let tls = "[tls]\ncertificate = \"tls.crt\"\nkey = \"tls.key\"\n";
-    let config = load(&format!("{tls}{exposed_config}"), &[], &[]).expect("encrypted");
+    let config = load(&format!("{tls}{exposed_config}"), &[], &[])
+        .expect("a config with TLS should be valid");
     assert_eq!(config.plaintext_listener(), None);
     assert!(load_error("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
-    load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("this port exposes no secrets");
+    load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[])
+        .expect("the health and metrics port should not require TLS");
     let error = load_error("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
     assert!(error.contains("listen.admin must be a loopback"), "{error}");
 }
@@ -254,7 +262,7 @@ fn non_loopback_peers_require_strong_token() {
         &[],
         &[&format!("cluster.tokens={strong_token}")],
     )
-    .expect("valid");
+    .expect("the config should be valid");
     let error = load_error(
         exposed_config,
         &[],
@@ -265,7 +273,8 @@ fn non_loopback_peers_require_strong_token() {
     let nodes = "cluster.initial_nodes=127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502";
     let error = load_error("", &[], &[nodes]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
-    load("", &[], &[nodes, "cluster.tokens=secret"]).expect("valid on loopback");
+    load("", &[], &[nodes, "cluster.tokens=secret"])
+        .expect("a weak token should be accepted on loopback");
     assert!(load_error("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
 }
 
@@ -273,8 +282,8 @@ fn non_loopback_peers_require_strong_token() {
 fn sms_provider_requires_complete_settings() {
     let webhook = ["sms.provider=webhook", "sms.secret_file=sms.secret"];
     let load_with = |flags: &[&str]| load("", &[], &[&webhook, flags].concat());
-    let config =
-        load_with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"]).expect("valid");
+    let config = load_with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"])
+        .expect("the config should be valid");
     assert!(config.sms.allows("+4915100000001") && !config.sms.allows("+33612345678"));
     assert!(
         !Sms::default().allows("+4915100000001"),
@@ -292,14 +301,18 @@ fn sms_provider_requires_complete_settings() {
         let error = load_with(&flags).expect_err(expected).to_string();
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
-    load_with(&["sms.provider=twilio", "sms.account=AC1", "sms.sender=Roost"]).expect("valid");
+    load_with(&["sms.provider=twilio", "sms.account=AC1", "sms.sender=Roost"])
+        .expect("the config should be valid");
 }
 
 #[test]
 fn dump_round_trips() {
     let text = "[cluster]\ntokens = [\"secret-word\"]\nshards = 4\n[log]\nformat = \"json\"";
-    let config = load(text, &[], &[]).expect("valid");
-    assert_eq!(load(&config.dump(), &[], &[]).expect("a config"), config);
+    let config = load(text, &[], &[]).expect("the config should be valid");
+    assert_eq!(
+        load(&config.dump(), &[], &[]).expect("the dumped config should load"),
+        config
+    );
     assert!(
         !format!("{config:?}").contains("secret-word"),
         "debug output must not contain secrets"
@@ -307,9 +320,11 @@ fn dump_round_trips() {
 }
 
 #[test]
-fn error_names_missing_file() {
+fn error_mentions_missing_file() {
     let error = Config::load(Some(Path::new("/nowhere/node.toml")), [], []);
-    let error = error.expect_err("the file does not exist").to_string();
+    let error = error
+        .expect_err("a missing file should be an error")
+        .to_string();
     assert!(error.contains("/nowhere/node.toml"), "{error}");
 }
 
@@ -334,11 +349,16 @@ fn cache_sizes_add_up_to_memory_bytes() {
 fn kubernetes_manifests_listen_on_both_ip_families() {
     let manifest =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/base/roost.toml");
-    let text = read_file(&manifest).expect("a readable file");
-    let listen = parse_file(&manifest, &text).expect("a valid config")["listen"].clone();
-    for (port, address) in listen.as_table().expect("a section") {
-        let address = address.as_str().expect("text");
-        assert!(address.starts_with("[::]:"), "listen.{port} is {address}");
+    let text = read_file(&manifest).expect("failed to read the manifest");
+    let listen =
+        parse_file(&manifest, &text).expect("the manifest should be a valid config")["listen"]
+            .clone();
+    for (listener, address) in listen.as_table().expect("`listen` should be a table") {
+        let address = address.as_str().expect("the address should be a string");
+        assert!(
+            address.starts_with("[::]:"),
+            "listen.{listener} is {address}"
+        );
     }
 }
 
@@ -348,7 +368,7 @@ fn rejects_unsafe_or_ineffective_proxy_settings() {
         "proxy.trusted=10.0.0.0/24,::1",
         "proxy.client=x-forwarded-for",
     );
-    let config = load("", &[], &[trusted, client]).expect("valid");
+    let config = load("", &[], &[trusted, client]).expect("the config should be valid");
     assert_eq!(
         config.advertised_client(),
         "",
@@ -378,11 +398,15 @@ fn rejects_unsafe_or_ineffective_proxy_settings() {
 #[test]
 fn public_url_is_normalized_or_rejected() {
     let load_with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
-    let config = load_with("https://Example.com:443/team/chat/").expect("valid");
+    let config =
+        load_with("https://Example.com:443/team/chat/").expect("the config should be valid");
     assert_eq!(config.web_url(), "https://example.com/team/chat");
     assert_eq!(config.web.base_path(), "/team/chat");
     assert_eq!(
-        load_with("http://[::1]:80").expect("valid").web.base_path(),
+        load_with("http://[::1]:80")
+            .expect("the config should be valid")
+            .web
+            .base_path(),
         ""
     );
     for url in [

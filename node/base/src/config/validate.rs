@@ -22,12 +22,12 @@ impl Config {
         self.storage.check_ranges("storage.")?;
         self.sms.check_ranges("sms.")?;
         self.media.check_ranges("media.")?;
-        self.check_log()?;
-        self.check_names()?;
-        self.check_addresses()?;
-        self.check_web_url()?;
-        self.check_proxy()?;
-        self.check_cluster()?;
+        self.validate_log()?;
+        self.validate_names()?;
+        self.validate_addresses()?;
+        self.validate_web_url()?;
+        self.validate_proxy()?;
+        self.validate_cluster()?;
         require(
             is_domain(&self.xmpp.domain),
             "xmpp.domain",
@@ -40,18 +40,18 @@ impl Config {
             "must be a URL like s3://bucket/path",
         )?;
         if self.app.jwks.contains("://") {
-            self.check_url("app.jwks", &self.app.jwks)?;
+            self.validate_url("app.jwks", &self.app.jwks)?;
         }
         require(
             !self.app.audience.is_empty(),
             "app.audience",
             "is empty; set it to the `aud` claim of your tokens",
         )?;
-        self.check_sms()?;
-        self.check_push()
+        self.validate_sms()?;
+        self.validate_push()
     }
 
-    fn check_log(&self) -> Result<(), Error> {
+    fn validate_log(&self) -> Result<(), Error> {
         require(
             EnvFilter::try_new(&self.log.filter).is_ok(),
             "log.filter",
@@ -59,7 +59,7 @@ impl Config {
         )
     }
 
-    fn check_names(&self) -> Result<(), Error> {
+    fn validate_names(&self) -> Result<(), Error> {
         require(
             !self.data_dir.as_os_str().is_empty(),
             "data_dir",
@@ -70,7 +70,7 @@ impl Config {
         require(is_valid_name, "name", "must be 1 to 64 bytes of text")
     }
 
-    fn check_addresses(&self) -> Result<(), Error> {
+    fn validate_addresses(&self) -> Result<(), Error> {
         let listen = &self.listen;
         require(
             self.insecure || self.plaintext_listener().is_none(),
@@ -89,15 +89,15 @@ impl Config {
             "tls.certificate",
             "and tls.key must be set together",
         )?;
-        // If this is empty, no address is advertised and clients reconnect to the one they already
-        // have.
+        // If this is empty, the node does not advertise an address, and clients reconnect to the
+        // address that they already have.
         if !self.advertise.client.is_empty() {
-            check_advertised("advertise.client", &self.advertise.client, listen.client)?;
+            validate_advertised("advertise.client", &self.advertise.client, listen.client)?;
         }
-        check_advertised("advertise.peer", &self.advertise.peer, listen.peer)
+        validate_advertised("advertise.peer", &self.advertise.peer, listen.peer)
     }
 
-    fn check_web_url(&self) -> Result<(), Error> {
+    fn validate_web_url(&self) -> Result<(), Error> {
         /// First path segments of the web port's routes. If the base path started with one of them,
         /// the node could not determine whether a proxy has already stripped the prefix.
         const ROUTES: [&str; 4] = ["api", "files", "media", "session"];
@@ -105,14 +105,14 @@ impl Config {
             return Ok(());
         }
         let path = self.web.base_path();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+        let is_allowed_char = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
         let is_valid = Url::parse(&self.web.url).is_ok_and(|url| {
             let has_only_origin_and_path =
                 self.web_url() == url.origin().ascii_serialization() + path.as_str();
             ["http", "https"].contains(&url.scheme()) && has_only_origin_and_path
         });
         require(
-            is_valid && path.chars().all(is_plain) && !path.contains("//"),
+            is_valid && path.chars().all(is_allowed_char) && !path.contains("//"),
             "web.url",
             "must be a URL like https://chat.example.com or https://example.com/chat",
         )?;
@@ -127,7 +127,7 @@ impl Config {
         )
     }
 
-    fn check_proxy(&self) -> Result<(), Error> {
+    fn validate_proxy(&self) -> Result<(), Error> {
         let proxy = &self.proxy;
         let trusted = proxy.trusted_networks()?;
         require(
@@ -155,12 +155,13 @@ impl Config {
         )
     }
 
-    fn check_cluster(&self) -> Result<(), Error> {
+    fn validate_cluster(&self) -> Result<(), Error> {
         let cluster = &self.cluster;
         require(
             cluster.shards == 0 || cluster.shards.is_power_of_two(),
             "cluster.shards",
-            "must be a power of two, because a user's shard is the top bits of a hash",
+            "must be a power of two, because users are assigned to shards by the top bits of a \
+             hash",
         )?;
         let nodes = &cluster.initial_nodes;
         for (index, node) in nodes.iter().enumerate() {
@@ -175,10 +176,10 @@ impl Config {
                 "contains a duplicate address",
             )?;
         }
-        self.check_tokens()
+        self.validate_tokens()
     }
 
-    fn check_tokens(&self) -> Result<(), Error> {
+    fn validate_tokens(&self) -> Result<(), Error> {
         let tokens = &self.cluster.tokens;
         let is_local = self.listen.peer.ip().is_loopback();
         require(
@@ -200,7 +201,7 @@ impl Config {
         )
     }
 
-    fn check_sms(&self) -> Result<(), Error> {
+    fn validate_sms(&self) -> Result<(), Error> {
         let sms = &self.sms;
         let is_code = |code: &String| {
             (1..=7).contains(&code.len()) && code.bytes().all(|digit| digit.is_ascii_digit())
@@ -220,10 +221,10 @@ impl Config {
         if sms.provider == SmsProvider::Off {
             return Ok(());
         }
-        let is_account =
+        let is_valid_account =
             !sms.account.is_empty() && sms.account.bytes().all(|b| b.is_ascii_alphanumeric());
         require(
-            sms.provider != SmsProvider::Twilio || is_account && !sms.sender.is_empty(),
+            sms.provider != SmsProvider::Twilio || is_valid_account && !sms.sender.is_empty(),
             "sms.account",
             "must be a Twilio account SID, and sms.sender must be set",
         )?;
@@ -232,25 +233,25 @@ impl Config {
             "sms.secret_file",
             "is empty; specify a file that contains the provider's secret",
         )?;
-        self.check_sms_url()
+        self.validate_sms_url()
     }
 
-    fn check_sms_url(&self) -> Result<(), Error> {
+    fn validate_sms_url(&self) -> Result<(), Error> {
         let text = &self.sms.url;
         if text.is_empty() && self.sms.provider == SmsProvider::Twilio {
             return Ok(());
         }
-        self.check_url("sms.url", text)
+        self.validate_url("sms.url", text)
     }
 
-    fn check_push(&self) -> Result<(), Error> {
+    fn validate_push(&self) -> Result<(), Error> {
         let push = &self.push;
         let is_set = |file: &Path| !file.as_os_str().is_empty();
         if is_set(&push.fcm_account_file) {
-            self.check_url("push.fcm_url", &push.fcm_url)?;
+            self.validate_url("push.fcm_url", &push.fcm_url)?;
         }
         if is_set(&push.apns_key_file) {
-            self.check_url("push.apns_url", &push.apns_url)?;
+            self.validate_url("push.apns_url", &push.apns_url)?;
             let ids = [&push.apns_key_id, &push.apns_team, &push.apns_topic];
             require(
                 ids.iter().all(|id| !id.is_empty()),
@@ -267,7 +268,7 @@ impl Config {
             "must be an address like mailto:admin@example.com or https://example.com/contact",
         )?;
         if !push.webhook_url.is_empty() {
-            self.check_url("push.webhook_url", &push.webhook_url)?;
+            self.validate_url("push.webhook_url", &push.webhook_url)?;
             require(
                 is_set(&push.webhook_secret_file),
                 "push.webhook_secret_file",
@@ -278,7 +279,7 @@ impl Config {
     }
 
     /// Validates the URL of an external service.
-    fn check_url(&self, key: &'static str, text: &str) -> Result<(), Error> {
+    fn validate_url(&self, key: &'static str, text: &str) -> Result<(), Error> {
         let url = Url::parse(text).ok();
         let url = url.filter(|url| url.has_host() && ["http", "https"].contains(&url.scheme()));
         require(
@@ -337,7 +338,7 @@ pub fn is_loopback(url: &Url) -> bool {
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-fn check_advertised(key: &'static str, text: &str, listen: SocketAddr) -> Result<(), Error> {
+fn validate_advertised(key: &'static str, text: &str, listen: SocketAddr) -> Result<(), Error> {
     if text.is_empty() {
         return require(
             !listen.ip().is_unspecified(),

@@ -65,7 +65,11 @@ const BYTES: &[f64] = &[
 ];
 
 macro_rules! metrics {
-    ($($kind:ident $name:ident = $text:literal, $unit:ident $(, by $label:literal)? $(, in $buckets:ident)?; $help:literal)*) => {
+    ($(
+        $kind:ident $name:ident = $text:literal, $unit:ident
+        $(, by $label:literal)? $(, in $buckets:ident)?;
+        $help:literal
+    )*) => {
         $(
             #[doc = $help]
             #[doc = concat!("\n\n`", $text, "`", $(", by ", $label)?)]
@@ -89,8 +93,9 @@ macro_rules! metrics {
 metrics! {
     // Client sessions.
     Histogram ACCEPT_LATENCY = "roost_session_accept_latency_seconds", Seconds, in LATENCY_SECONDS;
-        "Time from a send's arrival at its session until its acceptance is confirmed."
-    Histogram DELIVERY_LATENCY = "roost_session_delivery_latency_seconds", Seconds, in DELIVERY_SECONDS;
+        "Time from when a send arrives at its session until its acceptance is confirmed."
+    Histogram DELIVERY_LATENCY = "roost_session_delivery_latency_seconds", Seconds,
+        in DELIVERY_SECONDS;
         "Time from a message's acceptance until it is sent to a device, including any time that \
          the device was offline."
     Gauge SESSIONS = "roost_session_open_sessions", Count;
@@ -107,7 +112,7 @@ metrics! {
     Gauge WINDOW_BYTES = "roost_session_window_bytes", Bytes;
         "Unacknowledged bytes sent to clients, bounded by 4 MiB per session."
     Gauge OUTGOING_FRAMES = "roost_session_outgoing_frames", Count;
-        "Frames waiting to be read by clients, bounded by 4096 per session."
+        "Outgoing frames that clients have not read yet, bounded by 4096 per session."
     Gauge PENDING_ACKS = "roost_session_pending_acks", Count;
         "Acks and read marks waiting to be proposed, bounded by 256 per session."
     Counter REJECTED_SENDS = "roost_session_rejected_sends_total", Count, by "code";
@@ -126,8 +131,8 @@ metrics! {
     Gauge RECEIPT_BYTES = "roost_shard_receipt_bytes", Bytes, by "shard";
         "Bytes of receipts queued for devices in a shard, bounded by 16 MiB per user."
     Counter DROPPED_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
-        "Receipts dropped at 16 MiB per user or after queue.ttl_max_ms. Devices that had not \
-         acknowledged them are notified."
+        "Receipts dropped because a user's receipts exceeded 16 MiB or were older than \
+         queue.ttl_max_ms. Devices that had not acknowledged them are notified."
     Counter EVICTED_ENTRIES = "roost_shard_evicted_entries_total", Count;
         "Entries evicted from full queues after one of the user's devices had acknowledged them. \
          Devices that missed them are notified."
@@ -158,9 +163,9 @@ metrics! {
         "Bytes of message copies waiting to be relayed to their senders' shards, bounded by 64 \
          MiB per destination."
     Gauge DAILY_SMS = "roost_sms_daily_messages", Count, by "shard";
-        "SMS with PINs that the cluster requested on the most recent day (UTC) that had any, \
-         bounded by sms.per_day_max. Counted by the first shard, or by the second while the first \
-         has no leader."
+        "SMS messages with PINs that the cluster requested on the most recent day (UTC) with any \
+         requests, bounded by sms.per_day_max. Counted by the first shard, or by the second shard \
+         while the first is without a leader."
     Counter EXPIRED_ENTRIES = "roost_shard_expired_entries_total", Count;
         "Entries that expired before any device received them. Their senders are notified."
     Counter RECEIPTS = "roost_shard_receipts_total", Count, by "status";
@@ -175,12 +180,13 @@ metrics! {
         "Number of commands per proposal."
     Histogram BATCH_BYTES = "roost_replica_batch_bytes", Bytes, in BYTES;
         "Size of each proposal in bytes."
-    Histogram PROPOSE_LATENCY = "roost_replica_propose_latency_seconds", Seconds, in LATENCY_SECONDS;
+    Histogram PROPOSE_LATENCY = "roost_replica_propose_latency_seconds", Seconds,
+        in LATENCY_SECONDS;
         "Time from proposing a batch until the leader has applied it."
     Counter UNKNOWN_PROPOSALS = "roost_replica_unknown_proposals_total", Count;
         "Proposals with an unknown outcome. Their callers retry them."
     Gauge PENDING_READS = "roost_replica_pending_reads", Count, by "shard";
-        "Reads waiting for a quorum to confirm the leader, bounded by 16384 per shard."
+        "Reads waiting for a quorum to confirm leadership, bounded by 16384 per shard."
     Gauge ATTACHMENTS = "roost_replica_attachments", Count, by "shard";
         "Device attachments at a shard leader. Together with watches, bounded by the larger of \
          session.sessions_max and 100000."
@@ -253,7 +259,7 @@ metrics! {
     Histogram SYNC_LATENCY = "roost_storage_sync_latency_seconds", Seconds, in LATENCY_SECONDS;
         "Duration of one fsync of the write-ahead log."
     Histogram SYNC_CALLBACKS = "roost_storage_sync_callbacks", Count, in COUNT;
-        "Callers served by one fsync, which shows the effect of group commit."
+        "Number of callers served by each fsync, which shows the effect of group commit."
     Gauge PENDING_SYNCS = "roost_storage_pending_syncs", Count;
         "Callers waiting for the next fsync. Bounded, because each replica has at most one \
          append and one vote pending."
@@ -271,7 +277,8 @@ metrics! {
         "Free fraction of the file system's bytes or inodes, whichever is smaller. Sends are \
          rejected below storage.disk_reserve_percent."
     Gauge BLOCK_CACHE_BYTES = "roost_storage_block_cache_bytes", Bytes;
-        "Size of the block cache for table files, bounded by the remainder of storage.memory_bytes."
+        "Size of the block cache for table files, bounded by the part of storage.memory_bytes \
+         that the log cache and the write buffer do not use."
     Gauge WRITE_BUFFER_BYTES = "roost_storage_write_buffer_bytes", Bytes;
         "Bytes of writes not yet flushed to a table file, bounded by seven twelfths of \
          storage.memory_bytes and by 128 MiB."
@@ -304,7 +311,7 @@ metrics! {
     Gauge LINKS = "roost_peer_connected_links", Count, by "lane";
         "Open streams from this node to all nodes, including itself. At most one per node and lane."
     Counter REDIALS = "roost_peer_redials_total", Count, by "lane";
-        "Attempts to open a stream to another node, including the first."
+        "Attempts to open a stream to another node, including the initial attempt."
     Gauge OPEN_CALLS = "roost_peer_open_calls", Count, by "lane";
         "Outgoing calls awaiting a response, bounded by 8192 per peer."
     Gauge SERVED_CALLS = "roost_peer_served_calls", Count, by "lane";
@@ -313,7 +320,7 @@ metrics! {
         "Grants and detaches waiting to be sent, bounded by one per push or attachment that they \
          respond to."
     Counter FAILED_CALLS = "roost_peer_failed_calls_total", Count, by "reason";
-        "Calls that received no response, by reason: unreachable, timed_out, overloaded, \
+        "Calls that did not receive a response, by reason: unreachable, timed_out, overloaded, \
          too_large, failed."
     Counter LATE_REPLIES = "roost_peer_late_replies_total", Count;
         "Responses dropped because the call's deadline had passed."
@@ -328,21 +335,21 @@ metrics! {
     Histogram SMS_DELAY = "roost_sms_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from a PIN request until the provider has accepted the SMS."
     Gauge IN_FLIGHT_SMS = "roost_sms_in_flight_messages", Count;
-        "SMS that this node is sending to the provider, bounded by 32."
+        "SMS messages that this node is currently sending to the provider, bounded by 32."
 
     // Service account webhooks.
     Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
         "Calls to service account webhooks, by result: done, retried (will be retried)."
     Counter REJECTED_REPLIES = "roost_webhook_rejected_replies_total", Count;
-        "Webhook replies that were not sent because they were malformed, replied to another \
+        "Webhook replies that were not sent because they were malformed, were a reply to another \
          reply, or were rejected."
     Gauge OPEN_WEBHOOK_CALLS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhook calls in flight on this node, by attempt: first, repeated. Each is bounded by 32."
 
     // Push notifications.
     Counter PUSH_NOTIFICATIONS = "roost_push_notifications_total", Count, by "result";
-        "Push notifications, by result: sent, retried (will be retried), invalid_token (the \
-         device receives no further notifications)."
+        "Push notifications, by result: sent, retried (will be retried), invalid_token \
+         (notifications to the device are stopped)."
     Histogram PUSH_DELAY = "roost_push_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from scheduling a push notification until the push service has accepted it."
     Gauge IN_FLIGHT_PUSH_NOTIFICATIONS = "roost_push_in_flight_notifications", Count, by "service";
@@ -354,25 +361,26 @@ metrics! {
     Gauge CANARY_WAIT = "roost_canary_oldest_wait_seconds", Seconds, by "shard";
         "Age of the oldest canary message that has not arrived; 0 if there is none."
     Counter CANARY_LOST = "roost_canary_lost_messages_total", Count;
-        "Accepted canary messages that did not arrive before a later one. If nonzero, Roost has \
-         lost a message."
+        "Accepted canary messages that did not arrive even though a later one did. If nonzero, \
+         Roost has lost a message."
 
     // Node-wide metrics.
     Gauge CERTIFICATE_EXPIRY = "roost_node_certificate_expiry_timestamp_seconds", Seconds;
         "Expiry time of the TLS certificate for client connections, in seconds since the Unix \
-         epoch. Absent if the node has none."
+         epoch. Absent if the node does not have a certificate."
     Gauge BACKUP_AGE = "roost_node_backup_age_seconds", Seconds;
-        "Age of the cluster's latest complete backup. Absent until there is one."
+        "Age of the cluster's latest complete backup. Absent until the first backup completes."
     Gauge CLOCK_OFFSET = "roost_node_clock_offset_seconds", Seconds;
-        "Offset of this node's wall clock from the majority's; positive if it is ahead."
+        "Offset of this node's wall clock from the clocks of the majority of nodes; positive if \
+         this node is ahead."
     Gauge CONNECTIONS = "roost_node_open_connections", Count, by "port";
         "Open connections to this node, by port, bounded by roost_node_connections_limit."
     Gauge CONNECTIONS_LIMIT = "roost_node_connections_limit", Count, by "port";
         "Maximum number of connections per port, derived from the process's open file limit and \
          session.sessions_max."
     Counter CLOSED_CONNECTIONS = "roost_node_closed_connections_total", Count, by "reason";
-        "Connections closed by the node, by reason: silent (no valid request in time), \
-         crowded_out (unauthenticated, evicted to free capacity), rejected (at capacity)."
+        "Connections closed by the node, by reason: idle_timeout (no valid request in time), \
+         evicted (unauthenticated, closed to free capacity), rejected (at capacity)."
     Gauge PENDING_LOG_LINES = "roost_node_pending_log_lines", Count;
         "Log lines waiting to be written to standard error, bounded by 8192."
     Counter DROPPED_LOG_LINES = "roost_node_dropped_log_lines_total", Count;

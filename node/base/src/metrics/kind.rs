@@ -23,7 +23,7 @@ pub struct Definition {
 /// A label value. The implementing types keep the cardinality bounded.
 pub trait Label: sealed::Sealed {
     /// Returns the value as a string.
-    fn text(self) -> ::metrics::SharedString;
+    fn to_label_value(self) -> ::metrics::SharedString;
 }
 
 mod sealed {
@@ -33,13 +33,13 @@ mod sealed {
 }
 
 impl Label for ShardId {
-    fn text(self) -> ::metrics::SharedString {
+    fn to_label_value(self) -> ::metrics::SharedString {
         self.to_string().into()
     }
 }
 
 impl Label for &'static str {
-    fn text(self) -> ::metrics::SharedString {
+    fn to_label_value(self) -> ::metrics::SharedString {
         self.into()
     }
 }
@@ -57,25 +57,35 @@ macro_rules! kinds {
         $(#[$doc])*
         pub struct $kind {
             pub(super) definition: Definition,
-            kept: OnceLock<::metrics::$kind>,
+            cached_handle: OnceLock<::metrics::$kind>,
         }
 
         impl $kind {
             pub(super) const fn new(definition: Definition) -> Self {
-                Self { definition, kept: OnceLock::new() }
+                Self { definition, cached_handle: OnceLock::new() }
             }
 
             /// Returns the series of an unlabeled metric.
             pub fn handle(&self) -> ::metrics::$kind {
-                let register =
-                    || with_recorder(|recorder| recorder.$register(&self.definition.key(None), &METADATA));
-                if IS_INSTALLED.load(Ordering::Acquire) { self.kept.get_or_init(register).clone() } else { register() }
+                let register = || {
+                    with_recorder(|recorder| {
+                        recorder.$register(&self.definition.key(None), &METADATA)
+                    })
+                };
+                if IS_INSTALLED.load(Ordering::Acquire) {
+                    self.cached_handle.get_or_init(register).clone()
+                } else {
+                    register()
+                }
             }
 
             /// Returns the series for a label value.
             pub fn of(&self, label: impl Label) -> ::metrics::$kind {
                 with_recorder(|recorder| {
-                    recorder.$register(&self.definition.key(Some(label.text())), &METADATA)
+                    recorder.$register(
+                        &self.definition.key(Some(label.to_label_value())),
+                        &METADATA,
+                    )
                 })
             }
 

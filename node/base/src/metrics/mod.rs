@@ -74,8 +74,8 @@ impl Exposition {
         }
     }
 
-    /// Limits the memory used by histograms. Call it every [`UPKEEP_INTERVAL`], even if `/metrics`
-    /// is never scraped.
+    /// Drains histogram samples to limit their memory use. Call it every [`UPKEEP_INTERVAL`], even
+    /// if `/metrics` is never scraped.
     pub fn upkeep(&self) {
         self.metrics.run_upkeep();
     }
@@ -102,8 +102,8 @@ pub fn install() -> Result<Exposition, BuildError> {
 pub fn export_limits(config: &Config) {
     macro_rules! set {
         ($($section:ident: $($setting:ident)*;)*) => { $($(
-            let bound = concat!(stringify!($section), ".", stringify!($setting));
-            CONFIG_LIMIT.of(bound).set(config.$section.$setting as f64);
+            let setting_name = concat!(stringify!($section), ".", stringify!($setting));
+            CONFIG_LIMIT.of(setting_name).set(config.$section.$setting as f64);
         )*)* };
     }
     set! {
@@ -129,8 +129,8 @@ fn describe(recorder: &dyn Recorder) {
         match *kind {
             "Counter" => {
                 recorder.describe_counter(name, Some(metric.unit), help);
-                // Register the counter at 0: Prometheus sees no increase in a counter that first
-                // appears as 1.
+                // Register the counter at 0, because Prometheus does not detect an increase in a
+                // counter that first appears as 1.
                 if metric.label.is_none() {
                     let counter = recorder.register_counter(&metric.key(None), &METADATA);
                     counter.increment(0);

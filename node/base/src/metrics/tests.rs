@@ -125,7 +125,9 @@ fn units_match_name_suffixes() {
 /// A recorded value is rendered with its description, and histograms have buckets.
 #[test]
 fn renders_recorded_values() {
-    let recorder = builder().expect("buckets are valid").build_recorder();
+    let recorder = builder()
+        .expect("the buckets should be valid")
+        .build_recorder();
     ::metrics::with_local_recorder(&recorder, || {
         describe(&recorder);
         ACCEPT_LATENCY.handle().record(0.003);
@@ -146,7 +148,7 @@ fn renders_recorded_values() {
         "roost_config_limit{setting=\"session.sessions_max\"} 100000",
         "roost_canary_lost_messages_total 0",
     ] {
-        assert!(text.contains(line), "{line} is not in:\n{text}");
+        assert!(text.contains(line), "{line} is missing from:\n{text}");
     }
     assert!(
         text.contains("# HELP roost_shard_queue_entries Entries in all queues"),

@@ -17,7 +17,7 @@ use roost_server::backup;
 use roost_server::backup::{Backup, Key, Plan, Repository, Retention, Scope};
 use serde_json::{Value, json};
 
-use self::output::{Output, format_throughput, summary};
+use self::output::{Output, format_summary, format_throughput};
 pub(crate) use self::restore::{Args as RestoreArgs, run as restore};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
@@ -26,7 +26,7 @@ use crate::exit_code::{Exit, Failure};
 const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 
 /// A cluster whose latest backup is more recent than this may still be running.
-const STOPPED_AFTER: Duration = Duration::from_secs(2 * 86_400);
+const RECENT_BACKUP_AGE: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -48,7 +48,7 @@ enum Action {
     /// List the backups in a repository with their clusters, oldest first.
     List(RepositoryArgs),
     /// Read each cluster's latest backup in full and report corrupt or missing data.
-    Verify(Selection),
+    Verify(SelectionArgs),
     /// Delete expired backups, leftovers from failed runs, and unreferenced files.
     Prune(PruneArgs),
 }
@@ -69,7 +69,7 @@ struct RepositoryArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct Selection {
+struct SelectionArgs {
     #[command(flatten)]
     repository: RepositoryArgs,
     /// Backup name or number, as shown by `roost backup list` [default: the latest].
@@ -103,7 +103,8 @@ struct PruneArgs {
     repository: RepositoryArgs,
     #[command(flatten)]
     retention: RetentionArgs,
-    /// Apply the --keep options only to this cluster [default: to each cluster separately].
+    /// Apply the --keep options only to this cluster [default: apply them to each cluster
+    /// separately].
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
     /// Delete all backups of this cluster, including the latest. Another cluster must have a newer,
@@ -136,7 +137,8 @@ impl RepositoryArgs {
     fn key(&self) -> Result<Key, Failure> {
         let file = self.key_file.display();
         let text = fs::read_to_string(&self.key_file);
-        let text = text.map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?;
+        let text =
+            text.map_err(|error| Failure::usage(format!("failed to read {file}: {error}")))?;
         let invalid_key = || {
             Failure::usage(format!(
                 "{file} does not contain a valid key; generate one with `roost token`"
@@ -195,7 +197,7 @@ async fn write(
             backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
         let (name, manifest) = (&completed_backup.name, &completed_backup.manifest);
         let bytes = manifest.shard_bytes.iter().sum::<u64>() + completed_backup.new_file_bytes;
-        output.print_line(format!("backup {name}: {}", summary(manifest)))?;
+        output.print_line(format!("backup {name}: {}", format_summary(manifest)))?;
         output.print_line(format!(
             "copied and verified {}",
             format_throughput(bytes, started_at)
@@ -217,8 +219,8 @@ async fn write(
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::new(
             Exit::Unavailable,
-            "the backup is missing files that the cluster cannot read; the next backup will \
-             retry them",
+            "the backup is incomplete because the cluster could not read some files; the next \
+             backup will retry them",
         )),
         Err(error) => Err(to_failure(error)),
     };
@@ -253,15 +255,16 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     output.finish(Ok(()))
 }
 
-/// Fails if the cluster may still be running. This guards against mistaking a cluster from a
-/// restore drill for the production cluster's successor.
+/// Fails if the cluster may still be running. This guards against deleting the production cluster's
+/// backups because a cluster from a restore drill was mistaken for its successor.
 async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
     let now = Duration::from_millis(system_wall_clock()());
     for newest in repository.select(None, Some(cluster)).await? {
         anyhow::ensure!(
-            Duration::from_secs(newest.time_s) + STOPPED_AFTER < now,
-            "nothing was deleted: that cluster wrote backup {newest} and may still be running. \
-             Compare its id with `roost status`; if it is permanently stopped, add --force"
+            Duration::from_secs(newest.time_s) + RECENT_BACKUP_AGE < now,
+            "nothing was deleted: that cluster recently wrote backup {newest} and may still be \
+             running. Check its id against `roost status`; if it has been shut down permanently, \
+             add --force"
         );
     }
     Ok(())
@@ -272,7 +275,10 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
     let (mut backups, mut result) = (Vec::new(), Ok(()));
     for name in repository.list_backups().await.map_err(to_failure)? {
         let (text, value) = match repository.read_manifest(&name).await {
-            Ok(manifest) => (summary(&manifest), output::backup_json(&name, &manifest)),
+            Ok(manifest) => (
+                format_summary(&manifest),
+                output::backup_json(&name, &manifest),
+            ),
             Err(error) => {
                 result = Err(Failure::new(Exit::Rejected, "some backups cannot be read"));
                 let error = format!("{error:#}");
@@ -293,7 +299,7 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
     output.finish(result)
 }
 
-async fn verify(args: &Selection) -> Result<Exit, Failure> {
+async fn verify(args: &SelectionArgs) -> Result<Exit, Failure> {
     let (repository, mut output) = (
         args.repository.open().await?,
         Output::new(args.repository.json),
@@ -309,7 +315,7 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
                 if problems.snapshots.is_empty() && problems.files.is_empty() {
                     output.print_line(format!(
                         "backup {name} is intact: {}",
-                        summary(&backup.manifest)
+                        format_summary(&backup.manifest)
                     ))?;
                 }
                 (problems.snapshots, problems.files)
@@ -347,14 +353,14 @@ async fn with_progress<T>(repository: &Repository, work: impl Future<Output = T>
     let interval = PROGRESS_INTERVALS[usize::from(!stderr().is_terminal())];
     let progress = Arc::clone(&repository.progress);
     // Report from a separate task, because a restore blocks its thread while writing.
-    let report = tokio::spawn(async move {
+    let reporter = tokio::spawn(async move {
         loop {
             tokio::time::sleep(interval).await;
             eprintln!("{progress}");
         }
     });
     let result = work.await;
-    report.abort();
+    reporter.abort();
     result
 }
 

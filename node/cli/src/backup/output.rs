@@ -8,11 +8,11 @@ use roost_server::backup::{Name, Plan, Verdict};
 use serde_json::{Map, Value, json};
 
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::format_time;
+use crate::message_output::{format_count, format_time};
 
 /// Prints lines immediately, or collects the fields of the JSON object.
 pub(super) struct Output {
-    /// `None` without `--json`.
+    /// Fields of the JSON object, or `None` without `--json`.
     object: Option<Map<String, Value>>,
 }
 
@@ -36,7 +36,8 @@ impl Output {
         }
     }
 
-    /// Reports a prune. Unless `list_kept` is set, prints only deleted and corrupt backups.
+    /// Reports the result of a prune. Unless `list_kept` is set, prints only deleted and corrupt
+    /// backups.
     pub(super) fn report_prune(
         &mut self,
         plan: &Plan,
@@ -53,7 +54,7 @@ impl Output {
             let (action, line) = match verdict {
                 Verdict::Keep => ("keep", format!("{keep} {name}")),
                 Verdict::KeepCorrupt => {
-                    ("keep-damaged", format!("{keep} {name}, which is CORRUPT"))
+                    ("keep-corrupt", format!("{keep} {name}, which is CORRUPT"))
                 }
                 Verdict::Delete => ("delete", format!("{delete} {name}")),
                 Verdict::DeleteIncomplete => (
@@ -69,11 +70,16 @@ impl Output {
         if list_kept || plan.bytes > 0 {
             let size = megabytes(plan.bytes);
             self.print_line(format!(
-                "{delete} {size:.1} MB in total, including {} unreferenced files",
-                plan.files
+                "{delete} {size:.1} MB in total, including {}",
+                format_count(plan.file_count as u64, "unreferenced file")
             ))?;
         }
-        let report = json!({"dry_run": is_dry_run, "backups": backups, "files": plan.files, "bytes": plan.bytes});
+        let report = json!({
+            "dry_run": is_dry_run,
+            "backups": backups,
+            "files": plan.file_count,
+            "bytes": plan.bytes,
+        });
         self.set("prune", report);
         Ok(())
     }
@@ -104,17 +110,21 @@ pub(super) fn backup_json(name: &Name, manifest: &BackupManifest) -> Value {
     })
 }
 
-pub(super) fn summary(manifest: &BackupManifest) -> String {
+pub(super) fn format_summary(manifest: &BackupManifest) -> String {
     let text = format!(
-        "cluster {}, {} shards ({:.1} MB), {} files ({:.1} MB)",
+        "cluster {}, {} ({:.1} MB), {} ({:.1} MB)",
         manifest.cluster_id,
-        manifest.shard_bytes.len(),
+        format_count(manifest.shard_bytes.len() as u64, "shard"),
         megabytes(manifest.shard_bytes.iter().sum()),
-        file_sizes(manifest, FileCopy::Stored).count(),
+        format_count(
+            file_sizes(manifest, FileCopy::Stored).count() as u64,
+            "file"
+        ),
         megabytes(file_sizes(manifest, FileCopy::Stored).sum()),
     );
     match file_sizes(manifest, FileCopy::Missing).count() {
         0 => text,
+        1 => format!("{text}, 1 file is MISSING"),
         missing => format!("{text}, {missing} files are MISSING"),
     }
 }

@@ -11,22 +11,23 @@ use roost_server::backup::{Backup, Name, Repository};
 use roost_server::node;
 use serde_json::{Value, json};
 
-use super::output::{self, Output, format_throughput, summary};
-use super::{Selection, to_failure, with_progress};
+use super::output::{self, Output, format_summary, format_throughput};
+use super::{SelectionArgs, to_failure, with_progress};
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::format_time;
+use crate::message_output::{format_count, format_time};
 use crate::node::Settings;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    selection: Selection,
+    selection: SelectionArgs,
     /// Reapply the account changes in this file that the backup does not include. Pass each node's
     /// admin.log, or files with lines such as
     /// {"command":"remove-device","account":"+49...","name":"phone"}. May be repeated.
     #[arg(long, value_name = "FILE")]
     replay: Vec<PathBuf>,
-    /// Restore everything else even if user files in the backup are corrupt or missing.
+    /// Continue even if user files in the backup are corrupt or missing, and restore everything
+    /// else.
     #[arg(long)]
     without_lost_files: bool,
     #[command(flatten)]
@@ -54,14 +55,19 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
 
     let (name, manifest) = (&backup.name, &backup.manifest);
     let mut output = Output::new(args.selection.repository.json);
-    output.print_line(format!("restored backup {name}: {}", summary(manifest)))?;
+    output.print_line(format!(
+        "restored backup {name}: {}",
+        format_summary(manifest)
+    ))?;
     output.print_line(format!(
         "verified and wrote {}",
         format_throughput(backup.bytes(), started_at)
     ))?;
     output.print_line(format!(
-        "new cluster {}: {} accounts, {} queued messages",
-        restore_summary.cluster_id, restore_summary.accounts, restore_summary.entries
+        "new cluster {}: {}, {}",
+        restore_summary.cluster_id,
+        format_count(restore_summary.accounts, "account"),
+        format_count(restore_summary.entries, "queued message")
     ))?;
     for line in replay_report(replay.entries()) {
         output.print_line(line)?;
@@ -69,14 +75,14 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let replay_hint = if args.replay.is_empty() {
         "; see --replay"
     } else {
-        ", unless replayed"
+        ", except those that were replayed"
     };
     output.print_line(format!(
         "All changes since {} have been rolled back{replay_hint}: removed devices, erased \
-         accounts and revoked tokens are back, and later blocks and accounts are gone.\nNext: \
-         make sure that no node of the old cluster is running. Start this node with the same \
-         settings, then start the others with empty data directories. The new admin token is in \
-         {}.",
+         accounts and revoked tokens are active again, and accounts and blocks added since then \
+         are lost.\nNext: make sure that all nodes of the old cluster are stopped. Start this \
+         node with the same settings, then start the other nodes with empty data directories. The \
+         new admin token is in {}.",
         format_time(manifest.time_ms),
         config.data_dir.display(),
     ))?;
@@ -104,7 +110,10 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
 
 /// Selects the backup to restore. Never chooses between clusters automatically, because the latest
 /// backup may come from a restore drill.
-async fn select_backup(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
+async fn select_backup(
+    repository: &Repository,
+    selection: &SelectionArgs,
+) -> Result<Name, Failure> {
     let names = repository
         .select(selection.backup.as_deref(), selection.cluster.as_deref())
         .await;
@@ -121,7 +130,8 @@ async fn select_backup(repository: &Repository, selection: &Selection) -> Result
     }
 }
 
-/// Reports on every replayed line: individually if it needs attention, otherwise in line ranges.
+/// Builds the replay report. Lines that need attention are listed individually, and the rest are
+/// grouped into ranges by outcome.
 fn replay_report(entries: &[Entry]) -> Vec<String> {
     let mut ranges: BTreeMap<(&str, Verdict), Vec<(usize, usize)>> = BTreeMap::new();
     let mut attention_lines = Vec::new();

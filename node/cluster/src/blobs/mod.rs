@@ -1,9 +1,9 @@
-//! Storage for the contents of user files, at `media/SHARD/ID` in the data directory and separate
-//! from the message store.
+//! Storage for the contents of user files, at `media/SHARD/APP_USER_ID` in the data directory and
+//! separate from the message store.
 //!
-//! An upload is written to `ID.part`. Once it is complete, its block checksums and size are
-//! appended and it is renamed to `ID`. A copy with a checksum mismatch is never served: it is
-//! renamed to `ID.bad` and kept until it is replaced.
+//! An upload is written to `APP_USER_ID.part`. Once it is complete, its block checksums and size
+//! are appended and it is renamed to `APP_USER_ID`. A copy with a checksum mismatch is never
+//! served: it is renamed to `APP_USER_ID.bad` and kept until it is replaced.
 
 mod requests;
 
@@ -20,12 +20,12 @@ pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
 use roost_base::ids::ShardId;
 
-/// Size of the blocks in which files are read and checksummed.
+/// Block size for reading and checksumming files.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
-/// Number of bytes between syncs of an upload. Only one upload syncs at a time, because syncs of
-/// the message store have to wait until the disk has written the upload's data.
-const SYNC_BYTES: u64 = 1 << 20;
+/// Number of bytes between syncs of an upload. Only one upload is synced at a time, because syncs
+/// of the message store have to wait until the disk has written the upload's data.
+const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// Number of hex digits in an id.
 const ID_DIGITS: usize = 32;
@@ -58,7 +58,7 @@ impl std::fmt::Display for BlobId {
 /// The state of a file on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlobStat {
-    /// Number of content bytes stored, counted from the start.
+    /// Number of contiguous bytes stored, counted from the start of the content.
     pub bytes: u64,
     /// Whether the whole file is on disk.
     pub is_complete: bool,
@@ -109,7 +109,7 @@ impl Blobs {
     }
 
     /// Claims exclusive write access to a file. This is needed because a canceled call keeps
-    /// running in its thread, and the next call must not interfere with it.
+    /// running on its thread, and the next call must not interfere with it.
     fn claim(&self, shard: ShardId, id: BlobId) -> io::Result<Claim<'_>> {
         if self.claimed_files.lock().insert((shard, id)) {
             Ok(Claim(self, (shard, id)))
@@ -123,8 +123,8 @@ impl Blobs {
         directory.join(format!("{id}{suffix}"))
     }
 
-    /// Truncates partial uploads to their last sync, because later data may have been lost when the
-    /// process stopped. Call this once, before the first write.
+    /// Truncates partial uploads to their last synced offset, because data written after it may
+    /// have been lost when the process stopped. Call this once, before the first write.
     ///
     /// # Errors
     /// Fails if a file cannot be read or truncated.
@@ -136,7 +136,7 @@ impl Blobs {
             {
                 Ok(part) => {
                     let bytes = part.metadata()?.len();
-                    part.set_len(bytes - bytes % SYNC_BYTES)?;
+                    part.set_len(bytes - bytes % SYNC_INTERVAL_BYTES)?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -172,8 +172,8 @@ impl Blobs {
         })
     }
 
-    /// Writes bytes at `offset`. Returns the number of bytes stored afterward, which is less than
-    /// `offset` if earlier bytes are missing.
+    /// Writes bytes at `offset`. Returns the total number of bytes stored after the write, which is
+    /// less than `offset` if earlier bytes are missing.
     ///
     /// # Errors
     /// Fails if the disk is full or faulty.
@@ -196,7 +196,7 @@ impl Blobs {
             .open(path)?;
         part.write_all_at(bytes, offset)?;
         let end = offset + bytes.len() as u64;
-        if end / SYNC_BYTES > offset / SYNC_BYTES {
+        if end / SYNC_INTERVAL_BYTES > offset / SYNC_INTERVAL_BYTES {
             let _guard = self.sync_lock.lock();
             part.sync_data()?;
         }
@@ -242,8 +242,8 @@ impl Blobs {
 
     fn digest(&self, shard: ShardId, id: BlobId) -> io::Result<Vec<u8>> {
         let mut digest = Context::new(&SHA256);
-        for number in 0.. {
-            let block = self.read(shard, id, number)?;
+        for block_index in 0.. {
+            let block = self.read(shard, id, block_index)?;
             if block.is_empty() {
                 break;
             }
@@ -257,17 +257,17 @@ impl Blobs {
     /// # Errors
     /// `NotFound` if the file is incomplete, or `InvalidData` if it is corrupt. Also fails on a
     /// disk error.
-    pub fn read(&self, shard: ShardId, id: BlobId, number: u64) -> io::Result<Vec<u8>> {
+    pub fn read(&self, shard: ShardId, id: BlobId, block_index: u64) -> io::Result<Vec<u8>> {
         let path = self.path(shard, id, "");
         let file = File::open(&path)?;
         let size = content_bytes(&file)?;
-        let start = number.saturating_mul(BLOCK_BYTES as u64);
+        let start = block_index.saturating_mul(BLOCK_BYTES as u64);
         if start >= size {
             return Ok(Vec::new());
         }
         let (mut block, mut checksum) = (vec![0; block_bytes(size, start)], [0; 4]);
         file.read_exact_at(&mut block, start)?;
-        file.read_exact_at(&mut checksum, size + 4 * number)?;
+        file.read_exact_at(&mut checksum, size + 4 * block_index)?;
         if crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
             fs::rename(&path, self.path(shard, id, ".bad"))?;
             return Err(io::Error::new(
@@ -363,7 +363,7 @@ fn block_bytes(size: u64, start: u64) -> usize {
 }
 
 fn incomplete_error() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "bytes are missing")
+    io::Error::new(io::ErrorKind::InvalidData, "the file is incomplete")
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -404,7 +404,10 @@ mod tests {
         assert_eq!(blobs.write(SHARD, id, 5, b"gap").unwrap(), 0);
         assert_eq!(blobs.write(SHARD, id, 0, &content[..100]).unwrap(), 100);
         let size = content.len() as u64;
-        assert!(blobs.seal(SHARD, id, size).is_err(), "bytes are missing");
+        assert!(
+            blobs.seal(SHARD, id, size).is_err(),
+            "the file is incomplete"
+        );
         // Retry a write, as after a lost response.
         assert_eq!(blobs.write(SHARD, id, 50, &content[50..]).unwrap(), size);
         let digest = ring::digest::digest(&SHA256, &content);
@@ -445,10 +448,10 @@ mod tests {
     fn partial_upload_resumes_from_last_sync() {
         let (_directory, blobs) = blobs();
         let id = BlobId::generate();
-        let bytes = SYNC_BYTES as usize + 9;
+        let bytes = SYNC_INTERVAL_BYTES as usize + 9;
         blobs.write(SHARD, id, 0, &content(bytes)).unwrap();
         blobs.recover().unwrap();
-        assert_eq!(blobs.stat(SHARD, id).unwrap().bytes, SYNC_BYTES);
+        assert_eq!(blobs.stat(SHARD, id).unwrap().bytes, SYNC_INTERVAL_BYTES);
     }
 
     #[test]

@@ -15,8 +15,8 @@ use super::{BlobId, Blobs};
 const CONCURRENT_WRITES_MAX: usize = 64;
 static WRITE_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
 
-/// Handles a request for one file. The response is empty if this node does not have the file,
-/// because another node may have it.
+/// Handles a request for one file. If this node does not have the file, returns an empty response
+/// instead of an error, because another node may have it.
 ///
 /// # Errors
 /// Fails on I/O errors and on corrupt or malformed requests.
@@ -42,12 +42,15 @@ pub async fn handle_request(
 }
 
 fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
-    let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
-    let id = BlobId::parse(&request.id).ok_or_else(|| invalid("invalid file id"))?;
+    let invalid_input = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
+    let id = BlobId::parse(&request.id).ok_or_else(|| invalid_input("invalid file id"))?;
     let shard = ShardId(request.shard);
-    match request.step.ok_or_else(|| invalid("unknown step"))? {
+    match request
+        .step
+        .ok_or_else(|| invalid_input("unknown file operation"))?
+    {
         Step::Write(write) if crc32c::crc32c(&write.bytes) != write.checksum => {
-            Err(invalid("data was corrupted in transit"))
+            Err(invalid_input("data was corrupted in transit"))
         }
         Step::Write(write) => Ok(MediaResponse {
             stored: blobs.write(shard, id, write.offset, &write.bytes)?,
@@ -59,9 +62,9 @@ fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResp
             digest: blobs.seal(shard, id, size)?.into(),
             ..MediaResponse::default()
         }),
-        Step::Read(number) => Ok(MediaResponse {
+        Step::Read(block_index) => Ok(MediaResponse {
             is_complete: true,
-            block: blobs.read(shard, id, number)?.into(),
+            block: blobs.read(shard, id, block_index)?.into(),
             ..MediaResponse::default()
         }),
         Step::Delete(_) => {

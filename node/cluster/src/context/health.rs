@@ -17,11 +17,11 @@ pub struct Health {
     last_progress: Mutex<Option<Instant>>,
     phase: Mutex<Phase>,
     /// Notified when the phase changes.
-    changed: Notify,
+    phase_changed: Notify,
     /// Warnings by subject. The component that monitors a subject sets and clears its warning.
     warnings_by_subject: Mutex<BTreeMap<&'static str, String>>,
     /// Progress of the rebuild, if one is in progress.
-    rebuild: Mutex<Option<String>>,
+    rebuild_progress: Mutex<Option<String>>,
 }
 
 enum Phase {
@@ -56,8 +56,8 @@ impl Health {
     }
 
     /// Sets whether free disk space is below the reserve. Returns true if the value changed.
-    pub fn set_disk_low(&self, low: bool) -> bool {
-        low != self.disk_low.swap(low, Ordering::Relaxed)
+    pub fn set_disk_low(&self, is_low: bool) -> bool {
+        is_low != self.disk_low.swap(is_low, Ordering::Relaxed)
     }
 
     /// Whether the disk has too little space for user files. Files must leave some space free for
@@ -68,8 +68,8 @@ impl Health {
     }
 
     /// Sets whether the disk has too little space for user files.
-    pub fn set_file_space_low(&self, low: bool) {
-        self.file_space_low.store(low, Ordering::Relaxed);
+    pub fn set_file_space_low(&self, is_low: bool) {
+        self.file_space_low.store(is_low, Ordering::Relaxed);
     }
 
     /// Returns the number of client sessions on this node, as of about a second ago.
@@ -92,10 +92,10 @@ impl Health {
         }
     }
 
-    /// Sets the progress of a rebuild. The node is not ready until its replicas are replaced, so
-    /// that no other node is stopped in the meantime.
+    /// Sets the progress of a rebuild. The node reports that it is not ready until its replicas
+    /// have been replaced, so that other nodes are not stopped in the meantime.
     pub fn set_rebuild_progress(&self, progress: Option<String>) {
-        *self.rebuild.lock() = progress;
+        *self.rebuild_progress.lock() = progress;
     }
 
     /// Records why the node has not joined its cluster yet.
@@ -103,7 +103,8 @@ impl Health {
         self.set_phase(Phase::Waiting(reason));
     }
 
-    /// Records that the node has joined its cluster. It is ready as soon as its replicas are.
+    /// Records that the node has joined its cluster. The node becomes ready as soon as its replicas
+    /// are ready.
     pub fn set_joined(&self) {
         self.set_phase(Phase::Joined);
     }
@@ -115,12 +116,12 @@ impl Health {
 
     fn set_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
-        self.changed.notify_one();
+        self.phase_changed.notify_one();
     }
 
     /// Waits for the phase to change. Supports only one waiter.
-    pub async fn changed(&self) {
-        self.changed.notified().await;
+    pub async fn phase_changed(&self) {
+        self.phase_changed.notified().await;
     }
 
     /// Whether the node is stopping.
@@ -138,17 +139,24 @@ impl Health {
         match &*self.phase.lock() {
             Phase::Waiting(reason) => Err(reason.clone()),
             Phase::Stopping => Err("the node is stopping".to_owned()),
-            Phase::Joined => self.rebuild.lock().clone().map_or(Ok(()), Err),
+            Phase::Joined => self.rebuild_progress.lock().clone().map_or(Ok(()), Err),
         }
     }
 
     /// Returns warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let disk = "free disk space or inodes are below the reserve; new messages are rejected";
-        let disk = self.disk_low().then(|| disk.to_owned());
-        let (by_subject, rebuild) = (self.warnings_by_subject.lock(), self.rebuild.lock());
-        let warnings = disk.iter().chain(by_subject.values()).chain(&*rebuild);
+        let disk_warning =
+            "free disk space or inodes are below the reserve; new messages are rejected";
+        let disk_warning = self.disk_low().then(|| disk_warning.to_owned());
+        let (by_subject, rebuild) = (
+            self.warnings_by_subject.lock(),
+            self.rebuild_progress.lock(),
+        );
+        let warnings = disk_warning
+            .iter()
+            .chain(by_subject.values())
+            .chain(&*rebuild);
         warnings.cloned().collect()
     }
 }

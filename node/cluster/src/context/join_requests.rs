@@ -8,7 +8,7 @@ use roost_base::ids::NodeId;
 use roost_proto::storage::NodeRecord;
 use tokio::time::Instant;
 
-/// Maximum number of pending join requests on a node. Further nodes must retry later.
+/// Maximum number of pending join requests on a node. Additional nodes must retry later.
 const JOIN_REQUESTS_MAX: usize = 64;
 /// Time after which a join request expires unless it is repeated.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ impl JoinRequests {
         let mut pending = self.0.lock();
         pending.retain(|_, join| join.is_active());
         if pending.len() >= JOIN_REQUESTS_MAX && !pending.contains_key(&node) {
-            return "too many nodes are joining; waiting for a free slot".to_owned();
+            return "too many nodes are joining at once; waiting to retry".to_owned();
         }
         let join = pending.entry(node).or_insert_with(|| PendingJoin {
             record: NodeRecord::default(),
@@ -62,7 +62,7 @@ impl JoinRequests {
     }
 
     /// Waits until a node repeats its request. Returns `false` if the request is no longer pending,
-    /// in which case the host may be running with its old disk again.
+    /// in which case the node's host may have restarted with its old disk.
     pub async fn wait_for_retry(&self, node: NodeId) -> bool {
         let started_at = Instant::now();
         loop {
@@ -103,8 +103,8 @@ mod tests {
         NodeId::from_random([seed; 16])
     }
 
-    /// Regression test: a node's old disk was back online, but was marked as lost because of a join
-    /// request from an empty node that had stopped a second earlier.
+    /// Regression test: a node's old disk had come back online, but it was marked as lost because
+    /// of a join request from an empty node that had stopped a second earlier.
     #[tokio::test(start_paused = true)]
     async fn earlier_request_does_not_prove_node_is_running() {
         let requests = JoinRequests::default();
@@ -132,9 +132,12 @@ mod tests {
         for seed in 0..JOIN_REQUESTS_MAX as u8 {
             submit(seed);
         }
-        assert!(submit(200).contains("a free slot"));
+        assert!(submit(200).contains("waiting to retry"));
         tokio::time::advance(JOIN_REQUEST_TTL).await;
-        assert!(requests.pending().is_empty(), "the requests have expired");
+        assert!(
+            requests.pending().is_empty(),
+            "the requests should have expired"
+        );
         assert!(submit(200).contains("to admit this node"));
         assert_eq!(requests.pending().len(), 1);
     }

@@ -2,8 +2,8 @@
 //! shard placement.
 //!
 //! A [`NodeContext`] is built once, when the node opens its store, and passed around as a single
-//! `Arc`. It holds no references to the components that use it. It excludes the peer connections,
-//! because they need the cluster id, which a new node learns only later.
+//! `Arc`. It does not hold references to the components that use it. The peer connections are not
+//! part of it, because they need the cluster id, which a new node does not have yet at that point.
 
 mod health;
 mod join_requests;
@@ -30,8 +30,8 @@ use crate::blobs::Blobs;
 use crate::peer::SyncCounts;
 use crate::syncer::Syncer;
 
-/// Returns this node's wall-clock time in milliseconds since the Unix epoch. Tests inject a clock
-/// that they control.
+/// A function that returns this node's wall-clock time in milliseconds since the Unix epoch. Tests
+/// inject a clock that they control.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// Returns the operating system's wall clock.
@@ -46,8 +46,8 @@ pub fn system_wall_clock() -> WallClock {
     })
 }
 
-/// Time for which a node retries a client request before returning the retryable `UNAVAILABLE`. It
-/// is long enough for several elections.
+/// Maximum time that a node spends retrying a client request before it returns the retryable
+/// `UNAVAILABLE`. Long enough for several elections.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared by all components of a node.
@@ -60,7 +60,7 @@ pub struct NodeContext {
     pub config: Config,
     /// The current settings. Only those in
     /// [`RELOADABLE_SETTINGS`](roost_base::config::RELOADABLE_SETTINGS) can differ from `config`.
-    pub reloaded: watch::Sender<Arc<Config>>,
+    pub current_config: watch::Sender<Arc<Config>>,
     /// [`REQUEST_TIMEOUT`], or a shorter timeout in the simulation.
     pub request_timeout: Duration,
     /// The node's store.
@@ -99,12 +99,12 @@ impl NodeContext {
     /// Returns the current settings.
     #[must_use]
     pub fn settings(&self) -> Arc<Config> {
-        Arc::clone(&self.reloaded.borrow())
+        Arc::clone(&self.current_config.borrow())
     }
 
     /// Calls `apply` with the current settings, and again whenever they change.
     pub fn watch_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
-        let mut receiver = self.reloaded.subscribe();
+        let mut receiver = self.current_config.subscribe();
         self.spawn(async move {
             loop {
                 let config = Arc::clone(&receiver.borrow_and_update());
@@ -120,19 +120,19 @@ impl NodeContext {
     ///
     /// # Errors
     /// Returns a message for the operator if the level is not supported.
-    pub fn check_level(&self, active: u32) -> Result<(), String> {
+    pub fn check_feature_level(&self, active_level: u32) -> Result<(), String> {
         let (min, max) = (self.record.feature_level_min, self.record.feature_level);
-        versions::check_active_level(active, min, max)
+        versions::check_active_level(active_level, min, max)
     }
 
     /// Adopts a cluster state if it is newer than the current one, and caches it for the next
-    /// start. Returns the placement in `cluster`, or `None` if the state is invalid or too new for
-    /// this binary. A state that is too new also stops the node.
+    /// startup. Returns the placement in `cluster`, or `None` if the state is invalid or too new
+    /// for this binary. A state that is too new also stops the node.
     pub fn update_placement(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
-        // Do not cache this state, because decoding has dropped the fields that this binary does
-        // not know.
+        // Do not cache this state, because decoding has dropped the fields that are unknown to this
+        // binary.
         if cluster.active_level > self.record.feature_level
-            && let Err(reason) = self.check_level(cluster.active_level)
+            && let Err(reason) = self.check_feature_level(cluster.active_level)
         {
             tracing::error!(reason, "stopping the node");
             self.store_failed.cancel();
@@ -142,14 +142,14 @@ impl NodeContext {
         let placement =
             placement.inspect_err(|error| tracing::error!(%error, "invalid cluster placement"));
         let placement = Arc::new(placement.ok()?);
-        let is_replaced = self.placements.send_if_modified(|current| {
+        let was_updated = self.placements.send_if_modified(|current| {
             let is_newer = placement.epoch > current.epoch;
             if is_newer {
                 *current = Arc::clone(&placement);
             }
             is_newer
         });
-        if is_replaced {
+        if was_updated {
             let mut batch = Batch::default();
             batch.put_row(&Key::ClusterCache, cluster);
             // A failed write is harmless: without the cache, the node queries the cluster state
@@ -166,14 +166,16 @@ impl NodeContext {
     /// # Errors
     /// Returns a message for the operator that describes what is stuck.
     pub fn liveness(&self) -> Result<(), String> {
-        for (description, since) in [
+        for (description, started_at) in [
             (
                 "a sync has been outstanding",
                 self.syncer.outstanding_since(),
             ),
             ("all threads have been blocked", self.health.last_progress()),
         ] {
-            let elapsed = since.map(|since| since.elapsed()).unwrap_or_default();
+            let elapsed = started_at
+                .map(|started_at| started_at.elapsed())
+                .unwrap_or_default();
             if elapsed > SYNC_STUCK_TIMEOUT {
                 return Err(format!("{description} for {} s", elapsed.as_secs()));
             }
@@ -186,7 +188,7 @@ impl NodeContext {
     pub fn warnings(&self) -> Vec<String> {
         let plaintext_warning = self.config.plaintext_listener();
         let plaintext_warning = plaintext_warning.map(|address| {
-            format!("listen.client is {address}, without encryption (tls.certificate)")
+            format!("listen.client ({address}) is not encrypted; set tls.certificate")
         });
         let warnings = plaintext_warning.into_iter().chain(self.health.warnings());
         warnings

@@ -1,5 +1,5 @@
 //! The cluster's nodes and their shards, according to the last known state of the meta shard. Each
-//! new state replaces the whole value.
+//! update replaces the entire placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,14 +26,14 @@ pub struct Placement {
     pub admin_token: Option<AdminToken>,
     /// The secret used to compute PINs and keyed hashes.
     pub secret: ClusterSecret,
-    /// Whether starting new replica moves is paused.
+    /// Whether rebalancing is paused, so that new replica moves are not started.
     pub moves_paused: bool,
     /// Shards that were recovered from a single replica after losing their majority.
     pub recoveries: Vec<Recovery>,
-    /// The feature level whose formats the cluster uses.
+    /// The active feature level, which determines the formats that the cluster uses.
     pub active_level: u32,
-    /// Meta shard time since which all nodes have supported a higher feature level; 0 if any node
-    /// does not support one.
+    /// Time, on the meta shard's clock, since which all nodes have supported a higher feature level
+    /// than the active one. 0 if at least one node does not.
     pub upgraded_ms: u64,
     /// Time of the latest complete backup, in milliseconds since the Unix epoch; 0 if there is
     /// none.
@@ -53,10 +53,10 @@ impl Placement {
     /// Builds the placement from the meta shard's row.
     ///
     /// # Errors
-    /// [`InvalidId::Node`] if the row contains an invalid node id, which means that other software
-    /// wrote it.
+    /// [`InvalidId::Node`] if the row contains an invalid node id, which means that it was not
+    /// written by Roost.
     pub fn from_state(state: &ClusterState) -> Result<Self, InvalidId> {
-        let outdated = state.placement.iter().filter(|shard| shard.is_outdated);
+        let outdated_shards = state.placement.iter().filter(|shard| shard.is_outdated);
         let mut replicas = BTreeMap::new();
         for shard in &state.placement {
             let shard_replicas = shard
@@ -73,7 +73,7 @@ impl Placement {
             nodes.insert(id, record);
             node_states.insert(id, member.state());
         }
-        let retired = state.retired.iter().map(|id| NodeId::parse(id));
+        let retired_nodes = state.retired.iter().map(|id| NodeId::parse(id));
         Ok(Self {
             epoch: state.epoch,
             cluster_id: state.cluster_id.clone(),
@@ -89,10 +89,10 @@ impl Placement {
             backup_ms: state.backup_ms,
             restores: state.restores.clone(),
             replicas,
-            outdated_shards: outdated.map(|shard| ShardId(shard.shard)).collect(),
+            outdated_shards: outdated_shards.map(|shard| ShardId(shard.shard)).collect(),
             nodes,
             node_states,
-            retired_nodes: retired.collect::<Result<_, InvalidId>>()?,
+            retired_nodes: retired_nodes.collect::<Result<_, InvalidId>>()?,
             moves: state.moves.clone(),
         })
     }
@@ -121,8 +121,8 @@ impl Placement {
         self.node_states.get(&node).copied()
     }
 
-    /// Whether a node was removed from the cluster or its disk is considered lost. Such a node is
-    /// never readmitted.
+    /// Whether a node was removed from the cluster or its disk is considered lost. In either case,
+    /// the node is never readmitted.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
         self.retired_nodes.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
@@ -174,7 +174,7 @@ impl Placement {
     /// Whether a replica is the target of a move to another node. Until the move completes, the
     /// shard is fully replicated without it.
     #[must_use]
-    pub fn is_arriving(&self, shard: ShardId, replica: ReplicaId) -> bool {
+    pub fn is_incoming_replica(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.move_of(shard).is_some_and(|pending_move| {
             let mut placed_replicas = self.replicas(shard).iter();
             let on_same_node = placed_replicas.any(|(id, node)| {
@@ -210,10 +210,10 @@ mod tests {
             ..NodeRecord::default()
         }];
         let plan = placement::plan("test".to_owned(), nodes, 1, 1, bytes::Bytes::new());
-        let mut state = placement::initial_state(&plan.expect("a plan"));
+        let mut state = placement::initial_state(&plan.expect("the plan should be valid"));
         for is_outdated in [false, true] {
             state.placement[0].is_outdated = is_outdated;
-            let placement = Placement::from_state(&state).expect("a valid state");
+            let placement = Placement::from_state(&state).expect("the state should be valid");
             assert_eq!(placement.needs_replica(SHARD, ReplicaId(99)), is_outdated);
         }
     }

@@ -7,13 +7,13 @@ use roost_base::ids::{NodeId, ShardId};
 use roost_proto::storage::{JoinNode, NodeRecord, NodeState, SetNodeState, command, outcome};
 use roost_proto::v1;
 
-use super::loss_analysis::{Loss, analyze_loss};
-use super::{Controller, TICK};
+use super::disk_loss_impact::{Loss, analyze_loss};
+use super::{Controller, ROUND_INTERVAL};
 use crate::router::{Router, client_errors};
 
 impl Controller {
-    /// Submits the pending join requests to the meta shard. They run concurrently, because one of
-    /// them may have to wait for an unresponsive shard.
+    /// Submits the pending join requests to the meta shard. They are handled concurrently, because
+    /// a request may have to wait for an unresponsive shard.
     pub(super) async fn handle_join_requests(&self) {
         let pending = self.context.join_requests.pending();
         join_all(
@@ -30,7 +30,12 @@ impl Controller {
         };
         let rejection = self.admit(id, record).await.err();
         if rejection.is_none() {
-            tracing::info!(node = %id, name = record.name, address = record.peer_address, "admitted a new node to the cluster");
+            tracing::info!(
+                node = %id,
+                name = record.name,
+                address = record.peer_address,
+                "admitted a new node to the cluster"
+            );
             self.refresh_placement().await;
         }
         self.context.join_requests.record_result(id, rejection);
@@ -43,7 +48,12 @@ impl Controller {
         let join = JoinNode {
             node: Some(record.clone()),
         };
-        let result = propose_change(&self.router, command::Command::JoinNode(join), TICK).await;
+        let result = propose_change(
+            &self.router,
+            command::Command::JoinNode(join),
+            ROUND_INTERVAL,
+        )
+        .await;
         result.map_err(|error| error.message)
     }
 
@@ -52,16 +62,16 @@ impl Controller {
         let placement = self.router.placement();
         let mut nodes = placement.nodes().iter();
         let (id, candidate) = nodes.find(|(id, candidate)| {
-            let is_present = placement.node_state(**id) != Some(NodeState::Lost);
-            let is_same =
+            let is_not_lost = placement.node_state(**id) != Some(NodeState::Lost);
+            let has_same_name_and_address =
                 (&candidate.name, &candidate.peer_address) == (&record.name, &record.peer_address);
-            is_present && is_same && candidate.id != record.id
+            is_not_lost && has_same_name_and_address && candidate.id != record.id
         })?;
         Some((*id, candidate.name.clone()))
     }
 
-    /// Marks a node's disk as lost, provided that the node has been silent for long enough and no
-    /// shard needs the disk. These checks matter because the disk may be intact and merely
+    /// Marks a node's disk as lost, provided that the node has been unresponsive for long enough
+    /// and no shard needs the disk. These checks matter because the disk may be intact and merely
     /// unmounted.
     async fn mark_lost(
         &self,
@@ -76,7 +86,10 @@ impl Controller {
             // Another node was given this node's name and address by mistake.
             Duration::ZERO
         } else {
-            self.router.replicas.peer_health.silence(predecessor)
+            self.router
+                .replicas
+                .peer_health
+                .time_since_report(predecessor)
         };
         if let Some(remaining) = replace_after
             .checked_sub(silence)
@@ -88,7 +101,7 @@ impl Controller {
                 remaining.as_secs() + 1
             ));
         }
-        let losses = analyze_loss(&self.router, predecessor, TICK).await;
+        let losses = analyze_loss(&self.router, predecessor, ROUND_INTERVAL).await;
         if losses.iter().any(|(_, loss)| *loss == Loss::StillReachable) {
             return Err(format!(
                 "{conflict}, and other nodes can still reach the node with that disk"
@@ -112,10 +125,18 @@ impl Controller {
             state: NodeState::Lost.into(),
             accepts_loss: false,
         };
-        let result =
-            propose_change(&self.router, command::Command::SetNodeState(set_lost), TICK).await;
+        let result = propose_change(
+            &self.router,
+            command::Command::SetNodeState(set_lost),
+            ROUND_INTERVAL,
+        )
+        .await;
         result.map_err(|error| error.message)?;
-        tracing::warn!(node = %predecessor, name, "marked an unresponsive node's disk as lost; a new disk replaces it");
+        tracing::warn!(
+            node = %predecessor,
+            name,
+            "marked an unresponsive node's disk as lost; a new disk will replace it"
+        );
         Ok(())
     }
 }

@@ -1,17 +1,18 @@
-//! Per-node background controller. It probes the clocks of other nodes, keeps the placement up to
-//! date, and transfers leadership: back to the preferred nodes, and away from a node with a full
+//! Per-node background controller. It probes the clocks of other nodes and keeps the placement up
+//! to date. It transfers leadership back to the preferred nodes, and away from a node with a full
 //! disk or a skewed clock. It also admits [new nodes](join_requests), [plans replica
 //! moves](rebalance), and raises the active feature level.
 
+mod auto_upgrade_delay;
+pub mod disk_loss_impact;
 pub mod join_requests;
-pub mod loss_analysis;
 pub mod rebalance;
-mod uptime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use auto_upgrade_delay::Uptime;
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
@@ -23,7 +24,6 @@ use roost_state::meta::AUTO_RAISE_DELAY_MS;
 use roost_state::storage::keys::Key;
 use roost_state::storage::value;
 use tokio::time::{Instant, MissedTickBehavior};
-use uptime::Uptime;
 
 use crate::context::NodeContext;
 use crate::peer::Lane;
@@ -32,10 +32,11 @@ use crate::replica::clock::HealthReading;
 use crate::router::Router;
 
 /// Interval between controller rounds.
-const TICK: Duration = Duration::from_secs(1);
-/// Timeout for reading another node's clock. A slower response would be too imprecise.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for reading another node's clock. A slower response would make the reading too
+/// imprecise.
 const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval between reads of the meta shard on nodes that have no replica of it.
+/// Interval between reads of the meta shard's state on nodes that do not host a replica of it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed leader transfer. Each attempt stalls the shard's proposals.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -74,17 +75,21 @@ impl Controller {
     /// Runs until the node shuts down.
     pub async fn run(mut self) {
         let shutdown = self.context.shutdown.clone();
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut interval = tokio::time::interval(ROUND_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshed_at: Option<Instant> = None;
-        while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
+        while shutdown
+            .run_until_cancelled(interval.tick())
+            .await
+            .is_some()
+        {
             let all_up = self.probe_peers().await;
             self.uptime.record(all_up);
             self.update_clock_warning();
             self.update_disk_warning();
             self.propose_bootstrap().await;
-            self.announce().await;
-            let is_stale = refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
+            self.update_node_record().await;
+            let is_stale = refreshed_at.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
             if is_stale || self.has_missing_replicas() || self.has_unknown_voters() {
                 self.refresh_placement().await;
                 refreshed_at = Some(Instant::now());
@@ -99,8 +104,8 @@ impl Controller {
     }
 
     /// On the meta shard's leader, activates a higher feature level one day after all nodes have
-    /// announced it. The level is not raised while a node is down, because raising it rules out a
-    /// rollback.
+    /// announced support for it. The level is not raised while a node is down, because raising it
+    /// makes a rollback impossible.
     async fn raise_feature_level(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let Some(meta) = meta.filter(|meta| meta.is_serving()) else {
@@ -115,9 +120,9 @@ impl Controller {
             }
         };
         if level > placement.active_level && is_due {
-            let raise = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
+            let command = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
             // Errors are ignored: the next round retries.
-            let _ = join_requests::propose_change(&self.router, raise, TICK).await;
+            let _ = join_requests::propose_change(&self.router, command, ROUND_INTERVAL).await;
         }
     }
 
@@ -130,16 +135,16 @@ impl Controller {
     }
 
     fn update_clock_warning(&self) {
-        let warning = "the wall clock differs too much from the majority's, so this node leads no shard; \
-             correct its clock";
+        let warning = "the wall clock differs too much from that of most other nodes, so this node \
+             will not lead any shards; correct its clock";
         let is_skewed = self.is_clock_skewed(&self.all_nodes());
         let warning = is_skewed.then(|| warning.to_owned());
         self.context.health.set_warning("clock", warning);
     }
 
     fn update_disk_warning(&self) {
-        let warning =
-            "the disk is much slower than those of the other nodes, so this node leads no shard";
+        let warning = "the disk is much slower than the other nodes' disks, so this node will not \
+             lead any shards";
         let warning = self.is_disk_slow().then(|| warning.to_owned());
         self.context.health.set_warning("slow disk", warning);
     }
@@ -153,8 +158,8 @@ impl Controller {
     /// Records which nodes are currently eligible to lead.
     fn record_leader_eligibility(&mut self) {
         let peer_health = &self.router.replicas.peer_health;
-        // Half the clock offset at which a node gives up leadership. Without this hysteresis, a
-        // node near the limit would regain leadership immediately.
+        // Use half of the clock offset at which a node gives up leadership. Without this
+        // hysteresis, a node near the limit would regain leadership immediately.
         let offset_max_ms = CLOCK_OFFSET_MAX_MS / 2;
         for node in self.router.placement().nodes().keys() {
             let is_eligible =
@@ -189,13 +194,13 @@ impl Controller {
             let Some(response::Response::Clock(clock)) = response.response else {
                 return None;
             };
-            // The clock was read about half a round trip ago, and CLOCK_TIMEOUT limits the round
-            // trip.
+            // The clock was read about half a round trip ago. The round trip takes at most
+            // `CLOCK_TIMEOUT`.
             let one_way_ms = u64::try_from(sent_at.elapsed().as_millis() / 2).unwrap_or(0);
             let reading = HealthReading {
                 wall_ms: clock.wall_ms.saturating_add(one_way_ms),
                 disk_low: clock.disk_low,
-                leaving: clock.leaving,
+                is_shutting_down: clock.leaving,
                 sync_latency: Duration::from_micros(clock.sync_us),
                 disk_slow: clock.disk_slow,
                 sessions: clock.sessions,
@@ -214,7 +219,7 @@ impl Controller {
                 .set(offset_ms as f64 / 1_000.0);
         }
         peer_ids.iter().zip(readings).all(|(node, reading)| {
-            placement.has_left(*node) || reading.is_some_and(|reading| !reading.leaving)
+            placement.has_left(*node) || reading.is_some_and(|reading| !reading.is_shutting_down)
         })
     }
 
@@ -233,17 +238,17 @@ impl Controller {
             .is_some_and(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS)
     }
 
-    /// Whether this node must give up leadership of a shard immediately, because it is rejecting
-    /// the shard's messages or is slow. Only the clocks of the shard's own nodes count, because
-    /// shard time is derived from them.
-    fn should_shed(&self, replica: &Replica) -> bool {
+    /// Whether this node must give up leadership of a shard immediately, because its disk is full
+    /// or slow or its clock is skewed. The clock is compared only with the shard's own nodes,
+    /// because shard time is derived from their clocks.
+    fn should_step_down(&self, replica: &Replica) -> bool {
         self.context.health.disk_low()
             || self.is_disk_slow()
             || self.is_clock_skewed(&replica.group().leader_info().borrow().voting_nodes())
     }
 
-    /// Proposes the meta shard's first command. Until it is applied, the meta shard has no cluster
-    /// state.
+    /// Proposes the meta shard's first command. Until it is applied, the meta shard does not have a
+    /// cluster state.
     async fn propose_bootstrap(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let Some(meta) = meta.filter(|meta| meta.is_serving()) else {
@@ -262,7 +267,7 @@ impl Controller {
     }
 
     /// Updates this node's record in the meta shard if its name, addresses or build have changed.
-    async fn announce(&self) {
+    async fn update_node_record(&self) {
         let record = &self.context.record;
         if self.router.placement().nodes().get(&self.context.node_id) == Some(record) {
             return;
@@ -270,7 +275,11 @@ impl Controller {
         let update = command::Command::UpdateNode(UpdateNode {
             node: Some(record.clone()),
         });
-        match self.router.propose(ShardId::META, update, TICK).await {
+        match self
+            .router
+            .propose(ShardId::META, update, ROUND_INTERVAL)
+            .await
+        {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Done(_)),
                 ..
@@ -306,7 +315,7 @@ impl Controller {
     }
 
     /// Whether a shard has a voter on a node that is missing from the local placement. This node
-    /// would reject links from that node.
+    /// would reject peer links from that node.
     fn has_unknown_voters(&self) -> bool {
         let placement = self.router.placement();
         let replicas = self.router.replicas.all();
@@ -320,30 +329,30 @@ impl Controller {
 
     async fn refresh_placement(&self) {
         // Errors are ignored: the node keeps its current placement and retries shortly.
-        let _ = self.router.refresh_placement(TICK).await;
+        let _ = self.router.refresh_placement(ROUND_INTERVAL).await;
     }
 
     async fn transfer_leaders(&mut self) {
         self.failed_transfers
-            .retain(|_, at| at.elapsed() < TRANSFER_RETRY_DELAY);
+            .retain(|_, time| time.elapsed() < TRANSFER_RETRY_DELAY);
         let mut preferred_transfers = 0;
         for replica in self.router.replicas.all() {
             if !replica.is_serving() {
                 continue;
             }
-            let (shard, should_shed) = (replica.shard(), self.should_shed(&replica));
-            // The retry delay does not apply to a leader that rejects messages, because it has no
-            // proposals that a transfer could stall.
-            if !should_shed
+            let (shard, should_step_down) = (replica.shard(), self.should_step_down(&replica));
+            // The retry delay does not apply to a leader that must step down: it is rejecting
+            // messages, so a transfer would not stall any proposals.
+            if !should_step_down
                 && (preferred_transfers == PREFERRED_TRANSFERS_MAX
                     || self.failed_transfers.contains_key(&shard))
             {
                 continue;
             }
-            let Some((id, node)) = self.transfer_target(&replica, should_shed) else {
+            let Some((id, node)) = self.transfer_target(&replica, should_step_down) else {
                 continue;
             };
-            preferred_transfers += usize::from(!should_shed);
+            preferred_transfers += usize::from(!should_step_down);
             let result = replica
                 .transfer_leadership(&*self.router.peers, node, id)
                 .await;
@@ -354,15 +363,19 @@ impl Controller {
         }
     }
 
-    fn transfer_target(&self, replica: &Replica, should_shed: bool) -> Option<(ReplicaId, NodeId)> {
+    fn transfer_target(
+        &self,
+        replica: &Replica,
+        should_step_down: bool,
+    ) -> Option<(ReplicaId, NodeId)> {
         let placement = self.router.placement();
         let departing_replica = placement
             .move_of(replica.shard())
             .map(|replica_move| replica_move.from);
-        // A leader that rejects messages does not wait for the target to have been healthy for a
-        // while.
+        // A leader that must step down accepts any healthy target, even one that has only just
+        // recovered.
         let is_healthy = |node: NodeId| {
-            if should_shed {
+            if should_step_down {
                 self.router.replicas.peer_health.can_lead(node)
             } else {
                 self.health_tracker.has_recovered(node, Instant::now())
@@ -376,7 +389,7 @@ impl Controller {
                 && replica.can_transfer_to(*id)
         };
         let replicas = placement.replicas(replica.shard());
-        if should_shed {
+        if should_step_down {
             replicas.iter().find(is_eligible).copied()
         } else {
             // Never transfer to an ineligible preferred node: it would give up leadership again

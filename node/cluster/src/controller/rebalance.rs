@@ -16,12 +16,13 @@ use roost_state::placement::planner::{
 };
 
 use super::join_requests::propose_change;
-use super::{Controller, TICK};
+use super::{Controller, ROUND_INTERVAL};
 use crate::context::Placement;
 use crate::peer::Lane;
 use crate::router::Router;
 
-/// Maximum number of concurrent moves to a node, and also from a node. Each move copies a shard.
+/// Maximum number of concurrent moves to a node. The same limit applies to moves from a node. Each
+/// move copies a shard.
 const MOVES_PER_NODE: usize = 2;
 /// Maximum number of preferred leader changes per round. Each causes a leader transfer.
 const LEADER_CHANGES_MAX: usize = 4;
@@ -47,7 +48,7 @@ impl ClusterView {
             }
         });
         for node in &mut view.nodes {
-            node.liveness = match peer_health.silence(node.id) {
+            node.liveness = match peer_health.time_since_report(node.id) {
                 silence if silence >= NODE_DOWN_TIMEOUT => Liveness::Down,
                 silence if silence >= REPORT_AGE_MAX => Liveness::Suspect,
                 _ => Liveness::Alive,
@@ -151,7 +152,11 @@ impl Controller {
             };
             self.submit_change(command::Command::CancelMove(cancel))
                 .await?;
-            tracing::info!(shard = %ShardId(replica_move.shard), node = replica_move.node, "canceled a replica move that cannot complete");
+            tracing::info!(
+                shard = %ShardId(replica_move.shard),
+                node = replica_move.node,
+                "canceled a replica move that cannot complete"
+            );
         }
         let next_moves = if placement.moves_paused {
             Vec::new()
@@ -190,7 +195,7 @@ impl Controller {
     }
 
     async fn submit_change(&self, command: command::Command) -> Result<(), String> {
-        let result = propose_change(&self.router, command, TICK).await;
+        let result = propose_change(&self.router, command, ROUND_INTERVAL).await;
         result.map_err(|error| error.message)
     }
 }
@@ -198,15 +203,15 @@ impl Controller {
 /// Timeout for querying whether a leaving node still has files.
 const FILES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a node without replicas also has no user files, which may not have been copied to other
-/// nodes yet. Only the node itself knows this, so it stays in the cluster until it responds. The
-/// exception is a lost node, which will never respond.
+/// Whether a node without replicas is also free of user files. Any files that it still has may not
+/// have been copied to other nodes yet. Only the node itself can report this, so it stays in the
+/// cluster until it responds. The exception is a lost node, which will never respond.
 async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> bool {
     if planner_node_state(placement, node) == AdminState::Lost {
         return true;
     }
     // Do not stall the round on a node that is known to be unresponsive.
-    if router.replicas.peer_health.silence(node) >= REPORT_AGE_MAX {
+    if router.replicas.peer_health.time_since_report(node) >= REPORT_AGE_MAX {
         return false;
     }
     let clock = Request {
@@ -219,7 +224,8 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
     matches!(response, Some(response::Response::Clock(clock)) if !clock.has_files)
 }
 
-/// Builds the command that starts a move. Returns `None` while the target's store is unknown.
+/// Builds the command that starts a move. Returns `None` if the id of the target node's store is
+/// not known yet.
 pub fn start_command(
     placement: &Placement,
     planned_move: &Move,
@@ -231,7 +237,7 @@ pub fn start_command(
         Reason::UnderReplicated => "the shard has too few copies",
         Reason::Leaving => "its node is leaving",
         Reason::Zones => "its zone has more copies of the shard than necessary",
-        Reason::Balance => "its node has more replicas than others",
+        Reason::Balance => "its node has more replicas than the other nodes",
     };
     Some(StartMove {
         shard: planned_move.shard.0,
@@ -242,7 +248,7 @@ pub fn start_command(
     })
 }
 
-/// Returns the leaving or lost nodes that have no replicas left.
+/// Returns the leaving or lost nodes that no longer host any replicas.
 fn removable_nodes(placement: &Placement) -> Vec<NodeId> {
     let hosts: BTreeSet<NodeId> = placement
         .all_shards()
@@ -280,8 +286,8 @@ mod tests {
     use super::*;
     use crate::testing::{MockPeers, node, router};
 
-    /// Regression: a leaving node was considered gone while it restarted, and was then rejected
-    /// although it held the only copies of its files.
+    /// Regression test: a leaving node was retired while it was restarting, and was then rejected
+    /// by the cluster even though it held the only copies of its files.
     #[tokio::test(start_paused = true)]
     async fn unresponsive_node_may_still_have_files() {
         let clock = |has_files| {
@@ -298,7 +304,7 @@ mod tests {
             (None, storage::NodeState::Leaving, false),
             (None, storage::NodeState::Lost, true),
         ] {
-            let script = Arc::new(MockPeers::new(move |_, _| reply.clone()));
+            let mock_peers = Arc::new(MockPeers::new(move |_, _| reply.clone()));
             let member = Member {
                 record: Some(NodeRecord {
                     id: node(2).to_string(),
@@ -311,7 +317,7 @@ mod tests {
                 ..ClusterState::default()
             };
             let placement = Placement::from_state(&state).unwrap();
-            let is_removable = has_no_files(&router(&script), &placement, node(2)).await;
+            let is_removable = has_no_files(&router(&mock_peers), &placement, node(2)).await;
             assert_eq!(is_removable, expected, "{node_state:?}");
         }
     }

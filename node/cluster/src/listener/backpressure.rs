@@ -1,7 +1,7 @@
 //! Stops reading from a client that is not reading its responses.
 //!
-//! A WebSocket library queues a pong for every ping, with no limit and without involving the
-//! application. Applying backpressure to the connection itself bounds that queue and any similar
+//! The WebSocket library queues a pong for every ping, without a limit and without involving the
+//! application. Applying backpressure to the connection itself limits that queue and any similar
 //! ones.
 
 use std::io;
@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum number of bytes read while writes are blocked, net of the bytes written since. This lets
-/// a client on a slow link still ack and send during a download.
+/// Maximum number of bytes read while writes are blocked, minus the bytes written since. This
+/// allowance lets a client on a slow connection keep sending acks and messages during a download.
 const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// Stream wrapper that pauses reads while writes are blocked.
@@ -20,7 +20,7 @@ pub struct Backpressure<S> {
     /// Whether the last write would have blocked.
     is_blocked: bool,
     /// Bytes read while blocked, minus the bytes written since.
-    read_ahead: usize,
+    read_ahead_bytes: usize,
     read_waker: Option<Waker>,
 }
 
@@ -30,7 +30,7 @@ impl<S> Backpressure<S> {
         Self {
             stream,
             is_blocked: false,
-            read_ahead: 0,
+            read_ahead_bytes: 0,
             read_waker: None,
         }
     }
@@ -39,7 +39,7 @@ impl<S> Backpressure<S> {
         self.is_blocked = write_result.is_pending();
         if let Poll::Ready(result) = &write_result {
             let bytes = result.as_ref().map_or(0, |bytes| *bytes);
-            self.read_ahead = self.read_ahead.saturating_sub(bytes);
+            self.read_ahead_bytes = self.read_ahead_bytes.saturating_sub(bytes);
             if let Some(read_waker) = self.read_waker.take() {
                 read_waker.wake();
             }
@@ -54,14 +54,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Backpressure<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_blocked && self.read_ahead >= READ_AHEAD_BYTES_MAX {
+        if self.is_blocked && self.read_ahead_bytes >= READ_AHEAD_BYTES_MAX {
             self.read_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let old_len = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         if self.is_blocked {
-            self.read_ahead += buffer.filled().len() - old_len;
+            self.read_ahead_bytes += buffer.filled().len() - old_len;
         }
         Poll::Ready(Ok(()))
     }
@@ -110,11 +110,11 @@ mod tests {
 
     #[tokio::test]
     async fn pauses_reads_until_client_reads() {
-        const BUFFER: usize = 4 * READ_AHEAD_BYTES_MAX;
-        let (mut client, server) = tokio::io::duplex(BUFFER);
+        const BUFFER_BYTES: usize = 4 * READ_AHEAD_BYTES_MAX;
+        let (mut client, server) = tokio::io::duplex(BUFFER_BYTES);
         let mut server = Backpressure::new(server);
-        client.write_all(&vec![0; BUFFER]).await.unwrap();
-        server.write_all(&vec![0; BUFFER]).await.unwrap();
+        client.write_all(&vec![0; BUFFER_BYTES]).await.unwrap();
+        server.write_all(&vec![0; BUFFER_BYTES]).await.unwrap();
         assert!(server.write_u8(0).now_or_never().is_none());
         let mut chunk = vec![0; READ_AHEAD_BYTES_MAX];
         server.read_exact(&mut chunk).await.unwrap();

@@ -1,10 +1,10 @@
 //! Idle timeouts and eviction order for unpinned connections.
 //!
-//! The victim comes from the network with the most unpinned connections. No network can crowd out
-//! the others, yet thousands of clients behind one proxy can use all free capacity. Within a
-//! network, silent connections (those without a valid request) are evicted first, then the oldest,
-//! so that a flood of silent connections does not interrupt a login. The same order breaks ties
-//! between networks.
+//! The connection to evict comes from the network with the most unpinned connections. One network
+//! therefore cannot crowd out the others, but thousands of clients behind one proxy can still use
+//! all free capacity. Within a network, silent connections (those that have not made a valid
+//! request) are evicted first, then the oldest, so that a flood of silent connections does not
+//! interrupt a login. The same order breaks ties between networks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,9 @@ use super::network_of;
 /// address.
 pub(super) const NETWORK_BITS: u32 = 64;
 
-/// Idle timeout for a connection that has made a valid request. Without it, the client could hold
-/// responses open indefinitely or read slowly. The timeout is long enough for a phone on a poor
-/// network to load the web app.
+/// Idle timeout for a connection that has made a valid request. Without it, a client could keep
+/// responses open indefinitely or read them very slowly. The timeout is long enough for a phone on
+/// a poor network to load the web app.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
 /// A network's rank for eviction: its connection count, its next connection to evict, and its
@@ -33,7 +33,8 @@ type NetworkRank = (usize, Reverse<(bool, u64)>, IpAddr);
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTracker {
     connections: BTreeMap<u64, Connection>,
-    /// Pinned connections and their pin counts. They are absent from the other tables.
+    /// Pinned connections and their pin counts. Pinned connections do not appear in the other
+    /// collections.
     pinned: BTreeMap<u64, (u32, Connection)>,
     /// Each network's connections, as (has made a valid request, id) pairs. Ids increase over time.
     networks: BTreeMap<IpAddr, BTreeSet<(bool, u64)>>,
@@ -44,7 +45,7 @@ pub(super) struct ConnectionTracker {
 #[derive(Debug)]
 struct Connection {
     network: IpAddr,
-    /// Time of the accept or of the last valid request.
+    /// Time at which the connection was accepted or last made a valid request.
     last_active: Instant,
     has_made_request: bool,
     /// Set as soon as the task is spawned.
@@ -66,13 +67,13 @@ impl ConnectionTracker {
     /// Removes a connection that is closed or about to be.
     pub(super) fn remove(&mut self, id: u64) -> Option<AbortHandle> {
         self.pinned.remove(&id);
-        self.take(id)?.task
+        self.take_unpinned(id)?.task
     }
 
     pub(super) fn pin(&mut self, id: u64) {
-        if let Some((pins, _)) = self.pinned.get_mut(&id) {
-            *pins = pins.saturating_add(1);
-        } else if let Some(connection) = self.take(id) {
+        if let Some((pin_count, _)) = self.pinned.get_mut(&id) {
+            *pin_count = pin_count.saturating_add(1);
+        } else if let Some(connection) = self.take_unpinned(id) {
             self.pinned.insert(id, (1, connection));
         }
     }
@@ -84,12 +85,14 @@ impl ConnectionTracker {
                 self.update_network(connection.network, |ids| ids.insert((true, id)));
                 self.connections.insert(id, connection);
             }
-            Some((pins, connection)) => drop(self.pinned.insert(id, (pins - 1, connection))),
+            Some((pin_count, connection)) => {
+                drop(self.pinned.insert(id, (pin_count - 1, connection)))
+            }
             None => {}
         }
     }
 
-    fn take(&mut self, id: u64) -> Option<Connection> {
+    fn take_unpinned(&mut self, id: u64) -> Option<Connection> {
         let connection = self.connections.remove(&id)?;
         self.update_network(connection.network, |ids| {
             ids.remove(&(connection.has_made_request, id))
@@ -132,8 +135,8 @@ impl ConnectionTracker {
         Some(*id)
     }
 
-    /// Returns the connections that made no valid request within `first_request_timeout` of being
-    /// accepted, or whose last valid request was at least [`IDLE_MAX`] ago.
+    /// Returns the connections that did not make a valid request within `first_request_timeout` of
+    /// being accepted, or whose last valid request was at least [`IDLE_MAX`] ago.
     pub(super) fn idle_connections(&self, first_request_timeout: Duration) -> Vec<u64> {
         let is_idle = |connection: &Connection| {
             let timeout = if connection.has_made_request {
@@ -176,7 +179,7 @@ mod tests {
     use super::*;
 
     fn address(text: &str) -> IpAddr {
-        text.parse().expect("valid address")
+        text.parse().expect("the address should be valid")
     }
 
     /// Removes all connections and returns them in eviction order.
@@ -213,8 +216,8 @@ mod tests {
         assert_eq!(eviction_order(tracker), [1, 3, 0, 2]);
     }
 
-    /// Regression: when networks had equal connection counts, the network with the highest address
-    /// always lost a connection, even if that was a health probe.
+    /// Regression test: when networks had equal connection counts, the evicted connection always
+    /// came from the network with the highest address, even if it was a health probe.
     #[tokio::test]
     async fn evicts_silent_connection_when_networks_tie() {
         let mut tracker = ConnectionTracker::default();
@@ -243,7 +246,7 @@ mod tests {
         assert_eq!(
             tracker.idle_connections(TIMEOUT),
             [0],
-            "connection 0 made no further request"
+            "connection 0 has been idle since its first request"
         );
     }
 }

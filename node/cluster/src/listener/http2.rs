@@ -73,8 +73,8 @@ impl Http2Server {
         let Some(tls) = self.tls.clone() else {
             return self.serve_requests(stream, permit, None).left_future();
         };
-        // The handshake runs in the connection's task, so it delays no other connection and is
-        // subject to the first request timeout. Its memory is freed when it completes.
+        // The handshake runs in the connection's task, so it does not delay other connections and
+        // is subject to the first request timeout. Its memory is freed when it completes.
         let serve_future = async move {
             let handler = Box::pin(self.handshake(tls, stream, permit)).await;
             if let Some(handler) = handler {
@@ -148,8 +148,8 @@ impl Http2Server {
         let serve_future = self
             .builder
             .serve_connection(TokioIo::new(stream), requests);
-        // Boxed, because the task would otherwise reserve memory for the future twice: as an
-        // argument and while it runs.
+        // Box the future. Otherwise the task would reserve memory for it twice: once as a captured
+        // argument and once as the running future.
         let mut serve_future = Box::pin(serve_future);
         async move {
             let result = self

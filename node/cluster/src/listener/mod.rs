@@ -1,15 +1,15 @@
 //! TCP listener with admission control. It accepts and counts connections and closes idle ones. At
-//! capacity, it also evicts connections that have no session.
+//! capacity, it also evicts connections that do not have a session.
 //!
 //! Each port limits its open connections, so that clients cannot exhaust the file descriptors that
-//! the store needs. A connection that makes no valid request within
-//! [`ListenerLimits::first_request_timeout`] is closed, regardless of the bytes it has sent.
+//! the store needs. A connection that does not make a valid request within
+//! [`ListenerLimits::first_request_timeout`] is closed, regardless of how many bytes it has sent.
 //!
-//! At the limit, a new connection evicts a connection that has no [`PinGuard`] ([`connection_tracker`]
-//! picks the victim); if every connection is pinned, the new connection is closed. Sessions and
-//! file transfers pin their connections, and each user gets only a fair share of sessions and
-//! transfers, so no user can monopolize a port. [`request_limits`] limits the memory used by a
-//! connection's requests.
+//! At the limit, a new connection evicts a connection that does not have an [`EvictionGuard`]
+//! ([`connection_tracker`] picks the victim); if every connection is pinned, the new connection is
+//! closed. Sessions and file transfers pin their connections, and each user gets only a fair share
+//! of sessions and transfers, so a single user cannot monopolize a port. [`request_limits`] limits
+//! the memory used by a connection's requests.
 //!
 //! This module is the only source of client addresses. Behind a trusted proxy ([`proxy_headers`]),
 //! [`Connection::address`] and these limits use the address that the proxy reports.
@@ -58,7 +58,7 @@ use tokio_util::task::TaskTracker;
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval between scans for unpinned connections that have been idle for too long.
-const TICK: Duration = Duration::from_secs(1);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before the next accept when the process is out of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -94,7 +94,7 @@ pub struct ConnectionPermit {
 #[derive(Debug)]
 enum Clients {
     /// A single client, connected directly or through a TCP proxy.
-    One(Arc<ClientState>),
+    Single(Arc<ClientState>),
     /// The clients of an HTTP proxy that have open requests, keyed by network. Each client is
     /// limited as if it had its own connection, so it neither inherits another client's login nor
     /// consumes another client's quota.
@@ -108,8 +108,8 @@ struct ClientState {
     is_authenticated: AtomicBool,
     /// Number of open requests, excluding sessions.
     requests: AtomicU32,
-    /// Number of sessions that have no slot yet.
-    session_starts: AtomicU32,
+    /// Number of sessions awaiting admission.
+    pending_sessions: AtomicU32,
     /// Bytes of memory held by the client's open requests.
     bytes: AtomicUsize,
     /// Response bytes queued in the connection's buffers.
@@ -126,7 +126,7 @@ impl ConnectionPermit {
     /// Returns the address and the state of the client that sent a request with these headers.
     fn client(&self, headers: &HeaderMap) -> (IpAddr, Arc<ClientState>) {
         let (proxies, clients) = match &self.clients {
-            Clients::One(client) => return (self.address, Arc::clone(client)),
+            Clients::Single(client) => return (self.address, Arc::clone(client)),
             Clients::Forwarded(proxies, clients) => (proxies, clients),
         };
         let address = proxies.forwarded_for(self.address, headers);
@@ -143,8 +143,8 @@ impl ConnectionPermit {
         (address, client)
     }
 
-    /// Reads the client's address from the PROXY protocol header. Returns false if there is no
-    /// header.
+    /// Reads the client's address from the PROXY protocol header. Returns false if the header is
+    /// missing or invalid.
     async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
         static MISSING_HEADER_LOG: Throttle = Throttle::new();
         match proxy_headers::read_header(stream).await {
@@ -154,13 +154,15 @@ impl ConnectionPermit {
                 true
             }
             Err(error) => {
-                // A TCP health check closes the connection without sending anything.
+                // Log only invalid data, because a TCP health check closes the connection without
+                // sending anything.
                 if error.kind() == ErrorKind::InvalidData
-                    && let Some(times) = MISSING_HEADER_LOG.record()
+                    && let Some(count) = MISSING_HEADER_LOG.record()
                 {
                     tracing::warn!(
-                        times,
-                        "a trusted proxy sent no valid PROXY protocol header; check [proxy]"
+                        count,
+                        "missing or invalid PROXY protocol header from a trusted proxy; check \
+                         the [proxy] settings"
                     );
                 }
                 false
@@ -175,8 +177,8 @@ impl ConnectionPermit {
     }
 }
 
-/// Connection handle for the services that handle its requests. Cheap to clone. The default value
-/// represents an in-process call, which needs no login.
+/// Handle to a connection, for the services that process its requests. Cheap to clone. The default
+/// value represents an in-process call, which does not require a login.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
     permit: Weak<ConnectionPermit>,
@@ -188,13 +190,14 @@ pub struct Connection {
     pub address: Option<IpAddr>,
     /// The peer node, if the certificate identifies one.
     pub node: Option<NodeId>,
-    /// Whether the client is a web page. Browsers reach other nodes at different addresses.
+    /// Whether the client is a browser. Browsers connect to a node at a different address than
+    /// native clients do.
     pub is_browser: bool,
 }
 
 /// Protects a connection from eviction until dropped.
 #[derive(Debug)]
-pub struct PinGuard(Weak<ConnectionPermit>);
+pub struct EvictionGuard(Weak<ConnectionPermit>);
 
 /// Admission control for one port.
 struct Admission {
@@ -250,7 +253,7 @@ impl Listener {
     ///
     /// # Errors
     /// Same as [`Listener::bind`].
-    pub fn bind_another(&self, address: SocketAddr) -> io::Result<Self> {
+    pub fn bind_additional(&self, address: SocketAddr) -> io::Result<Self> {
         Ok(Self {
             socket: listen(address)?,
             proxies: Proxies::default(),
@@ -284,12 +287,12 @@ impl Listener {
     {
         let serve = Arc::new(serve);
         let failure_log = Throttle::new();
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut idle_scan = tokio::time::interval(IDLE_SCAN_INTERVAL);
+        idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let result = tokio::select! {
                 () = stopped.cancelled() => return,
-                _ = tick.tick() => {
+                _ = idle_scan.tick() => {
                     self.admission.close_idle();
                     continue;
                 }
@@ -308,9 +311,9 @@ impl Listener {
                 }
                 Err(error) if is_client_disconnect(error.kind()) => {}
                 Err(error) => {
-                    if let Some(times) = failure_log.record() {
+                    if let Some(count) = failure_log.record() {
                         let port = self.admission.port;
-                        tracing::warn!(port, times, %error, "failed to accept connections");
+                        tracing::warn!(port, count, %error, "failed to accept connections");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
@@ -338,8 +341,8 @@ impl Listener {
             }
             Forwarding::ProxyProtocol => {
                 let (serve, stopped) = (Arc::clone(serve), stopped.clone());
-                // Read the header inside the task, so that a slow header delays no other connection
-                // and counts toward the first request timeout.
+                // Read the header inside the task, so that a slow header does not delay other
+                // connections and counts toward the first request timeout.
                 tasks.spawn(async move {
                     let read_future =
                         stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
@@ -379,7 +382,7 @@ impl Admission {
         Some(ConnectionPermit {
             id,
             address,
-            clients: Clients::One(Arc::default()),
+            clients: Clients::Single(Arc::default()),
             admission,
         })
     }
@@ -388,8 +391,8 @@ impl Admission {
     /// until its socket is closed. Returns false if all connections are pinned.
     async fn ensure_capacity(&self) -> bool {
         loop {
-            // Registered before the check, so that a close between the check and the wait is not
-            // missed.
+            // Register for notification before the check, so that a connection that closes between
+            // the check and the wait is not missed.
             let closed = self.closed.notified();
             let evicted_task = {
                 let mut connections = self.connections.lock();
@@ -405,7 +408,7 @@ impl Admission {
                 Some(task) => task.abort(),
                 None => return false,
             }
-            self.record_overflow("crowded_out");
+            self.record_overflow("evicted");
             closed.await;
         }
     }
@@ -421,7 +424,7 @@ impl Admission {
         };
         for task in idle_tasks {
             task.abort();
-            metrics::CLOSED_CONNECTIONS.of("silent").increment(1);
+            metrics::CLOSED_CONNECTIONS.of("idle_timeout").increment(1);
         }
         self.log_overflow(self.overflow_log.take_due());
     }
@@ -486,11 +489,12 @@ impl Connection {
 
     /// Returns the connection that a request arrived on.
     #[must_use]
-    pub fn from_extensions(request: &Extensions) -> Self {
-        request.get::<Self>().cloned().unwrap_or_default()
+    pub fn from_extensions(extensions: &Extensions) -> Self {
+        extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// Records a valid request, which keeps the connection open for a while if capacity allows.
+    /// Records a valid request, which resets the connection's idle timeout. The connection can
+    /// still be evicted if the port is at capacity.
     pub fn record_request(&self) {
         self.with_tracker(|tracker, id| tracker.record_request(id));
     }
@@ -512,17 +516,17 @@ impl Connection {
 
     /// Protects the connection from eviction and lifts the size limit on the current request. The
     /// caller must limit the number of pins per user.
-    pub fn pin(&self) -> PinGuard {
+    pub fn pin(&self) -> EvictionGuard {
         if let Some(request) = &self.request {
-            request.allow_large_body();
+            request.stop_charging_bytes();
         }
         self.with_tracker(ConnectionTracker::pin);
-        PinGuard(self.permit.clone())
+        EvictionGuard(self.permit.clone())
     }
 
-    /// Like [`Connection::pin`], but the request also stops counting as open, because it now has a
-    /// session slot.
-    pub fn pin_session(&self) -> PinGuard {
+    /// Like [`Connection::pin`], but the request also stops counting toward the limit on open
+    /// requests, because it has been admitted under the session limit.
+    pub fn pin_session(&self) -> EvictionGuard {
         if let Some(request) = &self.request {
             request.release();
         }
@@ -536,7 +540,7 @@ impl Connection {
     }
 }
 
-impl Drop for PinGuard {
+impl Drop for EvictionGuard {
     fn drop(&mut self) {
         if let Some(permit) = self.0.upgrade() {
             let mut connections = permit.admission.connections.lock();
@@ -545,8 +549,8 @@ impl Drop for PinGuard {
     }
 }
 
-/// Returns the IPv4 address of a client that reaches IPv6 through 6to4 (RFC 3056, section 2),
-/// Teredo (RFC 4380, section 4) or a translator (RFC 6052, section 2.1).
+/// Returns the IPv4 address embedded in an IPv6 address by 6to4 (RFC 3056, section 2), Teredo (RFC
+/// 4380, section 4) or an IPv4/IPv6 translator (RFC 6052, section 2.1).
 #[must_use]
 pub fn embedded_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     let IpAddr::V6(address) = address else {
@@ -582,9 +586,9 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut connections = self.admission.connections.lock();
         connections.open -= 1;
-        let tracker = connections.tracker.remove(self.id);
+        let task = connections.tracker.remove(self.id);
         drop(connections);
-        drop(tracker);
+        drop(task);
         self.admission.open_gauge.decrement(1.0);
         self.admission.closed.notify_waiters();
     }

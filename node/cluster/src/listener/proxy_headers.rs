@@ -1,9 +1,9 @@
 //! Client addresses behind a reverse proxy: `X-Forwarded-For`, and versions 1 and 2 of the [PROXY
 //! protocol](https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt).
 //!
-//! A port accepts one configured method, and only from trusted proxies. The method is never
-//! detected from the traffic: a TCP proxy passes on whatever the client sends, including a forged
-//! header of either kind.
+//! A port accepts only the configured forwarding method, and only from trusted proxies. The method
+//! is never auto-detected, because a TCP proxy passes on whatever the client sends, including a
+//! forged header of either kind.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 /// connection.
 const HEADER_BYTES_MAX: usize = 4096;
 
-/// The trusted proxies of one port. The default trusts none.
+/// The trusted proxies of one port. By default, no proxy is trusted.
 #[derive(Clone, Debug, Default)]
 pub struct Proxies {
     trusted: Arc<[IpNet]>,
@@ -37,7 +37,7 @@ impl Proxies {
         }
     }
 
-    /// Returns the method that applies to a connection from `peer`.
+    /// Returns the forwarding method that applies to a connection from `peer`.
     pub(super) fn forwarding_from(&self, peer: IpAddr) -> Forwarding {
         if self.is_trusted(peer) {
             self.forwarding
@@ -71,11 +71,12 @@ impl Proxies {
     }
 }
 
-/// Reads exactly one PROXY protocol header, and nothing beyond it. Returns the client's address, or
-/// `None` for the proxy's own connections, such as health checks.
+/// Reads exactly one PROXY protocol header, without consuming any bytes after it. Returns the
+/// client's address, or `None` for the proxy's own connections, such as health checks.
 ///
 /// # Errors
-/// `InvalidData` if the connection starts with anything else; an I/O error if it closes first.
+/// `InvalidData` if the connection does not start with a valid header; an I/O error if it closes
+/// before the header is complete.
 pub(super) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
     let mut buffer = vec![0; HEADER_BYTES_MAX];
     let mut consumed_len = 0;
@@ -105,8 +106,11 @@ pub(super) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<IpA
 /// Parses one entry of `X-Forwarded-For`. Some load balancers append the client's port.
 fn parse_hop(hop: &[u8]) -> Option<IpAddr> {
     let hop = str::from_utf8(hop).ok()?.trim();
-    let with_port = || hop.parse::<SocketAddr>().ok().map(|address| address.ip());
-    hop.trim_matches(['[', ']']).parse().ok().or_else(with_port)
+    let parse_with_port = || hop.parse::<SocketAddr>().ok().map(|address| address.ip());
+    hop.trim_matches(['[', ']'])
+        .parse()
+        .ok()
+        .or_else(parse_with_port)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Per-connection limits on HTTP requests.
 //!
-//! Each connection is limited in its number of open requests and in the bytes they hold in memory;
-//! both limits are lower until the client logs in. A request stays open until the client has read
-//! the entire response, so neither endless requests nor endless or unread responses can exhaust a
-//! node's memory. Sessions are the exception: they stop counting once they have a slot.
+//! Each connection has a limit on open requests and on the memory they use; both limits are lower
+//! until the client logs in. A request stays open until the client has read the entire response, so
+//! a client cannot exhaust a node's memory with unbounded requests or responses, or by not reading
+//! responses. Sessions are the exception: they no longer count toward these limits once they are
+//! admitted under the session limit.
 //!
 //! On a connection from an HTTP proxy, these limits apply to each client separately.
 
@@ -36,18 +37,19 @@ pub const UNAUTHENTICATED_REQUESTS_MAX: u32 = 16;
 /// Maximum number of open requests per connection after login.
 pub const REQUESTS_MAX: u32 = 128;
 
-/// Maximum number of sessions per connection that have no slot yet. A gateway starts all of its
-/// sessions simultaneously when it reconnects.
-const SESSION_STARTS_MAX: u32 = 128;
+/// Maximum number of pending (not yet admitted) sessions per connection. A gateway starts all of
+/// its sessions simultaneously when it reconnects.
+const PENDING_SESSIONS_MAX: u32 = 128;
 
-/// Maximum bytes that a connection's open requests hold in memory before login. The largest request
+/// Maximum memory used by a connection's open requests before login, in bytes. The largest request
 /// that carries its own credentials is a profile update, at 68 KiB.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 128 * 1024;
 
-/// Maximum bytes that a connection's open requests hold in memory after login.
+/// Maximum memory used by a connection's open requests after login, in bytes.
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// Maximum unsent response bytes per client. Above it, large responses are replaced with an error.
+/// Maximum unsent response bytes per client. Above this limit, large responses are replaced with an
+/// error.
 const UNSENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// Responses up to this size are always sent.
@@ -56,8 +58,8 @@ const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
 /// Suggested retry delay for a request that exceeds these limits.
 const RETRY_AFTER_MS: u64 = 250;
 
-/// Timeout from request headers to response headers before login. Uploads by authenticated users
-/// may take longer.
+/// Maximum time between receiving a request's headers and sending the response headers, if the
+/// client has not logged in. Uploads by authenticated users may take longer.
 pub(super) const UNAUTHENTICATED_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
@@ -68,7 +70,7 @@ pub(super) struct OpenRequest {
     client: Arc<ClientState>,
     is_session: bool,
     is_released: AtomicBool,
-    /// Body bytes charged to the client, or `None` if the body no longer counts.
+    /// Body bytes charged to the client, or `None` if the body no longer counts toward the limit.
     bytes: Mutex<Option<usize>>,
 }
 
@@ -131,7 +133,11 @@ where
             let _permit = permit;
             let Some((open_request, handler)) = handler else {
                 let status = overloaded("this connection has too many open requests");
-                return Ok(rejection(is_grpc, status, StatusCode::TOO_MANY_REQUESTS));
+                return Ok(rejection_response(
+                    is_grpc,
+                    status,
+                    StatusCode::TOO_MANY_REQUESTS,
+                ));
             };
             let mut handler = pin!(handler);
             let response = match timeout(UNAUTHENTICATED_REQUEST_TIMEOUT, handler.as_mut()).await {
@@ -140,7 +146,11 @@ where
                 Err(_) => {
                     let reason = "the request did not complete in time";
                     let status = Status::deadline_exceeded(reason);
-                    return Ok(rejection(is_grpc, status, StatusCode::REQUEST_TIMEOUT));
+                    return Ok(rejection_response(
+                        is_grpc,
+                        status,
+                        StatusCode::REQUEST_TIMEOUT,
+                    ));
                 }
             };
             let request = Some(open_request);
@@ -173,7 +183,7 @@ fn is_grpc_request<B>(request: &Request<B>) -> bool {
 
 /// Builds the response for a rejected request. gRPC clients check only the gRPC status; other
 /// clients check the HTTP status.
-fn rejection(is_grpc: bool, status: Status, code: StatusCode) -> Response<ResponseBody> {
+fn rejection_response(is_grpc: bool, status: Status, code: StatusCode) -> Response<ResponseBody> {
     let mut response = status.into_http();
     if !is_grpc {
         *response.status_mut() = code;
@@ -196,7 +206,7 @@ impl OpenRequest {
             bytes: Mutex::new(Some(0)),
         };
         let max = match (is_session, client.is_authenticated()) {
-            (true, _) => SESSION_STARTS_MAX,
+            (true, _) => PENDING_SESSIONS_MAX,
             (false, true) => REQUESTS_MAX,
             (false, false) => UNAUTHENTICATED_REQUESTS_MAX,
         };
@@ -206,7 +216,7 @@ impl OpenRequest {
 
     fn counter(&self) -> &AtomicU32 {
         if self.is_session {
-            &self.client.session_starts
+            &self.client.pending_sessions
         } else {
             &self.client.requests
         }
@@ -219,8 +229,9 @@ impl OpenRequest {
         }
     }
 
-    /// Lifts the size limits on the request body and the response.
-    pub(super) fn allow_large_body(&self) {
+    /// Releases the bytes charged to the client and stops charging for this request. This also
+    /// lifts the size limits on its body and its response.
+    pub(super) fn stop_charging_bytes(&self) {
         let charged_bytes = self.bytes.lock().take().unwrap_or(0);
         self.client
             .bytes
@@ -248,7 +259,7 @@ impl OpenRequest {
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.release();
-        self.allow_large_body();
+        self.stop_charging_bytes();
     }
 }
 
@@ -292,7 +303,8 @@ where
                 .request
                 .charge_bytes(frame.data_ref().map_or(0, Bytes::len))
         {
-            let status = overloaded("the open requests on this connection are too large");
+            let status =
+                overloaded("the open requests on this connection exceed the total size limit");
             return Poll::Ready(Some(Err(status.into())));
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -325,7 +337,7 @@ impl Body for ResponseBody {
             && self.is_grpc
             && !request.can_respond(frame.data_ref().map_or(0, Bytes::len))
         {
-            // Every call is safe to retry.
+            // Discard the response. This is safe because every call can be retried.
             self.body = tonic::body::Body::empty();
             let mut trailers = HeaderMap::new();
             let status = overloaded("this connection has too many unread responses");

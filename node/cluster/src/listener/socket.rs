@@ -20,12 +20,12 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     listen_with(address, TcpSocket::new_v6)
 }
 
-/// Returns the address at which a client on this host reaches a listener.
-pub fn local_connect_address(listen: SocketAddr) -> SocketAddr {
-    if listen.ip().is_unspecified() {
-        (Ipv4Addr::LOCALHOST, listen.port()).into()
+/// Returns the address that a client on this host should use to connect to a listener.
+pub fn local_connect_address(listen_address: SocketAddr) -> SocketAddr {
+    if listen_address.ip().is_unspecified() {
+        (Ipv4Addr::LOCALHOST, listen_address.port()).into()
     } else {
-        listen
+        listen_address
     }
 }
 
@@ -38,7 +38,8 @@ fn listen_with(
         SocketAddr::V6(_) if !address.ip().is_unspecified() => new_v6()?,
         SocketAddr::V6(_) => match new_v6() {
             Ok(socket) => {
-                // The default depends on the sysctl `net.ipv6.bindv6only`.
+                // Set this explicitly, because the default depends on the sysctl
+                // `net.ipv6.bindv6only`.
                 set_ipv6_v6only(&socket, false)?;
                 socket
             }
@@ -80,6 +81,9 @@ mod tests {
             TcpStream::connect(address).await.unwrap();
         }
         let loopback_result = listen_with("[::1]:0".parse().unwrap(), no_ipv6);
-        assert!(loopback_result.is_err(), "only the wildcard falls back");
+        assert!(
+            loopback_result.is_err(),
+            "only the wildcard address should fall back to IPv4"
+        );
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Timeout for events that must happen.
+/// Timeout for events that the tests expect to happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn listen(connections_max: usize, first_request_timeout: Duration) -> (Listener, SocketAddr) {
@@ -59,9 +59,10 @@ async fn assert_closed(mut stream: TcpStream) {
     assert!(result.expect("the connection should be closed").is_err());
 }
 
-/// Many clients can connect while the node is busy. (Regression: of 1,000 simultaneous connects,
-/// only 129 succeeded on the first try.) The test opens more connections than the usual backlog of
-/// 128 and accepts none, so any that overflowed the backlog would time out.
+/// Many clients can connect while the node is busy. (Regression: of 1,000 simultaneous connection
+/// attempts, only 129 succeeded on the first try.) The test opens more connections than the usual
+/// backlog of 128 without accepting them, so any connection that overflowed the backlog would time
+/// out.
 #[tokio::test]
 async fn backlog_holds_hundreds_of_connections() {
     const CONNECTION_COUNT: usize = 200;
@@ -76,20 +77,20 @@ async fn backlog_holds_hundreds_of_connections() {
     );
 }
 
-/// A connection that makes no valid request in time is closed, whether it sends nothing or invalid
-/// bytes. An older connection that made a valid request stays open.
+/// A connection that does not make a valid request in time is closed, whether it sends nothing or
+/// invalid bytes. An older connection that made a valid request stays open.
 #[tokio::test]
 async fn closes_connection_without_valid_request() {
     let (listener, address) = listen(10, Duration::from_secs(1));
-    let _serving = serve(listener);
-    let mut active = connect(address).await;
-    round_trip(&mut active, b'a').await;
-    let idle = connect(address).await;
-    let mut invalid = connect(address).await;
-    round_trip(&mut invalid, b'x').await;
-    assert_closed(idle).await;
-    assert_closed(invalid).await;
-    round_trip(&mut active, b'x').await;
+    let _server_guard = serve(listener);
+    let mut active_stream = connect(address).await;
+    round_trip(&mut active_stream, b'a').await;
+    let idle_stream = connect(address).await;
+    let mut invalid_stream = connect(address).await;
+    round_trip(&mut invalid_stream, b'x').await;
+    assert_closed(idle_stream).await;
+    assert_closed(invalid_stream).await;
+    round_trip(&mut active_stream, b'x').await;
 }
 
 /// At the limit, a new connection evicts a connection that has not logged in. Logged-in connections
@@ -99,20 +100,20 @@ async fn closes_connection_without_valid_request() {
 async fn pinned_connections_are_not_evicted_at_limit() {
     let (listener, address) = listen(2, TIMEOUT);
     let admission = Arc::clone(&listener.admission);
-    let _serving = serve(listener);
-    let mut trusted = connect(address).await;
-    round_trip(&mut trusted, b'l').await;
-    let mut active = connect(address).await;
-    round_trip(&mut active, b'a').await;
-    let mut new = connect(address).await;
-    round_trip(&mut new, b'l').await;
-    assert_closed(active).await;
+    let _server_guard = serve(listener);
+    let mut trusted_stream = connect(address).await;
+    round_trip(&mut trusted_stream, b'l').await;
+    let mut active_stream = connect(address).await;
+    round_trip(&mut active_stream, b'a').await;
+    let mut new_stream = connect(address).await;
+    round_trip(&mut new_stream, b'l').await;
+    assert_closed(active_stream).await;
     assert_closed(connect(address).await).await;
-    round_trip(&mut trusted, b'x').await;
-    round_trip(&mut new, b'x').await;
+    round_trip(&mut trusted_stream, b'x').await;
+    round_trip(&mut new_stream, b'x').await;
     assert_eq!(admission.connections.lock().open, 2);
-    drop(new);
-    // Capacity is available again as soon as the node notices the close.
+    drop(new_stream);
+    // Capacity is available again as soon as the node detects the closed connection.
     let reconnect = async {
         while admission.connections.lock().open == 2 {
             tokio::task::yield_now().await;
@@ -147,7 +148,7 @@ async fn connection_is_evictable_after_last_pin_is_dropped() {
 }
 
 /// An unauthenticated client cannot tie up a node's memory with a stalled or oversized request. A
-/// client that logs in with its request gets more time and more bytes.
+/// client whose request authenticates it gets a longer timeout and a higher size limit.
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_requests_are_limited_in_time_and_size() {
     use axum::body::{Body, Bytes};
@@ -157,7 +158,7 @@ async fn unauthenticated_requests_are_limited_in_time_and_size() {
     use futures::{StreamExt as _, stream};
     use hyper::service::Service as _;
 
-    let read = async |request: Request| {
+    let read_body = async |request: Request| {
         if request.uri().path() == "/known" {
             Connection::from_extensions(request.extensions()).trust();
         }
@@ -166,23 +167,23 @@ async fn unauthenticated_requests_are_limited_in_time_and_size() {
             Err(_) => StatusCode::PAYLOAD_TOO_LARGE,
         }
     };
-    let routes = axum::Router::new().route("/{path}", post(read));
+    let routes = axum::Router::new().route("/{path}", post(read_body));
     let (listener, _) = listen(1, TIMEOUT);
-    let response = async |path: &str, parts: usize, delay: Duration| {
+    let send_request = async |path: &str, chunks: usize, delay: Duration| {
         let permit = listener
             .admission
             .admit([192, 0, 2, 1].into())
             .await
             .unwrap();
         let permit = Arc::new(permit);
-        let part = Ok::<_, std::convert::Infallible>(Bytes::from_static(&[7; 16_384]));
-        let last = part.clone();
+        let chunk = Ok::<_, std::convert::Infallible>(Bytes::from_static(&[7; 16_384]));
+        let last_chunk = chunk.clone();
         let late = stream::once(async move {
             tokio::time::sleep(delay).await;
-            last
+            last_chunk
         });
-        let parts = stream::iter(vec![part; parts]).chain(late);
-        let request = Request::post(path).body(Body::from_stream(parts)).unwrap();
+        let chunks = stream::iter(vec![chunk; chunks]).chain(late);
+        let request = Request::post(path).body(Body::from_stream(chunks)).unwrap();
         let service = request_service(routes.clone().into(), Arc::clone(&permit), None);
         let status = service.call(request).await.unwrap().status();
         let (_, client) = permit.client(&HeaderMap::new());
@@ -194,16 +195,19 @@ async fn unauthenticated_requests_are_limited_in_time_and_size() {
         status
     };
     let (short_delay, late) = (Duration::from_secs(20), Duration::from_secs(40));
-    assert_eq!(response("/stranger", 6, short_delay).await, StatusCode::OK);
     assert_eq!(
-        response("/stranger", 6, late).await,
+        send_request("/stranger", 6, short_delay).await,
+        StatusCode::OK
+    );
+    assert_eq!(
+        send_request("/stranger", 6, late).await,
         StatusCode::REQUEST_TIMEOUT
     );
     assert_eq!(
-        response("/stranger", 8, short_delay).await,
+        send_request("/stranger", 8, short_delay).await,
         StatusCode::PAYLOAD_TOO_LARGE
     );
-    assert_eq!(response("/known", 100, late).await, StatusCode::OK);
+    assert_eq!(send_request("/known", 100, late).await, StatusCode::OK);
 }
 
 fn proxies(trusted: &str, forwarding: Forwarding) -> Proxies {
@@ -220,8 +224,9 @@ async fn observed_address(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
     let serve = move |stream, permit| {
         let service = request_service(routes.clone().into(), permit, None);
         let stream = hyper_util::rt::TokioIo::new(stream);
-        let serving = hyper::server::conn::http1::Builder::new().serve_connection(stream, service);
-        async move { drop(serving.await) }
+        let serve_future =
+            hyper::server::conn::http1::Builder::new().serve_connection(stream, service);
+        async move { drop(serve_future.await) }
     };
     let (listener, address) = listen(1, TIMEOUT);
     let stop = CancellationToken::new();
@@ -235,15 +240,20 @@ async fn observed_address(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
     let mut stream = connect(address).await;
     stream.set_nodelay(true).unwrap();
     let request = b"GET / HTTP/1.0\r\nX-Forwarded-For: 198.51.100.1\r\n\r\n";
-    let (last, first) = parts.split_last().unwrap();
-    for part in first {
+    let (last_part, leading_parts) = parts.split_last().unwrap();
+    for part in leading_parts {
         stream.write_all(part).await.ok()?;
         tokio::task::yield_now().await;
     }
-    stream.write_all(&[*last, request].concat()).await.ok()?;
+    stream
+        .write_all(&[*last_part, request].concat())
+        .await
+        .ok()?;
     let mut response = String::new();
-    let read = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
-    read.expect("timed out waiting for the response").ok()?;
+    let read_result = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
+    read_result
+        .expect("timed out waiting for the response")
+        .ok()?;
     let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 ").then(|| body.to_owned())
 }
@@ -294,12 +304,13 @@ async fn accepts_only_configured_header_from_trusted_proxy() {
     }
 }
 
-/// A client that floods a port through a proxy loses its own connections, not the older connections
-/// of other clients.
+/// When a client floods a port through a proxy, its own connections are evicted, not the older
+/// connections of other clients.
 #[tokio::test]
 async fn proxied_flood_evicts_only_its_own_connections() {
     let (listener, address) = listen(3, TIMEOUT);
-    let _serving = serve(listener.with_proxies(proxies("127.0.0.0/8", Forwarding::ProxyProtocol)));
+    let _server_guard =
+        serve(listener.with_proxies(proxies("127.0.0.0/8", Forwarding::ProxyProtocol)));
     let connect_from = async |client: &str| {
         let mut stream = connect(address).await;
         let header = format!("PROXY TCP4 {client} 192.0.2.9 4711 443\r\n");
@@ -317,7 +328,7 @@ async fn proxied_flood_evicts_only_its_own_connections() {
     assert_closed(first).await;
 }
 
-/// Clients that share an HTTP proxy's connection share neither a login nor a quota. The test holds
+/// Clients that share an HTTP proxy's connection do not share a login or a quota. The test holds
 /// responses open for one client that logs in and two that do not.
 #[tokio::test]
 async fn clients_on_one_proxy_connection_are_limited_separately() {

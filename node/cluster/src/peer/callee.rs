@@ -18,8 +18,8 @@ use roost_proto::peer::{Call, Detach, Failure, Frame, Push, Reply, Response};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::credits::{Credits, Permit};
 use super::frame_queue::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
+use super::open_call_limits::{Credits, Permit};
 use super::{Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service};
 
 /// Maximum time that a call may run, regardless of its deadline.
@@ -54,7 +54,7 @@ impl Callee {
         closed: CancellationToken,
     ) -> (Self, FrameQueue) {
         // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. An
-        // overload rejection holds no permit on this node, but the caller holds a permit for the
+        // overload rejection does not hold a permit on this node, but the caller holds one for the
         // rejected call.
         let (outgoing, queue) = mpsc::unbounded_channel();
         // Bounded by the windows of the link's attachments. Each shard limits its number of
@@ -92,7 +92,10 @@ impl Callee {
                 Some(Kind::Grant(grant)) => self.service.grant(self.link, grant),
                 Some(Kind::Detach(detach)) => self.handle_detach(detach),
                 _ => {
-                    tracing::debug!(node = %self.from, "caller sent a message that only the callee may send")
+                    tracing::debug!(
+                        node = %self.from,
+                        "caller sent a message that only the callee may send"
+                    )
                 }
             }
         }
@@ -101,8 +104,8 @@ impl Callee {
     fn handle_call(&self, call: Call) {
         let request = call.request.unwrap_or_default();
         let Some(credit) = self.credits.try_acquire(&request) else {
-            // The rejection needs no permit: it is bounded by the permit that the caller holds for
-            // this call.
+            // The rejection does not need a permit: it is bounded by the permit that the caller
+            // holds for this call.
             return self.reply(call.id, overloaded(), Credit::NoPermit);
         };
         let deadline = Duration::from_millis(call.deadline_ms.into()).min(DEADLINE_MAX);
@@ -129,14 +132,15 @@ impl Callee {
                 call.id,
                 failure(
                     Reason::Internal,
-                    "unknown request: run the same version on every node",
+                    "unknown request type; check that all nodes run the same version",
                 ),
                 Credit::Reply(credit),
             ),
         }
     }
 
-    /// Sends the response, unless the deadline passes first and the caller has stopped waiting.
+    /// Awaits the handler and sends its response. If the deadline passes first, nothing is sent,
+    /// because the caller has stopped waiting.
     async fn respond(
         &self,
         id: u64,
@@ -144,7 +148,7 @@ impl Callee {
         handler: BoxFuture<'static, Response>,
         credit: Permit,
     ) {
-        let _served = GaugeGuard::new(&self.served_calls);
+        let _gauge_guard = GaugeGuard::new(&self.served_calls);
         if let Ok(response) = tokio::time::timeout(deadline, handler).await {
             self.reply(id, response, Credit::Reply(credit));
         }
@@ -189,7 +193,7 @@ impl Callee {
                 "the response exceeds the maximum message size",
             ));
         }
-        // Fails only if the link has closed, which the caller detects on its own.
+        // Sending fails only if the link has closed, which the caller detects on its own.
         let _ = self.outgoing.send(QueuedMessage { message, credit });
     }
 }

@@ -13,8 +13,8 @@ use roost_proto::peer::{Call, Detach, Frame, Grant, Push, Reply, Request, Respon
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::credits::Permit;
 use super::frame_queue::{Credit, FrameQueue, GaugeGuard, QueuedMessage, encoded_len};
+use super::open_call_limits::Permit;
 use super::{Error, LinkLimits, MESSAGE_BYTES_MAX, PushSink};
 
 /// The calling node's end of an open link.
@@ -22,7 +22,7 @@ use super::{Error, LinkLimits, MESSAGE_BYTES_MAX, PushSink};
 pub(super) struct Caller {
     node: NodeId,
     outgoing: mpsc::UnboundedSender<QueuedMessage>,
-    /// `None` once the link has closed, so that no call or attachment can be added afterward.
+    /// `None` once the link has closed, so that calls and attachments cannot be added afterward.
     in_flight: Mutex<Option<InFlight>>,
     closed: CancellationToken,
     /// Number of queued grants and detaches, across all of the node's links.
@@ -47,7 +47,7 @@ impl Caller {
         // Bounded by `open_calls_max`, because each call holds a permit. Grants and detaches are
         // bounded by the pushes and attachments that they refer to.
         let (outgoing, queue) = mpsc::unbounded_channel();
-        // Bounded by 0: only the callee pushes.
+        // Bounded by 0: this channel stays empty, because only the callee sends pushes.
         let (_, pushes) = mpsc::unbounded_channel();
         let frames = FrameQueue::new(queue, pushes, closed.clone(), limits);
         let caller = Self {
@@ -76,11 +76,11 @@ impl Caller {
         if encoded_len(&call) > MESSAGE_BYTES_MAX {
             return Err(Error::TooLarge(self.node));
         }
-        let (reply, response_receiver) = oneshot::channel();
-        // The message is sent only while this `Arc` is alive. It is dropped with this future, so a
-        // caller that stops waiting also cancels the message.
+        let (response_sender, response_receiver) = oneshot::channel();
+        // The queued message is sent only if this `Arc` is still alive. The `Arc` is dropped with
+        // this future, so a caller that stops waiting also cancels the message.
         let credit = Arc::new(credit);
-        let _open_call = self.open_call(id, reply)?;
+        let _open_call = self.open_call(id, response_sender)?;
         self.send(call, Credit::Call(Arc::clone(&credit)));
         match tokio::time::timeout(deadline, response_receiver).await {
             Ok(Ok(response)) => Ok(response),
@@ -124,7 +124,8 @@ impl Caller {
     }
 
     pub(super) fn send(&self, message: Kind, credit: Credit) {
-        // Fails only if the link has closed, in which case no caller is waiting for the message.
+        // Sending fails only if the link has closed, in which case nothing is waiting for the
+        // message.
         let _ = self.outgoing.send(QueuedMessage { message, credit });
     }
 
@@ -135,7 +136,10 @@ impl Caller {
                 Some(Kind::Reply(reply)) => self.handle_reply(reply),
                 Some(Kind::Push(push)) => self.handle_push(push),
                 _ => {
-                    tracing::debug!(node = %self.node, "callee sent a message that only the caller may send")
+                    tracing::debug!(
+                        node = %self.node,
+                        "callee sent a message that only the caller may send"
+                    )
                 }
             }
         }
@@ -163,7 +167,7 @@ impl Caller {
         let call = self.with_in_flight(|in_flight| in_flight.calls.remove(&reply.id));
         match call {
             Some(call) => {
-                // Fails if the caller has just stopped waiting.
+                // Sending fails if the caller has just stopped waiting.
                 let _ = call.send(reply.response.unwrap_or_default());
             }
             None => metrics::LATE_REPLIES.handle().increment(1),

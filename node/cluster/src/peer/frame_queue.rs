@@ -1,11 +1,11 @@
 //! Outgoing message queue of one stream, which batches messages into frames.
 //!
-//! When the stream is ready, all queued messages are sent as one frame, limited in count and bytes.
-//! Under load a frame holds hundreds of messages; on an idle link a single message is sent
-//! immediately. The queue has no limit of its own, because every message in it is bounded
-//! elsewhere. A call holds the caller's permit and a reply holds the callee's permit until the
-//! message is sent. A push is bounded by the window that its session granted. A grant or detach is
-//! bounded by the push or attachment that it refers to.
+//! When the stream is ready, all queued messages are sent as one frame, up to a limit on message
+//! count and size. Under load a frame holds hundreds of messages; on an idle link a single message
+//! is sent immediately. The queue does not need a limit of its own, because every kind of message
+//! is bounded elsewhere. A call holds the caller's permit and a reply holds the callee's permit
+//! until the message is sent. Pushes are bounded by the window that their session granted. Grants
+//! and detaches are bounded by the pushes and attachments that they refer to.
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -21,16 +21,17 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::LinkLimits;
-use super::credits::Permit;
+use super::open_call_limits::Permit;
 
-/// A queued message and the credit that limits it.
+/// A queued message and the credit that it holds.
 #[derive(Debug)]
 pub(super) struct QueuedMessage {
     pub(super) message: Kind,
     pub(super) credit: Credit,
 }
 
-/// The resource that limits a queued message. It is released when the message is sent.
+/// The resource that a queued message holds, which limits the length of the queue. It is released
+/// when the message is sent.
 #[derive(Debug)]
 pub(super) enum Credit {
     /// The caller's permit, shared with the call that awaits the response. If the caller has
@@ -38,7 +39,8 @@ pub(super) enum Credit {
     Call(Arc<Permit>),
     /// The callee's permit, held from the call's arrival until its response is sent.
     Reply(#[allow(dead_code, reason = "released on drop")] Permit),
-    /// No permit: bounded by the message that it responds to, or by the session's window.
+    /// No permit. These messages are bounded by the messages that they respond to, or by the
+    /// session's window.
     NoPermit,
     /// Like [`Credit::NoPermit`], but counted in a gauge.
     Counted(#[allow(dead_code, reason = "released on drop")] GaugeGuard),
@@ -80,8 +82,8 @@ pub struct FrameQueue {
     has_yielded: bool,
     messages_max: usize,
     bytes_max: usize,
-    messages: ::metrics::Histogram,
-    bytes: ::metrics::Histogram,
+    messages_histogram: ::metrics::Histogram,
+    bytes_histogram: ::metrics::Histogram,
 }
 
 impl FrameQueue {
@@ -99,8 +101,8 @@ impl FrameQueue {
             has_yielded: false,
             messages_max: limits.frame_messages_max,
             bytes_max: limits.frame_bytes_max,
-            messages: metrics::FRAME_MESSAGES.handle(),
-            bytes: metrics::FRAME_BYTES.handle(),
+            messages_histogram: metrics::FRAME_MESSAGES.handle(),
+            bytes_histogram: metrics::FRAME_BYTES.handle(),
         }
     }
 
@@ -109,11 +111,11 @@ impl FrameQueue {
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut messages = Vec::new();
         let mut pushes = Vec::new();
-        let queue = self
+        let queue_poll = self
             .queue
             .poll_recv_many(cx, &mut messages, self.messages_max);
-        // Both queues are polled each time, so that neither starves the other. The stream ends with
-        // `queue`; a closed `pushes` does not end it.
+        // Both channels are polled each time, so that neither starves the other. The stream ends
+        // when `queue` closes, but not when `pushes` closes.
         let _ = self
             .pushes
             .poll_recv_many(cx, &mut pushes, self.messages_max);
@@ -123,7 +125,7 @@ impl FrameQueue {
         });
         self.buffered.extend(messages);
         self.buffered.extend(pushes);
-        match queue {
+        match queue_poll {
             _ if !self.buffered.is_empty() => Poll::Ready(true),
             Poll::Ready(_) => Poll::Ready(false),
             Poll::Pending => Poll::Pending,
@@ -153,8 +155,8 @@ impl FrameQueue {
         if messages.is_empty() {
             return None;
         }
-        self.messages.record(messages.len() as f64);
-        self.bytes.record(bytes as f64);
+        self.messages_histogram.record(messages.len() as f64);
+        self.bytes_histogram.record(bytes as f64);
         Some(Frame { messages })
     }
 }
@@ -190,7 +192,8 @@ impl Stream for FrameQueue {
 
 /// Returns the size of a message within a frame in bytes, including its tag and length.
 pub(super) fn encoded_len(message: &Kind) -> usize {
-    /// Two tags and lengths: one for the message in its frame, and one for the kind in its message.
+    /// Size of two protobuf tags and lengths: one pair for the message within its frame, and one
+    /// for the kind within its message.
     const OVERHEAD_BYTES: usize = 12;
     let payload_len = match message {
         Kind::Call(call) => call.encoded_len(),

@@ -1,4 +1,4 @@
-//! Entry point for the `fuzz` package: frames received from other nodes.
+//! Entry point for the `fuzz` package, which fuzzes the handling of frames from other nodes.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::{Lane, LinkId, LinkLimits, Service};
 /// that are immediately ready.
 ///
 /// # Panics
-/// Panics if a framed message is larger than the sender estimates.
+/// Panics if a framed message is larger than the sender's size estimate.
 pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     for Message { message } in frame.messages.iter().cloned() {
         let estimated_len = message.as_ref().map_or(usize::MAX, encoded_len);
@@ -36,7 +36,7 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     );
     let (caller, _calls) = Caller::new(node, &limits, closed.clone());
     // Bounded by the number of messages in the frame.
-    let (pushes, _pushed) = futures::channel::mpsc::unbounded();
+    let (pushes, _push_receiver) = futures::channel::mpsc::unbounded();
     let attachment = caller.open_attachment(1, pushes);
     caller.handle_frame(frame.clone());
     drop(attachment);
@@ -54,8 +54,8 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     drop(close);
     callee_task
         .await
-        .expect("no frame should crash the link's task");
+        .expect("the link's task should not panic on any frame");
     collector_task
         .await
-        .expect("no response should crash the collector task")
+        .expect("the collector task should not panic on any response")
 }

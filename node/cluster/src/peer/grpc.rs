@@ -1,9 +1,9 @@
-//! Links over gRPC and TLS. Each node and lane has its own connection, to avoid head-of-line
-//! blocking between lanes.
+//! Peer links over gRPC and TLS. There is a separate connection for each node and lane, to avoid
+//! head-of-line blocking between lanes.
 //!
 //! HTTP/2 pings detect a dead node within `KEEP_ALIVE_INTERVAL` plus `KEEP_ALIVE_TIMEOUT`; calls
-//! have their own, shorter deadlines. [`introduce`] needs no link, because nodes use it to discover
-//! their cluster.
+//! have their own, shorter deadlines. [`introduce`] works without a link, because nodes use it to
+//! discover their cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -52,8 +52,8 @@ pub const VERSION_KEY: &str = "roost-wire-version";
 /// Stream metadata keys for the oldest and newest feature levels that the caller supports.
 pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-level"];
 
-/// HTTP/2 flow-control window per stream: eight frames of the usual size, so that a long round trip
-/// does not throttle a busy link.
+/// HTTP/2 flow-control window per stream. It fits eight typical frames, so that a high round-trip
+/// time does not throttle a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// Returns a node's known peer addresses (`host:port`), most likely first.
@@ -96,11 +96,13 @@ impl Dialer {
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         let addresses = (self.resolve)(node);
         let index = self.next_address.lock().get(&(node, lane)).copied();
-        let next = index.unwrap_or(0) % addresses.len().max(1);
-        let address = addresses.get(next).ok_or(DialError::UnknownAddress)?;
+        let address_index = index.unwrap_or(0) % addresses.len().max(1);
+        let address = addresses
+            .get(address_index)
+            .ok_or(DialError::UnknownAddress)?;
         let result = self.open_with_timeout(address, node, lane, frames).await;
         if result.is_err() {
-            *self.next_address.lock().entry((node, lane)).or_default() = next + 1;
+            *self.next_address.lock().entry((node, lane)).or_default() = address_index + 1;
         }
         result
     }
@@ -148,7 +150,8 @@ impl Dialer {
         };
         let frames = response.map_err(to_rejected_error(address))?.into_inner();
         let frames = frames.inspect_err(move |status| log_link_closed(node, lane, status));
-        // The connection closes when its client is dropped, so the stream owns the client.
+        // The connection closes when its client is dropped, so keep the client alive inside the
+        // stream.
         Ok(frames
             .scan(client, |_, frame| std::future::ready(frame.ok()))
             .boxed())
@@ -171,8 +174,8 @@ impl Dialer {
     pub(super) fn open_request<S>(&self, target: NodeId, frames: S) -> Request<S> {
         let mut request = Request::new(frames);
         let metadata = request.metadata_mut();
-        // The id consists of hex digits and dashes, so the conversion succeeds. The other node
-        // rejects any other id.
+        // A valid cluster id consists of hex digits and dashes, so the conversion succeeds. The
+        // remote node rejects any other id.
         if let Ok(cluster) = MetadataValue::try_from(&self.cluster_id) {
             metadata.insert(CLUSTER_KEY, cluster);
         }
@@ -201,11 +204,11 @@ impl Dial for Dialer {
     }
 }
 
-/// Error text for two nodes that do not accept each other's certificates.
+/// Error message for a node that does not accept the other node's certificate.
 const TOKEN_MISMATCH: &str =
     "one of the two nodes does not accept the other's token (cluster.tokens)";
 
-/// Error for an address that returned no usable response.
+/// Error returned when dialing an address does not produce a usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// One of the two nodes does not accept the other's token.
@@ -235,7 +238,8 @@ pub enum ConnectError {
 /// Introduces this node to the node at `address`, and returns that node's introduction.
 ///
 /// # Errors
-/// Fails if there is no response within `timeout`, or if the address is not that of a Roost node.
+/// Fails if there is no response within `timeout`, or if the address does not belong to a Roost
+/// node.
 pub async fn introduce(
     tls: &Arc<ClientConfig>,
     address: &str,
@@ -269,7 +273,7 @@ fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
         .initial_connection_window_size(WINDOW_BYTES))
 }
 
-/// Connects to `target`, or to any node of the cluster if it is `None`.
+/// Connects to `target`, or to any node in the cluster if `target` is `None`.
 async fn connect(
     endpoint: &Endpoint,
     tls: &Arc<ClientConfig>,
@@ -323,7 +327,8 @@ impl Service<Uri> for Connector {
             stream.set_nodelay(true)?;
             let mut stream = connector.tls.connect(connector.name, stream).await?;
             // The client's handshake completes before the server verifies the client certificate.
-            // The server's first bytes, or an error, reveal the result.
+            // Wait for the server's first bytes, or an error, to learn whether the certificate was
+            // accepted.
             stream.fill_buf().await?;
             Ok(TokioIo::new(stream))
         })
@@ -351,8 +356,8 @@ fn is_token_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     }
 }
 
-/// Logs the end of a link. A broken connection is normal; a frame that either node cannot decode is
-/// not.
+/// Logs that a link has closed. A broken connection is routine, but a frame that one of the nodes
+/// cannot decode gets a warning.
 fn log_link_closed(node: NodeId, lane: Lane, status: &Status) {
     static MALFORMED_LOG: Throttle = Throttle::new();
     let lane = lane.as_str();

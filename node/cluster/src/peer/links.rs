@@ -3,9 +3,9 @@
 //!
 //! One task per node and lane dials the link and reads from it. While a link is being dialed, on
 //! first use or right after a break, calls are queued in order, subject to their deadlines. After a
-//! failed attempt, calls fail fast until an attempt succeeds, so that a dead node delays no caller.
-//! A node's calls to itself have the same limits but go directly to its own [`Service`]. Only its
-//! attachments to itself use a link, which is a loopback link without a socket.
+//! failed attempt, calls fail fast until an attempt succeeds, so that a dead node does not delay
+//! callers. A node's calls to itself have the same limits but go directly to its own [`Service`].
+//! Its attachments to itself are the exception: they use a loopback link without a socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::callee::Callee;
 use super::caller::Caller;
-use super::credits::Credits;
 use super::frame_queue::{FrameQueue, GaugeGuard};
+use super::open_call_limits::Credits;
 use super::{AttachmentId, Error, Lane, LinkId, LinkLimits, Peers, PushSink, Service};
 
 /// Opens streams to other nodes.
@@ -47,7 +47,7 @@ pub trait Dial: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<BoxStream<'static, Frame>, DialError>>;
 }
 
-/// Error for a stream that could not be opened. The next attempt may succeed.
+/// Error returned when a stream cannot be opened. The next attempt may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// The node has no known address.
@@ -80,7 +80,8 @@ struct Inner {
     limits: LinkLimits,
     dial: Arc<dyn Dial>,
     local_service: OnceLock<Arc<dyn Service>>,
-    /// One link per node and lane that has ever been called: at most three per node in the cluster.
+    /// One link for each node and lane that has ever been called, so at most three per node in the
+    /// cluster.
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
     next_id: AtomicU64,
     /// See [`Peers::unreachable_nodes`].
@@ -90,7 +91,8 @@ struct Inner {
 }
 
 struct Link {
-    /// `None` after a failed attempt, until an attempt succeeds.
+    /// The calling side of the link. `None` from a failed dial attempt until the next successful
+    /// one.
     caller: Mutex<Option<Arc<Caller>>>,
     credits: Arc<Credits>,
     open_calls: ::metrics::Gauge,
@@ -120,8 +122,8 @@ impl Links {
         }))
     }
 
-    /// Sets the service that handles this node's calls to itself. Until then, such calls fail with
-    /// [`Error::Unreachable`]. Only the first call has an effect.
+    /// Sets the service that handles this node's calls to itself. Until it is set, those calls fail
+    /// with [`Error::Unreachable`]. The service can only be set once; later attempts are ignored.
     pub fn set_local_service(&self, service: Arc<dyn Service>) {
         let _ = self.0.local_service.set(service);
     }
@@ -147,7 +149,7 @@ impl Links {
         Arc::clone(link)
     }
 
-    /// Returns the caller of the open link, if any.
+    /// Returns the calling side of the link, if the link is open.
     fn open_caller(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
         let links = self.0.links.lock();
         links.get(&(node, lane))?.caller.lock().clone()
@@ -157,7 +159,7 @@ impl Links {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Calls this node's own service, subject to the limits of a link.
+    /// Calls this node's own service, with the same limits as a call over a link.
     async fn call_local(
         &self,
         service: &dyn Service,
@@ -210,7 +212,7 @@ impl Peers for Links {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let reply = match self
+            let outcome = match self
                 .0
                 .local_service
                 .get()
@@ -227,7 +229,7 @@ impl Peers for Links {
                     result.map(|((), response)| response)
                 }
             };
-            reply.inspect_err(count_failure)
+            outcome.inspect_err(count_failure)
         })
     }
 
@@ -280,7 +282,8 @@ impl Peers for Links {
 }
 
 impl Inner {
-    /// Creates a link that has not been dialed yet. Calls can already queue on it.
+    /// Creates the calling side of a link that has not been dialed yet. Calls can be queued on it
+    /// right away.
     fn new_caller(&self, node: NodeId) -> (Arc<Caller>, FrameQueue) {
         Caller::new(node, &self.limits, self.shutdown.child_token())
     }
@@ -304,7 +307,7 @@ impl Inner {
     }
 }
 
-/// Keeps one link open.
+/// Task that keeps one link open by redialing it.
 struct Redialer {
     inner: Arc<Inner>,
     link: Arc<Link>,
@@ -337,7 +340,8 @@ impl Redialer {
                     if opened_at.elapsed() >= backoff.max() {
                         backoff.reset();
                         let (next_caller, next_frames) = self.inner.new_caller(self.node);
-                        // Publish the new link first, so that callers woken by the close find it.
+                        // Publish the new link first, so that callers that wake up when the old
+                        // link closes find the new one.
                         self.publish(Some(Arc::clone(&next_caller)));
                         caller.close();
                         (caller, frames) = (next_caller, next_frames);
@@ -349,7 +353,7 @@ impl Redialer {
                 }
                 Err(error) => {
                     self.set_unreachable(true);
-                    // Logged only once until an attempt succeeds.
+                    // Log only the first failure in a row.
                     if self.publish(None).is_some() {
                         let (node, lane) = (self.node, self.lane.as_str());
                         tracing::warn!(%node, lane, %error, "failed to open a peer link");
@@ -388,8 +392,8 @@ impl Redialer {
     }
 }
 
-/// Exponential backoff between attempts, capped at `redial_max_ms`. Half of each delay is jitter,
-/// so that nodes do not all dial a returning node simultaneously.
+/// Exponential backoff between dial attempts, capped at `redial_max_ms`. Half of each delay is
+/// jitter, so that the other nodes do not all dial a restarted node at the same time.
 struct Backoff {
     next_ms: u64,
     min_ms: u64,

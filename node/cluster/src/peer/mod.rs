@@ -1,14 +1,15 @@
-//! Links between nodes: calls with deadlines and pushes for attachments, multiplexed over
-//! long-lived streams.
+//! Links between nodes. They carry calls with deadlines and pushes for attachments, multiplexed
+//! over long-lived streams.
 //!
 //! Higher layers use two traits: [`Peers`] sends requests to other nodes, and [`Service`] handles
 //! requests from them. [`Links`] implements [`Peers`] over any transport that implements [`Dial`]:
-//! [`grpc`] between real nodes, and [`simulated_network`] in tests that run an entire cluster on one thread.
+//! [`grpc`] between real nodes, and [`simulated_network`] in tests that run an entire cluster on
+//! one thread.
 //!
 //! Messages from one node to another on the same lane arrive in order, or the link breaks. A broken
 //! link immediately fails its open calls and ends its attachments. A call either gets a response or
-//! fails at its deadline. A link reads the next call without waiting for earlier ones, and every
-//! queue is bounded. Queued messages are batched into one frame.
+//! fails at its deadline. A link reads the next call without waiting for earlier calls to finish,
+//! and every queue is bounded. Queued messages are batched into one frame.
 //!
 //! ```text
 //! Links -> Caller -> FrameQueue ~~ stream ~~> Callee -> Service
@@ -17,12 +18,12 @@
 
 mod callee;
 mod caller;
-mod credits;
 mod frame_queue;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod grpc;
 mod links;
+mod open_call_limits;
 mod rollback_detection;
 pub mod server;
 pub mod simulated_network;
@@ -44,16 +45,16 @@ use tokio::sync::{mpsc, watch};
 
 /// Maximum size of a message, and therefore of a frame, in either direction. A frame is limited to
 /// [`LinkLimits::frame_bytes_max`] unless it holds a single larger message. The largest message is
-/// an append with one proposal, which holds up to 1 MiB of commands or a single larger command. The
-/// rest of the limit is headroom for the encoding.
+/// a Raft append request with one proposal, which holds up to 1 MiB of commands or a single larger
+/// command. The rest of the limit is headroom for the encoding.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Limits on a node's links. Every node uses the defaults; tests override them.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkLimits {
-    /// Maximum number of open calls to one node on one stream, enforced by both nodes. Beyond it,
-    /// callers get [`Error::Overloaded`]. One eighth is reserved for calls other than client
-    /// requests. Requests to a single shard may not use more calls than remain free for other
+    /// Maximum number of open calls to one node on one stream, enforced by both nodes. Above this
+    /// limit, callers get [`Error::Overloaded`]. One eighth is reserved for calls other than client
+    /// requests. Requests to a single shard may not use more calls than are still free for other
     /// shards.
     pub open_calls_max: usize,
     /// Maximum number of messages per frame. The rest go into the next frame.
@@ -84,8 +85,8 @@ impl Default for LinkLimits {
     }
 }
 
-/// Timeout for the TCP connect to another node. A dead host delays the attempt on the node's next
-/// address by this long.
+/// Timeout for establishing a TCP connection to another node. If a host is down, the attempt to
+/// connect to the node's next address is delayed by this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for opening a link. It covers four round trips (TCP, TLS and the first call), even
@@ -122,7 +123,8 @@ impl Lane {
     }
 }
 
-/// Error for a call that got no response. The other node may still have executed the request.
+/// Error for a call that did not get a response. The other node may still have executed the
+/// request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// There is no link to the node, or the link broke.
@@ -138,8 +140,8 @@ pub enum Error {
     /// not help.
     #[error("request for node {0} exceeds {MESSAGE_BYTES_MAX} bytes")]
     TooLarge(NodeId),
-    /// The other node responded with a failure and created no attachment. Only [`Peers::attach`]
-    /// returns this error; [`Peers::call`] returns a failure as a response.
+    /// The other node responded with a failure and did not create an attachment. Only
+    /// [`Peers::attach`] returns this error; [`Peers::call`] returns a failure as a response.
     #[error("failed to attach to node {0}: {message}", message = .1.message)]
     Failed(NodeId, Failure),
 }
@@ -147,7 +149,7 @@ pub enum Error {
 /// Channel for an attachment's pushes. It is bounded by the windows that the session granted for
 /// entries and notices. When the link breaks, the sender is dropped, the receiver ends, and the
 /// session reattaches. Each session has one channel and most sessions are idle, so this uses a
-/// channel type that allocates no buffer while empty.
+/// channel type that does not allocate a buffer while empty.
 pub type PushSink = futures::channel::mpsc::UnboundedSender<Push>;
 
 /// Sends requests to other nodes.
@@ -164,8 +166,8 @@ pub trait Peers: Send + Sync + 'static {
     /// Creates an attachment on a node. Pushes go to `pushes` until the node rejects the
     /// attachment, [`Peers::detach`] is called, or the link breaks. The implementation sets
     /// `request.attachment` to a number that is unique on the link, and returns it as the
-    /// [`AttachmentId`]. A push may arrive before the response. If no response arrives or the
-    /// caller drops the future, the attachment is detached.
+    /// [`AttachmentId`]. A push may arrive before the response. If the response does not arrive or
+    /// the caller drops the future, the attachment is detached.
     fn attach(
         &self,
         node: NodeId,
@@ -207,7 +209,7 @@ impl LinkId {
     }
 }
 
-/// The sending side of an incoming link: pushes for its attachments. Bounded by the credit that the
+/// Channel that sends the pushes for an incoming link's attachments. Bounded by the credit that the
 /// sessions granted.
 pub type LinkPushes = mpsc::UnboundedSender<Push>;
 

@@ -4,12 +4,12 @@
 //! reports its count to the other nodes once per second. A new process starts by performing a sync.
 //! If another node has already seen the resulting count, the store has lost votes or entries: a
 //! virtual machine was rolled back, an old backup was restored, or a disk acknowledged a sync that
-//! it never performed. No link is opened to or from a node with a rolled-back store, and that node
-//! rebuilds itself. The count is also recorded whenever a link opens, which covers processes that
-//! run for less than a second.
+//! it never performed. Links to and from a node with a rolled-back store are rejected, and that
+//! node rebuilds itself. The count is also recorded whenever a link opens, which covers processes
+//! that run for less than a second.
 //!
-//! Only running nodes have the latest counts. The meta shard stores each node's count as of its
-//! last start.
+//! The latest counts are held only in the memory of running nodes. The meta shard stores each
+//! node's count as of its last start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,10 +86,11 @@ impl SyncCounts {
             .unwrap_or_default()
     }
 
-    /// Checks that another node's store, opened at this count, has not lost data.
+    /// Checks that another node's store, which had `count_at_open` when it was opened, has not lost
+    /// data.
     ///
     /// # Errors
-    /// Fails if the store is an old copy, with a reason for the logs of both nodes.
+    /// Fails if the store is an old copy. The error is a message that both nodes log.
     pub fn check(&self, node: NodeId, count_at_open: SyncCount) -> Result<(), String> {
         check_rollback(count_at_open, self.last_known(node))
     }
@@ -100,7 +101,7 @@ impl SyncCounts {
     /// [`Error::Corrupt`] if the store is an old copy.
     pub fn check_own(&self, last_known: SyncCount) -> Result<(), Error> {
         check_rollback(self.at_open, last_known).map_err(|detail| Error::Corrupt {
-            what: "store",
+            row_kind: "store",
             detail,
         })
     }
@@ -112,14 +113,14 @@ fn last_sync(store: &dyn Store) -> Result<u64, Error> {
     Ok(last.map_or(0, |last| last.number))
 }
 
-/// Compares the count at open with the last known count. A known process may open more links at any
-/// time, so only a new process on the same store is checked.
+/// Compares the count at open with the last known count. Only a new process on the same store is
+/// checked, because a process that has been seen before may open more links at any time.
 fn check_rollback(count_at_open: SyncCount, last_known: SyncCount) -> Result<(), String> {
     let is_new_process =
         count_at_open.store == last_known.store && count_at_open.instance != last_known.instance;
     if is_new_process && count_at_open.syncs <= last_known.syncs {
         return Err(format!(
-            "this is an old copy of this data directory: this process starts at sync {}, but \
+            "this is an old copy of this data directory: the process started at sync {}, but \
              another node has already seen sync {}",
             count_at_open.syncs, last_known.syncs
         ));
@@ -136,8 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// Creates the counts of a process whose store's last sync is `sync`.
-    fn process(store: u64, instance: u64, sync: u64) -> SyncCounts {
+    /// Creates the sync counts of a process whose store's last sync has the number `sync`.
+    fn process_counts(store: u64, instance: u64, sync: u64) -> SyncCounts {
         let disk = MemoryStore::new();
         let mut batch = Batch::default();
         batch.put_row(&Key::SyncMark, &Number { number: sync });
@@ -150,14 +151,22 @@ mod tests {
     #[test]
     fn rejects_store_that_repeats_a_sync() {
         let node = NodeId::from_random([1; 16]);
-        let peer = process(9, 1, 0);
-        assert_eq!(peer.check(node, process(7, 1, 5).at_open()), Ok(()));
-        peer.record(node, process(7, 1, 9).current());
+        let peer = process_counts(9, 1, 0);
+        assert_eq!(peer.check(node, process_counts(7, 1, 5).at_open()), Ok(()));
+        peer.record(node, process_counts(7, 1, 9).current());
         for (description, process, is_valid) in [
-            ("a later link from the same process", process(7, 1, 5), true),
-            ("the next start", process(7, 2, 9), true),
-            ("a different store after a rebuild", process(6, 2, 1), true),
-            ("an old copy", process(7, 2, 8), false),
+            (
+                "a later link from the same process",
+                process_counts(7, 1, 5),
+                true,
+            ),
+            ("the next start", process_counts(7, 2, 9), true),
+            (
+                "a different store after a rebuild",
+                process_counts(6, 2, 1),
+                true,
+            ),
+            ("an old copy", process_counts(7, 2, 8), false),
         ] {
             assert_eq!(
                 peer.check(node, process.at_open()).is_ok(),
@@ -167,7 +176,7 @@ mod tests {
             let own_result = process.check_own(peer.last_known(node));
             assert_eq!(own_result.is_ok(), is_valid, "{description}");
         }
-        peer.record(node, process(7, 0, 4).current());
+        peer.record(node, process_counts(7, 0, 4).current());
         assert_eq!(
             peer.last_known(node).syncs,
             8,

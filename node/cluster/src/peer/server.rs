@@ -40,16 +40,16 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
     /// Returns the reason for the rejection, which the other node logs.
     fn admit(&self, cluster_id: &str, node: NodeId) -> Result<(), String>;
 
-    /// Checks that neither node's store is a stale copy. The caller's store is checked by the sync
-    /// count it had when it was opened, and this node's store against the last sync count that the
-    /// caller saw from it.
+    /// Checks that neither node's store is a stale copy. The caller's store is checked using the
+    /// sync count that it had when it was opened. This node's store is checked against the last
+    /// sync count that the caller received from this node.
     ///
     /// # Errors
     /// Returns the reason for the rejection, which the other node logs.
     fn check_stores(
         &self,
         node: NodeId,
-        opened: SyncCount,
+        count_at_open: SyncCount,
         last_known: SyncCount,
     ) -> Result<(), String>;
 
@@ -135,46 +135,52 @@ impl Server {
 
     /// Validates the metadata of a new link.
     fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<(), Status> {
-        let text = |key| {
+        let get_text = |key| {
             let value = request
                 .metadata()
                 .get(key)
                 .and_then(|value| value.to_str().ok());
-            value.ok_or_else(|| Status::invalid_argument(format!("missing metadata {key}")))
+            value.ok_or_else(|| Status::invalid_argument(format!("missing metadata key {key}")))
         };
-        let number = |key| {
-            let value = text(key)?.parse::<u32>();
-            value.map_err(|_| Status::invalid_argument(format!("{key} is not a number")))
+        let get_number = |key| {
+            let value = get_text(key)?.parse::<u32>();
+            value.map_err(|_| {
+                Status::invalid_argument(format!("metadata key {key} must be a number"))
+            })
         };
-        let sync_count = |key| {
+        let get_sync_count = |key| {
             let value = request.metadata().get_bin(key);
             let value = value.and_then(|value| value.to_bytes().ok());
             value
                 .and_then(|value| SyncCount::decode(value).ok())
-                .ok_or_else(|| format!("missing or invalid metadata {key}"))
+                .ok_or_else(|| format!("missing or invalid metadata key {key}"))
         };
-        let wire_version = number(VERSION_KEY)?;
+        let wire_version = get_number(VERSION_KEY)?;
         if wire_version < PEER_WIRE_VERSION_MIN {
             return Err(Status::failed_precondition(format!(
-                "wire version {wire_version} is too old for this node, which supports \
+                "wire version {wire_version} is too old: this node supports versions \
                  {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
             )));
         }
         let [level_min, level] = LEVEL_KEYS;
-        versions::check_levels(number(level_min)?, number(level)?).map_err(|reason| {
+        versions::check_levels(get_number(level_min)?, get_number(level)?).map_err(|reason| {
             Status::failed_precondition(format!("incompatible caller: {reason}"))
         })?;
         let policy = &self.0.policy;
         policy
-            .admit(text(CLUSTER_KEY)?, from)
+            .admit(get_text(CLUSTER_KEY)?, from)
             .and_then(|()| {
-                policy.check_stores(from, sync_count(STORE_KEY)?, sync_count(LAST_KNOWN_KEY)?)
+                policy.check_stores(
+                    from,
+                    get_sync_count(STORE_KEY)?,
+                    get_sync_count(LAST_KNOWN_KEY)?,
+                )
             })
             .map_err(Status::permission_denied)
     }
 }
 
-/// Returns the node that the caller's certificate identifies.
+/// Returns the node id in the caller's certificate.
 fn caller_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
     let node = Connection::from_extensions(request.extensions()).node;
     node.ok_or_else(|| Status::unauthenticated("the caller's certificate does not identify a node"))
@@ -220,8 +226,8 @@ impl Peer for Server {
     }
 }
 
-/// Splits a stream into the caller's frames, up to the first one that cannot be decoded, and the
-/// error to send back in that case. The caller also logs the error.
+/// Splits a stream in two. The first stream yields the caller's frames until one cannot be decoded.
+/// The second then yields the error to send back, which the calling node also logs.
 fn split_at_decode_error(
     from: NodeId,
     frames: Streaming<Frame>,
@@ -237,7 +243,7 @@ fn split_at_decode_error(
                 tracing::warn!(node = %from, frames, "received peer frames that cannot be decoded");
             }
             let rejection = Status::invalid_argument("a frame cannot be decoded");
-            // Fails if the link has closed.
+            // Sending fails if the link has already closed.
             let _ = rejection_tx
                 .take()
                 .map(|rejection_tx| rejection_tx.send(Err(rejection)));

@@ -45,7 +45,7 @@ struct Topology {
     nodes: BTreeMap<NodeId, Arc<dyn Service>>,
     blocked: BTreeSet<(NodeId, NodeId)>,
     delay_ms: RangeInclusive<u64>,
-    /// Fraction of snapshot chunks that get a flipped bit, and the number corrupted so far.
+    /// Fraction of snapshot chunks to corrupt with a bit flip, and the number corrupted so far.
     bit_flips: (f64, u64),
     /// Open links: the dialing node, the dialed node, and the token that closes the link.
     links: Vec<(NodeId, NodeId, CancellationToken)>,
@@ -54,7 +54,8 @@ struct Topology {
 }
 
 impl Network {
-    /// Duration of a partition after which links break, like the ping timeout of real links.
+    /// Time that a partition must last before links break. It models the ping timeout of real
+    /// links.
     pub const BREAK_AFTER: Duration = Duration::from_millis(1500);
 
     /// Creates a network with no nodes and no delay.
@@ -115,8 +116,8 @@ impl Network {
         self.0.state.lock().bit_flips.1
     }
 
-    /// Holds back all frames from one node to the other until [`Network::heal`]. The other
-    /// direction works until the links break.
+    /// Holds back all frames from `from` to `to` until [`Network::heal`] is called. The other
+    /// direction keeps working until the links break.
     pub fn block(&self, from: NodeId, to: NodeId) {
         if !self.0.state.lock().blocked.insert((from, to)) {
             return;
@@ -188,8 +189,8 @@ impl Network {
             (arrivals, network, closed),
             move |(mut arrivals, network, closed)| async move {
                 let arrival = closed.run_until_cancelled(async {
-                    let (at, frame) = arrivals.recv().await?;
-                    tokio::time::sleep_until(at).await;
+                    let (arrival_time, frame) = arrivals.recv().await?;
+                    tokio::time::sleep_until(arrival_time).await;
                     network.wait_until_unblocked(from, to).await;
                     Some(frame)
                 });
@@ -206,7 +207,8 @@ impl Network {
         mut frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
         closed: CancellationToken,
     ) -> mpsc::UnboundedReceiver<(Instant, Frame)> {
-        // Bounded by the permits and windows of the messages in the frames.
+        // The channel is bounded by the permits and flow-control windows that limit the messages in
+        // these frames.
         let (sender, arrivals) = mpsc::unbounded_channel();
         let network = self.clone();
         tokio::spawn(async move {
@@ -237,8 +239,8 @@ impl Network {
 
     async fn wait_until_unblocked(&self, from: NodeId, to: NodeId) {
         loop {
-            // Registered before the check, so that a heal between the check and the wait is not
-            // missed.
+            // Register before the check, so that a partition that heals between the check and the
+            // wait is not missed.
             let healed = self.0.healed.notified();
             if !self.is_blocked(from, to) {
                 return;
@@ -261,7 +263,7 @@ impl MemoryDialer {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         let network = &self.network;
-        // One round trip, for the handshake.
+        // Simulate one round trip for the handshake.
         tokio::time::sleep(network.random_delay() + network.random_delay()).await;
         if network.is_blocked(self.local_node, node) || network.is_blocked(node, self.local_node) {
             tokio::time::sleep(CONNECT_TIMEOUT).await;

@@ -29,9 +29,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::caller::Caller;
-use super::credits::Credits;
 use super::frame_queue::Credit;
 use super::grpc::{Dialer, introduce};
+use super::open_call_limits::Credits;
 use super::server::{AdmissionPolicy, Server};
 use super::simulated_network::Network;
 use super::*;
@@ -43,7 +43,7 @@ fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>)
 }
 
 const CLUSTER: &str = "5a4f2c6e-0000-4000-8000-000000000000";
-/// A deadline longer than any test, which must never be reached.
+/// A timeout that is longer than any test should take.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fake service never responds to a request for this replica, nor to an attach request for an
@@ -62,7 +62,7 @@ fn limits() -> LinkLimits {
     }
 }
 
-/// Records all requests and echoes them, except those that hang.
+/// Records all requests and echoes them back, except for those that are meant to hang.
 #[derive(Default)]
 struct FakeService {
     received: Mutex<Vec<u64>>,
@@ -86,8 +86,8 @@ impl FakeService {
 
     fn push(&self, push: Push) {
         let attached = self.attached.lock();
-        let (_, pushes) = attached.last().expect("attached");
-        pushes.send(push).expect("open");
+        let (_, pushes) = attached.last().expect("there should be an attachment");
+        pushes.send(push).expect("the push stream should be open");
     }
 }
 
@@ -118,10 +118,10 @@ impl Service for FakeService {
         request: AttachRequest,
     ) -> BoxFuture<'static, Response> {
         self.attached.lock().push((request.attachment, pushes));
-        let hanging = request.shard % 2 == 1;
+        let should_hang = request.shard % 2 == 1;
         self.emit(format!("attach {}", request.user));
         Box::pin(async move {
-            if hanging {
+            if should_hang {
                 std::future::pending::<()>().await;
             }
             Response {
@@ -179,7 +179,7 @@ struct TestServer {
 impl TestServer {
     async fn start(fake: &Arc<FakeService>, address: &str, limits: LinkLimits) -> Self {
         let listener = listen(address);
-        let address = listener.address().expect("bound");
+        let address = listener.address().expect("the listener should be bound");
         let shutdown = CancellationToken::new();
         let server = Server::new(fake.clone(), limits, shutdown.clone());
         server.serve(fake.clone());
@@ -202,7 +202,7 @@ fn listen(address: &str) -> Listener {
         connections_max: 100,
         first_request_timeout: LONG_TIMEOUT,
     };
-    let address = address.parse().expect("valid address");
+    let address = address.parse().expect("the address should be valid");
     Listener::bind("peer", address, limits).expect("the port should be free")
 }
 
@@ -217,7 +217,7 @@ fn cluster_tls(number: u8) -> ClusterTls {
 }
 
 fn cluster_tls_with_token(token: &str, number: u8) -> ClusterTls {
-    ClusterTls::issue(&[token.into()], node(number)).expect("issued")
+    ClusterTls::issue(&[token.into()], node(number)).expect("failed to issue a certificate")
 }
 
 fn dial(address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
@@ -237,7 +237,7 @@ fn dial_with(tls: ClusterTls, address: SocketAddr, cluster: &str, limits: LinkLi
     )
 }
 
-async fn pair() -> (Arc<FakeService>, TestServer, Links) {
+async fn start_pair() -> (Arc<FakeService>, TestServer, Links) {
     let fake = Arc::new(FakeService::default());
     let server = TestServer::start(&fake, "127.0.0.1:0", limits()).await;
     let links = dial(server.address, CLUSTER, limits());
@@ -277,7 +277,7 @@ async fn call(links: &Links, replica: u64) -> Result<Response, Error> {
 
 /// Retries until a call succeeds. It sleeps between attempts, because a paused clock advances only
 /// while all tasks are idle.
-async fn call_until_up(links: &Links) {
+async fn retry_until_connected(links: &Links) {
     while call(links, 5).await.is_err() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -287,11 +287,14 @@ async fn call_until_up(links: &Links) {
 async fn calls_are_batched_and_started_in_order() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
-    let (fake, server, links) = pair().await;
+    let (fake, server, links) = start_pair().await;
     let replicas: Vec<u64> = (100..1100).collect();
     let responses = join_all(replicas.iter().map(|&replica| call(&links, replica))).await;
     for (replica, response) in replicas.iter().zip(responses) {
-        assert_eq!(response.expect("answered"), echo_response(*replica));
+        assert_eq!(
+            response.expect("the call should succeed"),
+            echo_response(*replica)
+        );
     }
     assert_eq!(
         *fake.received.lock(),
@@ -302,49 +305,49 @@ async fn calls_are_batched_and_started_in_order() {
     let frames = text
         .lines()
         .find_map(|line| line.strip_prefix("roost_peer_frame_messages_count "))
-        .expect("counted");
-    let frames: u64 = frames.parse().expect("a number");
-    // Both directions: 1,000 calls and 1,000 responses.
-    assert!(frames < 200, "{frames} frames for 2,000 messages");
+        .expect("the metric should be present");
+    let frames: u64 = frames.parse().expect("the metric should be a number");
+    // The count covers both directions: 1,000 calls and 1,000 responses.
+    assert!(
+        frames < 200,
+        "expected batching, but 2,000 messages took {frames} frames"
+    );
     server.stop().await;
 }
 
 #[tokio::test]
 async fn slow_call_times_out_without_blocking_others() {
-    let (_fake, server, links) = pair().await;
-    let deadline = Duration::from_millis(300);
-    let slow = links.call(
-        node(2),
-        Lane::Traffic,
-        deadline,
-        raft_request(HANGING_REPLICA),
-    );
-    let fast = async {
+    let (_fake, server, links) = start_pair().await;
+    let slow_call = |timeout| {
+        let request = raft_request(HANGING_REPLICA);
+        links.call(node(2), Lane::Traffic, timeout, request)
+    };
+    let fast_calls = async {
         for replica in 10..20 {
             assert_eq!(call(&links, replica).await, Ok(echo_response(replica)));
         }
-        Instant::now()
     };
-    let started = Instant::now();
-    let (slow, fast_done) = tokio::join!(slow, fast);
-    assert_eq!(slow, Err(Error::TimedOut(node(2))));
-    assert!(started.elapsed() >= deadline);
-    assert!(
-        fast_done < Instant::now(),
-        "fast calls should not wait for the slow one"
-    );
+    tokio::select! {
+        biased;
+        _ = slow_call(Duration::from_secs(60)) => panic!("the fast calls should finish first"),
+        () = fast_calls => {}
+    }
+
+    let (timeout, started) = (Duration::from_millis(300), Instant::now());
+    assert_eq!(slow_call(timeout).await, Err(Error::TimedOut(node(2))));
+    assert!(started.elapsed() >= timeout);
     server.stop().await;
 }
 
 #[tokio::test]
 async fn broken_link_fails_calls_and_ends_attachments_immediately() {
-    let (fake, server, links) = pair().await;
+    let (fake, server, links) = start_pair().await;
     let mut events = fake.events();
     let (pushes, mut push_rx) = push_channel();
     links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
-        .expect("attached");
+        .expect("the attach request should succeed");
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     let started = Instant::now();
     let stop = async {
@@ -369,59 +372,71 @@ async fn broken_link_fails_calls_and_ends_attachments_immediately() {
 
 #[tokio::test]
 async fn redials_after_server_restart() {
-    let (fake, server, links) = pair().await;
-    call(&links, 5).await.expect("up");
+    let (fake, server, links) = start_pair().await;
+    call(&links, 5).await.expect("the call should succeed");
     let address = server.address;
     server.stop().await;
     let restarted_server = TestServer::start(&fake, &address.to_string(), limits()).await;
-    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
+    tokio::time::timeout(LONG_TIMEOUT, retry_until_connected(&links))
         .await
         .expect("the link should be redialed");
     restarted_server.stop().await;
 }
 
 /// A node whose process has died is listed as unreachable without waiting for a deadline, and is
-/// removed from the list when it returns.
+/// removed from the list when it restarts.
 #[tokio::test]
 async fn node_refusing_connections_is_unreachable_until_restart() {
-    let (fake, server, links) = pair().await;
+    let (fake, server, links) = start_pair().await;
     let mut unreachable = links.unreachable_nodes();
     let result = links.call(node(2), Lane::Control, LONG_TIMEOUT, raft_request(5));
-    result.await.expect("up");
+    result.await.expect("the call should succeed");
     assert!(unreachable.borrow_and_update().is_empty());
     let address = server.address;
     server.stop().await;
     let down_result = unreachable.wait_for(|unreachable| unreachable.contains(&node(2)));
     let down_result = tokio::time::timeout(LONG_TIMEOUT, down_result).await;
-    assert!(down_result.expect("known").is_ok());
+    assert!(
+        down_result
+            .expect("the unreachable set should be updated in time")
+            .is_ok()
+    );
     let restarted_server = TestServer::start(&fake, &address.to_string(), limits()).await;
     let up_result =
         tokio::time::timeout(LONG_TIMEOUT, unreachable.wait_for(BTreeSet::is_empty)).await;
-    assert!(up_result.expect("known").is_ok());
+    assert!(
+        up_result
+            .expect("the unreachable set should be updated in time")
+            .is_ok()
+    );
     restarted_server.stop().await;
 }
 
 #[tokio::test]
 async fn rejects_node_from_another_cluster() {
-    let (_fake, server, _) = pair().await;
-    let foreign = dial(server.address, "other", limits());
-    assert_eq!(call(&foreign, 5).await, Err(Error::Unreachable(node(2))));
+    let (_fake, server, _) = start_pair().await;
+    let foreign_links = dial(server.address, "other", limits());
+    assert_eq!(
+        call(&foreign_links, 5).await,
+        Err(Error::Unreachable(node(2)))
+    );
     server.stop().await;
 }
 
-/// A caller without an accepted token gets neither a link nor an introduction, and both sides learn
-/// why. The first caller has an unrelated token. The second accepts the callee's token, but
+/// A caller without an accepted token can neither open a link nor introduce itself, and both sides
+/// learn why. The first caller has an unrelated token. The second accepts the callee's token, but
 /// authenticates with a new token that the callee does not have yet.
 #[tokio::test]
 async fn rejects_caller_without_accepted_token() {
-    let (_fake, server, _) = pair().await;
+    let (_fake, server, _) = start_pair().await;
     let address = server.address.to_string();
-    let rotated = ClusterTls::issue(&["new".into(), "a token".into()], node(1)).expect("issued");
-    for foreign in [cluster_tls_with_token("another token", 1), rotated] {
-        let links = dial_with(foreign.clone(), server.address, CLUSTER, limits());
+    let rotated_tls = ClusterTls::issue(&["new".into(), "a token".into()], node(1))
+        .expect("failed to issue a certificate");
+    for caller_tls in [cluster_tls_with_token("another token", 1), rotated_tls] {
+        let links = dial_with(caller_tls.clone(), server.address, CLUSTER, limits());
         assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
         let response = introduce(
-            &foreign.client,
+            &caller_tls.client,
             &address,
             LONG_TIMEOUT,
             Introduction::default(),
@@ -438,11 +453,11 @@ async fn rejects_caller_without_accepted_token() {
 /// A client that uses gRPC without TLS gets an error that explains the problem.
 #[tokio::test]
 async fn rejects_plaintext_caller() {
-    let (_fake, server, _) = pair().await;
+    let (_fake, server, _) = start_pair().await;
     let client = PeerClient::connect(format!("http://{}", server.address)).await;
-    let mut client = client.expect("connected");
+    let mut client = client.expect("failed to connect");
     let response = client.introduce(Introduction::default()).await;
-    let status = response.expect_err("rejected");
+    let status = response.expect_err("a plaintext call should be rejected");
     assert!(status.message().contains("requires TLS"), "{status}");
     server.stop().await;
 }
@@ -452,11 +467,14 @@ async fn rejects_plaintext_caller() {
 /// second resolves only another node's address.
 #[tokio::test]
 async fn link_reaches_only_target_node_after_address_change() {
-    let (_fake, server, _) = pair().await;
+    let (_fake, server, _) = start_pair().await;
     let closed_listener = TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port should be free");
-    let dead_address = closed_listener.local_addr().expect("bound").to_string();
+    let dead_address = closed_listener
+        .local_addr()
+        .expect("the listener should be bound")
+        .to_string();
     drop(closed_listener);
     let live_address = server.address.to_string();
     let links = |addresses: Vec<String>| {
@@ -467,7 +485,7 @@ async fn link_reaches_only_target_node_after_address_change() {
         Links::new(node(1), limits(), Arc::new(dialer), 7, stop)
     };
     let moved_links = links(vec![dead_address, live_address.clone()]);
-    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&moved_links))
+    tokio::time::timeout(LONG_TIMEOUT, retry_until_connected(&moved_links))
         .await
         .expect("the second address should be tried");
     let misdirected_links = links(vec![live_address]);
@@ -477,7 +495,7 @@ async fn link_reaches_only_target_node_after_address_change() {
     assert_eq!(
         result,
         Err(Error::Unreachable(node(3))),
-        "the address belongs to node 2"
+        "node 2 should not be mistaken for node 3"
     );
     server.stop().await;
 }
@@ -486,7 +504,7 @@ async fn link_reaches_only_target_node_after_address_change() {
 /// resend the same frame. The test uses an oversized frame, which no real link sends.
 #[tokio::test]
 async fn undecodable_frame_closes_link_with_error() {
-    let (_fake, server, _) = pair().await;
+    let (_fake, server, _) = start_pair().await;
     let resolve = Arc::new(|_| Vec::new());
     let dialer = Dialer::new(
         CLUSTER.to_owned(),
@@ -508,11 +526,11 @@ async fn undecodable_frame_closes_link_with_error() {
     };
     let client = dialer.connect(&server.address.to_string(), node(2)).await;
     let mut client = client
-        .expect("connected")
+        .expect("failed to connect")
         .max_encoding_message_size(usize::MAX);
     let frames = futures::stream::iter([frame]).chain(futures::stream::pending());
     let link = client.traffic(dialer.open_request(node(2), frames)).await;
-    let mut responses = link.expect("opened").into_inner();
+    let mut responses = link.expect("failed to open the link").into_inner();
     let result = tokio::time::timeout(LONG_TIMEOUT, responses.message()).await;
     let reason = result
         .expect("the link should close")
@@ -525,19 +543,19 @@ async fn undecodable_frame_closes_link_with_error() {
 async fn handles_introductions_before_serving() {
     let fake = Arc::new(FakeService::default());
     let listener = listen("127.0.0.1:0");
-    let address = listener.address().expect("bound");
+    let address = listener.address().expect("the listener should be bound");
     let shutdown = CancellationToken::new();
     let server = Server::new(fake, limits(), shutdown.clone());
     let task = tokio::spawn(server.clone().run(listener, cluster_tls(2).server));
 
-    let text = address.to_string();
+    let address_text = address.to_string();
     let (tls, introduction) = (cluster_tls(1).client, Introduction::default());
     let introduction = Introduction {
         shards: 32,
         ..introduction
     };
-    let response = introduce(&tls, &text, LONG_TIMEOUT, introduction).await;
-    let response = response.expect("introduced");
+    let response = introduce(&tls, &address_text, LONG_TIMEOUT, introduction).await;
+    let response = response.expect("the introduction should succeed");
     assert_eq!(
         (response.shards, response.wire_version),
         (32, PEER_WIRE_VERSION)
@@ -547,16 +565,17 @@ async fn handles_introductions_before_serving() {
     assert_eq!(
         call(&links, 5).await,
         Err(Error::Unreachable(node(2))),
-        "links should be rejected before the node serves"
+        "links should be rejected until the node is serving"
     );
     server.serve(Arc::new(FakeService::default()));
-    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
+    tokio::time::timeout(LONG_TIMEOUT, retry_until_connected(&links))
         .await
         .expect("the node should be serving");
 
     shutdown.cancel();
     task.await.expect("the server should not panic");
-    let after_shutdown = introduce(&tls, &text, LONG_TIMEOUT, Introduction::default()).await;
+    let after_shutdown =
+        introduce(&tls, &address_text, LONG_TIMEOUT, Introduction::default()).await;
     assert!(
         matches!(after_shutdown, Err(grpc::ConnectError::NoConnection { .. })),
         "{after_shutdown:?}"
@@ -572,7 +591,7 @@ async fn both_sides_enforce_open_call_limit() {
     };
     let server = TestServer::start(&fake, "127.0.0.1:0", small_limits(1)).await;
     let caller = dial(server.address, CLUSTER, small_limits(2));
-    let hanging = || {
+    let hanging_call = || {
         caller.call(
             node(2),
             Lane::Traffic,
@@ -593,7 +612,7 @@ async fn both_sides_enforce_open_call_limit() {
         };
         assert_eq!(failure.reason(), Reason::Overloaded);
         // Two calls are open at the caller; the third exceeds the caller's own limit.
-        let mut second = hanging();
+        let mut second = hanging_call();
         assert!(futures::poll!(&mut second).is_pending());
         assert_eq!(call(&caller, 6).await, Err(Error::Overloaded(node(2))));
         // Each lane has its own limit.
@@ -602,7 +621,7 @@ async fn both_sides_enforce_open_call_limit() {
             .await;
         assert_eq!(control, Ok(echo_response(7)));
     };
-    let (first, ()) = tokio::join!(hanging(), overload);
+    let (first, ()) = tokio::join!(hanging_call(), overload);
     assert_eq!(first, Err(Error::TimedOut(node(2))));
     assert_eq!(
         *fake.received.lock(),
@@ -642,7 +661,7 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
                 .await
                 .expect("another shard should still have capacity");
         }
-        let before = pending.len();
+        let previous_len = pending.len();
         loop {
             let mut result = attach(hanging_shard);
             match futures::poll!(&mut result) {
@@ -653,7 +672,7 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
                 }
             }
         }
-        admitted.push(pending.len() - before);
+        admitted.push(pending.len() - previous_len);
     }
     assert_eq!(
         admitted,
@@ -665,13 +684,13 @@ async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
 
 #[tokio::test]
 async fn delivers_pushes_and_grants_until_attachment_ends() {
-    let (fake, server, links) = pair().await;
+    let (fake, server, links) = start_pair().await;
     let mut events = fake.events();
     let (pushes, mut push_rx) = push_channel();
     let (attachment, response) = links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
-        .expect("attached");
+        .expect("the attach request should succeed");
     assert_eq!(response.error, None);
     events.recv().await;
     for count in 1..=100 {
@@ -684,11 +703,11 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         });
     }
     for count in 1..=100 {
-        let push = push_rx.next().await.expect("pushed");
+        let push = push_rx.next().await.expect("a push should arrive");
         let Some(push::Push::Entries(entries)) = push.push else {
             panic!("unexpected push");
         };
-        assert_eq!(entries.incarnation, count, "in order");
+        assert_eq!(entries.incarnation, count, "pushes should arrive in order");
     }
     links.grant(
         node(2),
@@ -708,13 +727,16 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
-    assert!(push_rx.next().await.is_none(), "detached");
+    assert!(
+        push_rx.next().await.is_none(),
+        "the stream should end after the detach"
+    );
 
     let (pushes, mut push_rx) = push_channel();
     let (attachment, _) = links
         .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
-        .expect("attached");
+        .expect("the attach request should succeed");
     fake.push(ended_push(attachment));
     assert!(
         push_rx.next().await.is_some(),
@@ -727,7 +749,8 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
     server.stop().await;
 }
 
-/// The other node may have created the attachment even though its response never arrived.
+/// An attach request that times out is followed by a detach, because the other node may have
+/// created the attachment even though its response never arrived.
 #[tokio::test(start_paused = true)]
 async fn abandoned_attachment_is_detached() {
     let network = Network::new(1, limits());
@@ -744,7 +767,7 @@ async fn abandoned_attachment_is_detached() {
         .attach(node(2), Duration::from_millis(100), request, pushes)
         .await;
     assert_eq!(
-        response.expect_err("the attach should time out"),
+        response.expect_err("the attach request should time out"),
         Error::TimedOut(node(2))
     );
     assert!(push_rx.next().await.is_none());
@@ -756,15 +779,15 @@ async fn abandoned_attachment_is_detached() {
 async fn node_calls_itself_without_network() {
     let network = Network::new(1, limits());
     let links = network.links(node(1), CancellationToken::new());
-    let to_itself = || links.call(node(1), Lane::Control, LONG_TIMEOUT, raft_request(8));
+    let call_self = || links.call(node(1), Lane::Control, LONG_TIMEOUT, raft_request(8));
     assert_eq!(
-        to_itself().await,
+        call_self().await,
         Err(Error::Unreachable(node(1))),
-        "the node does not serve yet"
+        "the node is not serving yet"
     );
     links.set_local_service(Arc::new(FakeService::default()));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(to_itself().await, Ok(echo_response(8)));
+    assert_eq!(call_self().await, Ok(echo_response(8)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -773,13 +796,13 @@ async fn short_partition_delays_and_long_partition_breaks_links() {
     network.serve(node(2), Arc::new(FakeService::default()));
     let links = network.links(node(1), CancellationToken::new());
     network.set_delay(5..=5);
-    call(&links, 5).await.expect("up");
+    call(&links, 5).await.expect("the call should succeed");
     let started = Instant::now();
-    call(&links, 5).await.expect("up");
+    call(&links, 5).await.expect("the call should succeed");
     assert_eq!(
         started.elapsed(),
         Duration::from_millis(10),
-        "one round trip"
+        "a call should take one round trip"
     );
 
     for (from, to) in [(node(1), node(2)), (node(2), node(1))] {
@@ -800,9 +823,9 @@ async fn short_partition_delays_and_long_partition_breaks_links() {
         assert_eq!(call(&links, 6).await, Err(Error::Unreachable(node(2))));
         assert_eq!(started.elapsed(), Network::BREAK_AFTER);
         network.heal();
-        tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
+        tokio::time::timeout(LONG_TIMEOUT, retry_until_connected(&links))
             .await
-            .expect("healed");
+            .expect("the call should succeed after the partition heals");
     }
 }
 
@@ -812,25 +835,25 @@ async fn crash_breaks_links_until_node_serves_again() {
     let fake = Arc::new(FakeService::default());
     network.serve(node(2), fake.clone());
     let links = network.links(node(1), CancellationToken::new());
-    call(&links, 5).await.expect("up");
+    call(&links, 5).await.expect("the call should succeed");
     let crash = async { network.crash(node(2)) };
     let (response, ()) = tokio::join!(call(&links, HANGING_REPLICA), crash);
     assert_eq!(response, Err(Error::Unreachable(node(2))));
     network.serve(node(2), fake);
-    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
+    tokio::time::timeout(LONG_TIMEOUT, retry_until_connected(&links))
         .await
         .expect("the node should be serving again");
 }
 
-/// The same seed gives the same arrival times, as a deterministic simulation requires.
+/// The same seed produces the same arrival times, which deterministic simulation relies on.
 #[test]
-fn same_seed_gives_same_run() {
+fn same_seed_is_deterministic() {
     let run = |seed| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .start_paused(true)
             .build()
-            .expect("a runtime");
+            .expect("failed to build the runtime");
         runtime.block_on(async {
             let network = Network::new(seed, limits());
             network.serve(node(2), Arc::new(FakeService::default()));
@@ -839,7 +862,9 @@ fn same_seed_gives_same_run() {
             let started = Instant::now();
             let mut times = Vec::new();
             for replica in 10..40 {
-                call(&links, replica).await.expect("up");
+                call(&links, replica)
+                    .await
+                    .expect("the call should succeed");
                 times.push(started.elapsed());
             }
             times
@@ -880,14 +905,25 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
     });
     caller.send(large_message, Credit::NoPermit);
     let credits = Credits::new(1);
-    let credit = Arc::new(credits.try_acquire(&Request::default()).expect("free"));
+    let credit = Arc::new(
+        credits
+            .try_acquire(&Request::default())
+            .expect("a credit should be available"),
+    );
     caller.send(detach(99), Credit::Call(credit.clone()));
     drop(credit);
     caller.send(detach(7), Credit::NoPermit);
 
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 8 {
-        sizes.push(frames.next().await.expect("a frame").messages.len());
+        sizes.push(
+            frames
+                .next()
+                .await
+                .expect("a frame should be queued")
+                .messages
+                .len(),
+        );
     }
     assert_eq!(
         sizes,

@@ -1,5 +1,5 @@
-//! Errors of a group: those returned to callers, the first storage error, and the failures sent to
-//! other replicas instead of responses.
+//! Raft group errors: the errors returned to callers, the first storage error, and the failures
+//! sent to other replicas in place of responses.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 use roost_state::storage;
 
-/// Error for a proposal that did not return an outcome.
+/// Error returned when a proposal does not produce an outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica is not the leader, or lost leadership before the proposal was committed. A
@@ -22,14 +22,14 @@ pub enum ProposeError {
         hint: Option<NodeId>,
     },
     /// It is unknown whether the proposal was or will be committed. Retry it with the same ids.
-    #[error("it is unknown whether the proposal was committed")]
+    #[error("the outcome of the proposal is unknown")]
     Unknown,
     /// The group has stopped. Nothing was proposed.
     #[error("the replica has stopped")]
     Stopped,
 }
 
-/// Error for a read that could not be confirmed.
+/// Error returned when a read cannot be confirmed as linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// This replica is not the leader.
@@ -46,7 +46,7 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Error for a group that could not be initialized with its initial members.
+/// Error returned when a group cannot be initialized with the given members.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
     /// The member list does not include this replica.
@@ -62,8 +62,8 @@ pub enum InitError {
 #[error("the replica has stopped")]
 pub struct Stopped;
 
-/// The first error in a group's log or state. openraft stops the group on an error but discards its
-/// kind, so the original is stored here.
+/// The first storage error in a group's log or state. openraft stops the group on an error but
+/// discards the error's kind, so the original is stored here.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FirstError(Arc<Mutex<Option<storage::Error>>>);
 

@@ -1,4 +1,5 @@
-//! Entry points for the `fuzz` package: values read from disk and from other replicas.
+//! Entry points for the `fuzz` package. They decode the values that are read from disk or received
+//! from other replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +108,8 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
     messages.iter().map(|message| message.to_vec()).collect()
 }
 
-/// Compares encodings rather than values, because decoding sorts some lists.
+/// Asserts that a decoded value survives a round trip. Compares encodings rather than values,
+/// because decoding sorts some lists.
 fn assert_round_trip<T: Codec>(bytes: &Bytes) {
     if let Ok(value) = decode::<T>("value", bytes.clone()) {
         let encoded = encode(&value);

@@ -1,7 +1,7 @@
 //! Recovers a shard that has lost its majority by creating a new replica from a survivor's data.
 //!
-//! The new replica has its own id and is the only member of a new group, so no message from the
-//! former members can reach it. All entries in the old replica's log are treated as committed.
+//! The new replica has its own id and is the only member of a new group, so messages from the
+//! former members cannot reach it. All entries in the old replica's log are treated as committed.
 //! Counters whose values may have been seen outside the shard then skip ahead
 //! ([`Machine::renumber`]). The old replica is left untouched until the new one is complete, and a
 //! single write then swaps them.
@@ -49,14 +49,14 @@ pub struct Survivor {
 }
 
 /// Replaces a replica with its [successor](ReplicaId::successor), which becomes the shard's leader
-/// and only member when opened. A majority of the other members must never return. Requires disk
-/// space for a second copy of the shard, and the time to write it.
+/// and only member when opened. A majority of the other members must be permanently gone. Requires
+/// enough disk space and time to write a second copy of the shard.
 ///
 /// # Errors
 /// Same as [`RaftGroup::open`](super::RaftGroup::open). The old replica is left unchanged.
 pub async fn recover(survivor: Survivor) -> Result<(), Error> {
     let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
-    // This removes the leftovers of an incomplete attempt.
+    // Opening the generations removes any leftovers of an earlier, incomplete recovery.
     let old_generations = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
     let applied = old_generations.progress()?.applied;
     let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
@@ -99,7 +99,7 @@ impl Survivor {
     ) -> Result<LogId, Error> {
         let source_snapshot = old_generations.snapshot()?;
         let applied = source_snapshot.progress.applied;
-        let mut next = applied.map_or(0, |applied| applied.index + 1);
+        let mut next_index = applied.map_or(0, |applied| applied.index + 1);
         snapshot::copy(source_snapshot, target.prefix(), target)?;
         let replica = target.prefix().replica;
         let mut applier = Applier::open(
@@ -109,26 +109,26 @@ impl Survivor {
             Arc::new(|_| ()),
         )?;
         loop {
-            let entries = log.read(next.., ENTRIES_BYTES_MAX)?;
+            let entries = log.read(next_index.., ENTRIES_BYTES_MAX)?;
             let Some(last) = entries.last() else { break };
-            next = last.log_id.index + 1;
+            next_index = last.log_id.index + 1;
             applier.submit(entries)?;
         }
         let last = applier.progress()?.applied;
         last.ok_or_else(|| Error::Corrupt {
-            what: "replica",
+            row_kind: "replica",
             detail: "the replica is empty".to_owned(),
         })
     }
 }
 
-/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, into a store
-/// that no node is using.
+/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica. The target
+/// store must not be in use by a node.
 pub struct Import {
     shard: ShardId,
     generations: StateGenerations,
     writer: Option<ChunkWriter>,
-    /// The last entry in the state, once it is complete.
+    /// The last applied entry of the imported state. Set once the state is complete.
     last: Option<LogId>,
 }
 
@@ -170,8 +170,8 @@ impl Import {
         machine: &dyn Machine,
         leap: Leap,
     ) -> Result<(View, (u64, u64)), Error> {
-        let incomplete = || snapshot::corrupt_snapshot("the last chunk is missing");
-        let last = self.last.ok_or_else(incomplete)?;
+        let incomplete_error = || snapshot::corrupt_snapshot("the last chunk is missing");
+        let last = self.last.ok_or_else(incomplete_error)?;
         let view = self.generations.view();
         renumber(&self.generations, machine, leap)?;
         let term = last.leader_id.term + leap.distance;
@@ -181,9 +181,9 @@ impl Import {
     }
 }
 
-/// Builds the log and the row of a replica whose state ends with `last` and that is the only member
-/// of a new group. `term` must be far ahead: session epochs start with the term, and the lost
-/// replicas may have been several terms ahead.
+/// Builds the log and the replica row for the only member of a new group, whose state ends with the
+/// entry `last`. `term` must be far ahead of the old term, because session epochs are prefixed with
+/// the term, and the lost replicas may have been several terms ahead.
 fn single_member_batch(
     generations: &StateGenerations,
     shard: ShardId,
@@ -215,13 +215,13 @@ fn renumber(
     machine: &dyn Machine,
     leap: Leap,
 ) -> Result<(), Error> {
-    let mut after = None;
+    let mut cursor = None;
     loop {
         let view = generations.view();
         let mut txn = Txn::new(view.store().as_ref(), view.prefix());
-        after = machine.renumber(&mut txn, leap, after.as_deref())?;
+        cursor = machine.renumber(&mut txn, leap, cursor.as_deref())?;
         generations.write(Batch(txn.into_ops()))?;
-        if after.is_none() {
+        if cursor.is_none() {
             return Ok(());
         }
     }

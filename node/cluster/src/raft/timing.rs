@@ -1,14 +1,14 @@
-//! Timeouts and intervals of a Raft group.
+//! Timeouts and intervals for a Raft group.
 
 use std::time::Duration;
 
-/// Timeouts and intervals of a Raft group. All replicas in a cluster use the same values.
+/// Timeouts and intervals for a Raft group. All replicas in a cluster use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Interval between leader heartbeats.
     pub heartbeat: Duration,
-    /// Time allowed for an election. Also the leader lease: after contact with a leader, a replica
-    /// grants no vote to another candidate for this long.
+    /// Time allowed for an election. It is also the leader lease: after contact with a leader, a
+    /// replica does not vote for another candidate for this long.
     pub election_min: Duration,
     /// Half the time that a replica waits without leader contact before it sends a pre-vote
     /// request. The range of the random jitter is `election_max` minus `election_min`.
@@ -17,7 +17,7 @@ pub struct Timing {
     pub sync_max: Duration,
     /// Timeout for one snapshot chunk. For the last chunk, this includes a sync.
     pub snapshot_chunk_timeout: Duration,
-    /// Timeout for an entire snapshot. Until it expires, the snapshot pins deleted rows on the
+    /// Timeout for an entire snapshot. Until it expires, the snapshot keeps deleted rows on the
     /// sender's disk.
     pub snapshot_lifetime: Duration,
 }
@@ -37,9 +37,10 @@ impl Timing {
     ///
     /// Appends wait for a sync on the follower and are retried after half of `election_min`. An
     /// `election_min` of five round trips leaves time for the sync and for queueing. A sync counts
-    /// as stalled once it takes as long as followers wait for their leader.
+    /// as stalled once it has taken as long as a follower waits for its leader before starting an
+    /// election.
     #[must_use]
-    pub fn for_elections(election_min: Duration) -> Self {
+    pub fn from_election_timeout(election_min: Duration) -> Self {
         let election_max = election_min * 3 / 2;
         let sync_max = election_max * 2;
         Self {
@@ -54,7 +55,7 @@ impl Timing {
 
     /// Minimum time without leader contact before a replica grants a pre-vote. Slightly longer than
     /// openraft's leader lease, so that the vote that follows the pre-vote is granted too.
-    pub(super) fn pre_vote_silence_min(&self) -> Duration {
+    pub(super) fn pre_vote_quiet_period(&self) -> Duration {
         self.election_min * 5 / 4
     }
 
@@ -65,7 +66,7 @@ impl Timing {
         if is_connected {
             self.election_max * 2
         } else {
-            self.pre_vote_silence_min()
+            self.pre_vote_quiet_period()
         }
     }
 
@@ -82,32 +83,33 @@ impl Timing {
     }
 
     /// Time without responses from a majority after which a leader stops sending heartbeats and
-    /// entries, until a majority responds again.
-    pub(super) fn quorum_silence_max(&self) -> Duration {
+    /// entries. It resumes when a majority responds again.
+    pub(super) fn quorum_timeout(&self) -> Duration {
         self.election_max
     }
 
-    /// Maximum time for which heartbeats may bypass openraft's cores on the leader and its
-    /// followers; see `heartbeat`.
-    pub(super) fn core_silence_max(&self) -> Duration {
+    /// Maximum interval between heartbeats that go through openraft's cores on the leader and its
+    /// followers; see the `heartbeat` module.
+    pub(super) fn core_heartbeat_interval(&self) -> Duration {
         Duration::from_secs(1).max(self.heartbeat * 5)
     }
 
-    /// Backoff after a replica was unreachable. It is one heartbeat interval: with a longer delay,
-    /// a follower that has reconnected would miss its leader and start an election.
+    /// Delay before retrying a replica that was unreachable. It is one heartbeat interval, because
+    /// with a longer delay, a follower that has reconnected would not be contacted by its leader in
+    /// time and would start an election.
     pub(super) fn backoff(&self) -> Duration {
         self.heartbeat
     }
 
     /// Time without a snapshot chunk after which the receiver assumes that the sender has given up.
-    pub(super) fn snapshot_silence_max(&self) -> Duration {
+    pub(super) fn snapshot_idle_timeout(&self) -> Duration {
         (self.snapshot_chunk_timeout + self.backoff()) * (CHUNK_ATTEMPTS_MAX + 1)
     }
 }
 
-/// Maximum heartbeat interval. A leader that has had no contact with a majority for a second stops
-/// serving reads ([`roost_base::failure_detector::QUORUM_SILENCE_MAX`]), so several heartbeats must
-/// fit into a second.
+/// Maximum heartbeat interval. A leader that has been out of contact with a majority for a second
+/// stops serving reads ([`roost_base::failure_detector::QUORUM_SILENCE_MAX`]), so several
+/// heartbeats must fit into a second.
 const HEARTBEAT_MAX: Duration = Duration::from_millis(300);
 
 /// Maximum number of attempts to send a snapshot chunk before the transfer is aborted.

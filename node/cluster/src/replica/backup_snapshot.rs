@@ -2,11 +2,11 @@
 //! snapshots of all other shards.
 //!
 //! An outbox row is deleted at its source after its destination has applied it. If the destination
-//! were frozen before applying the row and the source after deleting it, the row would be in
-//! neither snapshot. A backup snapshot therefore has two phases. First, all leaders stop trimming
-//! their outboxes. Only then does each one freeze its state and resume trimming. Any row missing
-//! from a source's snapshot was therefore applied before any state was frozen. Messages keep
-//! flowing throughout.
+//! took its snapshot before applying the row and the source took its snapshot after deleting it,
+//! the row would be in neither snapshot. A backup snapshot therefore has two phases. First, all
+//! leaders pause outbox trimming. Only then does each leader freeze its state by taking a snapshot,
+//! and resume trimming. Any row missing from a source's snapshot was therefore applied before any
+//! snapshot was taken. Messages keep flowing throughout.
 //!
 //! The phase is tracked only in the leader's memory. If another leader may have trimmed the outbox
 //! between the phases, the snapshot fails and the backup starts over.
@@ -24,10 +24,11 @@ use tokio::time::{Instant, sleep_until};
 use super::{Error, Replica, Replicas};
 use crate::raft::Export;
 
-/// Maximum time that a leader waits for the second phase.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a leader pauses outbox trimming while it waits for the second phase.
+const TRIM_PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of backup snapshots that a replica tracks. Adding another drops the oldest.
+/// Maximum number of backup snapshots that a replica tracks. When another is added, the oldest is
+/// dropped.
 const BACKUP_SNAPSHOTS_MAX: usize = 4;
 
 /// A replica's most recent backup snapshots, with their ids.
@@ -37,15 +38,16 @@ pub(super) struct BackupSnapshots(Mutex<VecDeque<(u64, SnapshotPhase)>>);
 #[derive(Clone)]
 enum SnapshotPhase {
     /// Outbox trimming is paused.
-    Holding {
+    TrimPaused {
         term: u64,
-        until: Instant,
+        expires_at: Instant,
     },
     Frozen(Arc<Mutex<Frozen>>),
 }
 
 struct Frozen {
-    /// `None` after the last chunk, or once the snapshot has expired.
+    /// The snapshot being read. `None` after the last chunk has been read, or once the snapshot has
+    /// expired.
     export: Option<Export>,
     /// Number of chunks read so far. The last chunk is retained in case the response that carried
     /// it is lost.
@@ -74,12 +76,17 @@ impl Replica {
     /// Whether outbox trimming is paused for a backup.
     #[must_use]
     pub fn is_outbox_trim_paused(&self) -> bool {
-        let is_holding = |phase: &SnapshotPhase| matches!(phase, SnapshotPhase::Holding { until, .. } if Instant::now() < *until);
+        let is_paused = |phase: &SnapshotPhase| {
+            matches!(
+                phase,
+                SnapshotPhase::TrimPaused { expires_at, .. } if Instant::now() < *expires_at
+            )
+        };
         self.backup_snapshots
             .0
             .lock()
             .iter()
-            .any(|(_, phase)| is_holding(phase))
+            .any(|(_, phase)| is_paused(phase))
     }
 
     /// Runs one phase of a backup snapshot. Idempotent.
@@ -95,13 +102,15 @@ impl Replica {
             request.freeze,
         ) {
             (None, false) => {
-                let until = Instant::now() + HOLD_TIMEOUT;
-                self.backup_snapshots
-                    .set(request.snapshot_id, SnapshotPhase::Holding { term, until });
+                let expires_at = Instant::now() + TRIM_PAUSE_TIMEOUT;
+                self.backup_snapshots.set(
+                    request.snapshot_id,
+                    SnapshotPhase::TrimPaused { term, expires_at },
+                );
                 true
             }
-            (Some(SnapshotPhase::Holding { term, until }), true) => {
-                self.freeze(request.snapshot_id, term, until)?
+            (Some(SnapshotPhase::TrimPaused { term, expires_at }), true) => {
+                self.freeze(request.snapshot_id, term, expires_at)?
             }
             (existing, _) => existing.is_some(),
         };
@@ -116,66 +125,68 @@ impl Replica {
         })
     }
 
-    /// Freezes the state. Returns false if it may include trims made after the first phase.
-    fn freeze(&self, id: u64, term: u64, until: Instant) -> Result<bool, Error> {
+    /// Takes the snapshot. Returns false if the outbox may have been trimmed since the first phase.
+    fn freeze(&self, id: u64, term: u64, pause_expires_at: Instant) -> Result<bool, Error> {
         let export = self
             .group
             .export()
             .map_err(|error| self.handle_read_error(error))?;
-        let is_held = self.backup_snapshots.get(id).is_some() && Instant::now() < until;
-        if !is_held || export.leader() != Some((term, self.id)) {
+        let is_still_paused =
+            self.backup_snapshots.get(id).is_some() && Instant::now() < pause_expires_at;
+        if !is_still_paused || export.leader() != Some((term, self.id)) {
             return Ok(false);
         }
         let expires_at = export.expires_at();
-        let frozen = Arc::new(Mutex::new(Frozen {
+        let snapshot = Arc::new(Mutex::new(Frozen {
             export: Some(export),
             chunks_read: 0,
             last_chunk: Bytes::new(),
         }));
-        let (stop, weak_snapshot) = (self.stop.clone(), Arc::downgrade(&frozen));
+        let (stop, weak_snapshot) = (self.stop.clone(), Arc::downgrade(&snapshot));
         tokio::spawn(async move {
             stop.run_until_cancelled(sleep_until(expires_at)).await;
-            if let Some(frozen) = weak_snapshot.upgrade() {
-                frozen.lock().export = None;
+            if let Some(snapshot) = weak_snapshot.upgrade() {
+                snapshot.lock().export = None;
             }
         });
-        self.backup_snapshots.set(id, SnapshotPhase::Frozen(frozen));
+        self.backup_snapshots
+            .set(id, SnapshotPhase::Frozen(snapshot));
         Ok(true)
     }
 
     fn read_snapshot_chunk(&self, request: &ReadSnapshotChunk) -> Result<Bytes, Error> {
-        let Some(SnapshotPhase::Frozen(frozen)) = self.backup_snapshots.get(request.snapshot_id)
+        let Some(SnapshotPhase::Frozen(snapshot)) = self.backup_snapshots.get(request.snapshot_id)
         else {
             return Err(Error::NoReplica);
         };
-        let frozen = &mut *frozen.lock();
-        if request.number.checked_add(1) == Some(frozen.chunks_read) {
-            return Ok(frozen.last_chunk.clone());
+        let snapshot = &mut *snapshot.lock();
+        if request.number.checked_add(1) == Some(snapshot.chunks_read) {
+            return Ok(snapshot.last_chunk.clone());
         }
-        if request.number != frozen.chunks_read {
+        if request.number != snapshot.chunks_read {
             return Err(Error::NoReplica);
         }
-        let Some(export) = &mut frozen.export else {
-            let reason = "the snapshots were not read within a sixth of storage.purge_deadline_ms; raise \
-                 that or raft.snapshot_bytes_per_second, or write the backup to a faster \
-                 repository";
+        let Some(export) = &mut snapshot.export else {
+            let reason = "the backup snapshots expired before they were fully read (the limit is \
+                 one sixth of storage.purge_deadline_ms); raise that setting or \
+                 raft.snapshot_bytes_per_second, or write the backup to a faster repository";
             return Err(Error::Internal(reason.to_owned()));
         };
         let chunk = export
             .next_chunk()
             .map_err(|error| self.handle_read_error(error))?;
         if chunk.is_none() {
-            frozen.export = None;
+            snapshot.export = None;
         }
-        frozen.chunks_read += 1;
-        frozen.last_chunk = chunk.unwrap_or_default();
-        Ok(frozen.last_chunk.clone())
+        snapshot.chunks_read += 1;
+        snapshot.last_chunk = chunk.unwrap_or_default();
+        Ok(snapshot.last_chunk.clone())
     }
 }
 
 impl Replicas {
     /// Returns a chunk of a local backup snapshot, throttled to the node's snapshot rate. The
-    /// replica need not be the leader anymore.
+    /// replica does not have to be the leader anymore.
     ///
     /// # Errors
     /// [`Error::NoReplica`] if the snapshot no longer exists, for example after a restart.
@@ -212,7 +223,10 @@ mod tests {
                 freeze,
             })
             .await;
-        !response.expect("the replica leads").node.is_empty()
+        !response
+            .expect("the replica should be the leader")
+            .node
+            .is_empty()
     }
 
     fn chunk(replica: &Replica, number: u32) -> Result<Bytes, Error> {
@@ -230,23 +244,23 @@ mod tests {
         replica
             .propose(add("alice"))
             .await
-            .expect("the replica leads");
+            .expect("the replica should be the leader");
         assert!(prepare(&replica, 1, true).await && !replica.is_outbox_trim_paused());
         replica
             .propose(add("bob"))
             .await
-            .expect("the replica leads");
+            .expect("the replica should be the leader");
         assert!(
             prepare(&replica, 1, true).await,
-            "a retry after a lost response must succeed"
+            "a retry after a lost response should succeed"
         );
 
-        let first = chunk(&replica, 0).expect("the snapshot exists");
+        let first = chunk(&replica, 0).expect("the snapshot should exist");
         assert_eq!(
-            chunk(&replica, 0).expect("a retry after a lost response must succeed"),
+            chunk(&replica, 0).expect("a retry after a lost response should succeed"),
             first
         );
-        let exported_rows = ExportedRows::decode(first).expect("a chunk");
+        let exported_rows = ExportedRows::decode(first).expect("the chunk should decode");
         let contains = |name: &[u8]| {
             exported_rows
                 .rows
@@ -254,24 +268,37 @@ mod tests {
                 .any(|(key, _)| key.ends_with(name))
         };
         assert!(exported_rows.is_last && contains(b"alice\0") && !contains(b"bob\0"));
-        assert!(chunk(&replica, 1).expect("end of the snapshot").is_empty());
+        assert!(
+            chunk(&replica, 1)
+                .expect("reading the end of the snapshot should succeed")
+                .is_empty()
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn freeze_requires_uninterrupted_hold() {
+    async fn freeze_requires_uninterrupted_trim_pause() {
         let replica = replica().await;
-        assert!(!prepare(&replica, 1, true).await, "another leader has held");
+        assert!(
+            !prepare(&replica, 1, true).await,
+            "freezing should fail if this leader did not pause trimming"
+        );
         assert!(prepare(&replica, 2, false).await);
-        tokio::time::sleep(HOLD_TIMEOUT).await;
+        tokio::time::sleep(TRIM_PAUSE_TIMEOUT).await;
         assert!(!replica.is_outbox_trim_paused() && !prepare(&replica, 2, true).await);
-        let (term, until) = (
-            replica.leader_term().expect("the replica leads") - 1,
-            Instant::now() + HOLD_TIMEOUT,
+        let (term, expires_at) = (
+            replica
+                .leader_term()
+                .expect("the replica should be the leader")
+                - 1,
+            Instant::now() + TRIM_PAUSE_TIMEOUT,
         );
         replica
             .backup_snapshots
-            .set(3, SnapshotPhase::Holding { term, until });
-        assert!(!prepare(&replica, 3, true).await, "the term has changed");
+            .set(3, SnapshotPhase::TrimPaused { term, expires_at });
+        assert!(
+            !prepare(&replica, 3, true).await,
+            "freezing should fail after the term has changed"
+        );
     }
 
     /// An abandoned backup does not keep deleted messages on disk (contract C5).
@@ -279,7 +306,7 @@ mod tests {
     async fn backup_snapshot_expires_after_snapshot_lifetime() {
         let replica = replica().await;
         assert!(prepare(&replica, 1, false).await && prepare(&replica, 1, true).await);
-        tokio::time::sleep(crate::raft::Timing::LOCAL.snapshot_lifetime + HOLD_TIMEOUT).await;
+        tokio::time::sleep(crate::raft::Timing::LOCAL.snapshot_lifetime + TRIM_PAUSE_TIMEOUT).await;
         assert!(matches!(chunk(&replica, 0), Err(Error::Internal(_))));
     }
 }

@@ -1,12 +1,13 @@
 //! Consistency checks between the replicas of a shard. Row checksums detect corruption, but not a
 //! replica that has applied the log differently or has lost an entire row.
 //!
-//! The shards are checked in turn. The leader proposes `CheckConsistency`; every replica snapshots
-//! its state after that entry, scans the snapshot at a low rate, and queries the other replicas for
-//! their checksums. A replica is marked corrupt and replaced only if all other replicas agree with
-//! each other but not with it, so at most one replica is replaced. Their agreement counts only if
-//! all replicas matched in the previous check. Otherwise one of them may be a copy of another, or
-//! they may have run the same buggy version, and the outvoted replica may be the only correct one.
+//! The shards take turns being checked. The leader proposes `CheckConsistency`; every replica
+//! snapshots its state after that entry, scans the snapshot at a low rate, and queries the other
+//! replicas for their checksums. A replica is marked corrupt and replaced only if all other
+//! replicas agree with each other but not with it, so at most one replica is replaced. Their
+//! agreement counts only if all replicas matched in the previous check. Otherwise one of the
+//! agreeing replicas may be a copy of another, or they may have run the same buggy version, and the
+//! outvoted replica may be the only correct one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,8 @@ const RATE_DIVISOR: u64 = 4;
 #[derive(Default)]
 pub(super) struct Checksums {
     latest: Mutex<Checksum>,
-    /// The state's generation, if it matched all other replicas in the last conclusive check.
+    /// The generation of this replica's state, if that state matched all other replicas in the last
+    /// conclusive check.
     matched_generation: Mutex<Option<StatePrefix>>,
     /// Held while a snapshot is being scanned.
     scan_lock: tokio::sync::Mutex<()>,
@@ -45,9 +47,10 @@ pub(super) struct Checksums {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Match,
-    /// At least one replica has no checksum for this entry, and all available checksums match.
+    /// All available checksums match, but at least one replica has not reported a checksum for this
+    /// entry.
     Incomplete,
-    /// The replicas differ, and this one may be correct.
+    /// The replicas differ, but this replica may be the correct one.
     Mismatch,
     /// All other replicas (at least two) agree with each other but not with this one.
     Outvoted,
@@ -92,8 +95,15 @@ impl Replicas {
             let due_replicas = due_shards.into_iter().filter_map(|shard| self.get(shard));
             for replica in due_replicas.filter(|replica| replica.is_serving()) {
                 self.context.spawn(async move {
-                    if let Err(error) = replica.propose(command::Command::CheckConsistency(CheckConsistency {})).await {
-                        tracing::debug!(shard = %replica.shard, %error, "consistency check postponed until the shard's next turn");
+                    if let Err(error) = replica
+                        .propose(command::Command::CheckConsistency(CheckConsistency {}))
+                        .await
+                    {
+                        tracing::debug!(
+                            shard = %replica.shard,
+                            %error,
+                            "consistency check postponed until the shard's next turn"
+                        );
                     }
                 });
             }
@@ -109,12 +119,12 @@ impl Replicas {
         }
     }
 
-    /// Returns the shards whose turn has started since the last call. Turns follow the wall clock,
-    /// so no shard is skipped after a leader change or restart.
-    fn due_shards(&self, round_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
+    /// Returns the shards whose turn has started since the last call. Turns are derived from the
+    /// wall clock, so a leader change or restart does not cause a shard to be skipped.
+    fn due_shards(&self, cycle_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
         let shards = u64::from(self.context.placements.borrow().shards);
         let turns = shards + 1;
-        let turn = (self.context.wall_clock)().checked_div(round_ms.div_ceil(turns));
+        let turn = (self.context.wall_clock)().checked_div(cycle_ms.div_ceil(turns));
         let (Some(last), Some(turn)) = (std::mem::replace(last_turn, turn), turn) else {
             return Vec::new();
         };
@@ -154,7 +164,12 @@ impl Replicas {
             Verdict::Incomplete => metrics::CONSISTENCY_CHECKS.of("incomplete").increment(1),
             Verdict::Mismatch | Verdict::Outvoted => {
                 metrics::CONSISTENCY_CHECKS.of("mismatch").increment(1);
-                tracing::error!(%shard, replica = %replica.id, ?verdict, "consistency check failed: the shard's replicas have different states");
+                tracing::error!(
+                    %shard,
+                    replica = %replica.id,
+                    ?verdict,
+                    "consistency check failed: the shard's replicas have different states"
+                );
             }
         }
         if verdict == Verdict::Outvoted && self.can_replace(replica) {
@@ -166,7 +181,8 @@ impl Replicas {
         }
     }
 
-    /// Polls until all other replicas have a checksum for this entry or a later one.
+    /// Polls until all other replicas have a checksum for this entry or a later one, and returns
+    /// the verdict.
     async fn compare_with_peers(
         &self,
         replica: &Replica,
@@ -222,7 +238,7 @@ impl Replicas {
 }
 
 impl Replica {
-    /// Computes the checksum of a snapshot. Returns `None` if the previous one is still being
+    /// Computes the checksum of a snapshot. Returns `None` if the previous snapshot is still being
     /// scanned, the snapshot expires, or a row is corrupt.
     async fn compute_checksum(
         &self,
@@ -230,10 +246,10 @@ impl Replica {
         throttle: &ByteThrottle,
     ) -> Option<Checksum> {
         let _guard = self.checksums.scan_lock.try_lock().ok()?;
-        let (started, expires_at) = (Instant::now(), export.expires_at());
-        // A state that is too large for the rate limit is scanned at full speed during the second
-        // half of the snapshot's lifetime.
-        let unthrottled_from = started + expires_at.saturating_duration_since(started) / 2;
+        let (started_at, expires_at) = (Instant::now(), export.expires_at());
+        // If the state is too large to scan at the limited rate, scan it at full speed during the
+        // second half of the snapshot's lifetime.
+        let unthrottled_from = started_at + expires_at.saturating_duration_since(started_at) / 2;
         let on_error = |error| self.handle_read_error(error);
         while let Some(bytes) = export.skip_chunk().map_err(on_error).ok()? {
             match Instant::now() {
@@ -268,9 +284,12 @@ mod tests {
             })
         };
         let all: Vec<_> = replicas.chars().map(checksum).collect();
-        let verdict = |at: usize| {
+        let verdict = |position: usize| {
             let mut peer_checksums = all.clone();
-            Some(compute_verdict(peer_checksums.remove(at)?, &peer_checksums))
+            Some(compute_verdict(
+                peer_checksums.remove(position)?,
+                &peer_checksums,
+            ))
         };
         (0..all.len()).filter_map(verdict).collect()
     }

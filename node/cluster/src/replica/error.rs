@@ -4,18 +4,18 @@ use roost_base::ids::NodeId;
 use roost_proto::peer::Failure;
 use roost_proto::peer::failure::Reason;
 
-/// The reason that a replica did not complete a request. The caller may retry with the same ids.
-/// All errors except [`Error::Internal`] are transient.
+/// Error returned when a replica does not complete a request. The caller may retry with the same
+/// ids. All errors except [`Error::Internal`] are transient.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// Another replica leads the shard, or no replica does.
-    #[error("this replica does not lead the shard")]
+    /// Another replica is the shard's leader, or the shard does not have a leader.
+    #[error("this replica is not the shard's leader")]
     NotLeader {
         /// The node that leads the shard, if known.
         leader: Option<NodeId>,
     },
-    /// This node has no replica of the shard, or the replica has failed.
-    #[error("no replica of the shard is running on this node")]
+    /// This node does not have a replica of the shard, or the replica has failed.
+    #[error("this node is not running a replica of the shard")]
     NoReplica,
     /// The proposal queue or the read queue is full.
     #[error("too many pending requests on the shard's leader")]
@@ -23,8 +23,8 @@ pub enum Error {
         /// Backoff before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// Free disk space is below the reserve on the leader, or on so many replicas that no majority
-    /// has space.
+    /// Free disk space is below the reserve on the leader, or on so many replicas that the rest are
+    /// not a majority.
     #[error("the disk is nearly full on the shard's leader or on too many of its replicas")]
     DiskLow,
     /// The proposal may or may not be committed.

@@ -6,11 +6,11 @@ use roost_proto::storage::{Job, JobId, job};
 use tokio::sync::mpsc;
 
 /// Maximum number of jobs queued for one service's worker, across all shards that this node leads.
-/// Further jobs remain in their shards' timers.
+/// Additional jobs stay in their shards' timers.
 const QUEUED_JOBS_MAX: usize = 32;
 /// Number of queues. In order: one for the SMS provider, one per push service (by enum value), one
 /// for webhooks, and one for webhooks whose last call failed.
-const SERVICE_COUNT: usize = 7;
+const QUEUE_COUNT: usize = 7;
 
 /// A due job. It remains scheduled until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,13 +25,13 @@ pub struct ExternalJob {
 
 /// One queue per service, so that an outage of one service does not delay the others.
 #[derive(Clone, Debug)]
-pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICE_COUNT]);
+pub struct JobQueues([mpsc::Sender<ExternalJob>; QUEUE_COUNT]);
 
 impl JobQueues {
-    /// Creates the queues and their receivers, in the order listed at `SERVICE_COUNT`.
+    /// Creates the queues and their receivers, in the order documented on `QUEUE_COUNT`.
     #[must_use]
     pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
-        let mut receivers = Vec::with_capacity(SERVICE_COUNT);
+        let mut receivers = Vec::with_capacity(QUEUE_COUNT);
         let queues = std::array::from_fn(|_| {
             let (sender, receiver) = mpsc::channel(QUEUED_JOBS_MAX);
             receivers.push(receiver);
@@ -48,9 +48,9 @@ impl JobQueues {
                 let service = wake.target.as_ref().map_or(0, |target| target.service);
                 self.0.get(usize::try_from(service).ok()?)
             }
-            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICE_COUNT - 2),
-            // Failing webhooks get a separate queue; otherwise unresponsive ones would repeatedly
-            // occupy all of the worker's slots.
+            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(QUEUE_COUNT - 2),
+            // Failing webhooks get a separate queue. Otherwise unresponsive webhooks would
+            // repeatedly use up all of the worker's concurrency.
             Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
         }
@@ -66,9 +66,13 @@ mod tests {
         let (queues, _receivers) = JobQueues::new();
         let queue = |failures| {
             let job = Some(job::Job::CallWebhook("bot".to_owned()));
-            queues.queue_for(&Job { failures, job }).expect("a queue")
+            queues
+                .queue_for(&Job { failures, job })
+                .expect("the job should have a queue")
         };
-        let _permits = queue(1).try_reserve_many(QUEUED_JOBS_MAX).expect("room");
+        let _permits = queue(1)
+            .try_reserve_many(QUEUED_JOBS_MAX)
+            .expect("the queue should have capacity");
         assert_eq!(
             (queue(9).capacity(), queue(0).capacity()),
             (0, QUEUED_JOBS_MAX)

@@ -1,7 +1,8 @@
 //! Cluster-wide rate limits, as tracked by a shard's leader.
 //!
-//! The leader tracks them in memory, so a new leader starts with full budgets. Users cannot trigger
-//! a leader change. Only the lookup budget is part of the replicated state.
+//! The leader tracks the limits in memory, so a new leader starts with full budgets. Users cannot
+//! exploit this, because they cannot trigger a leader change. Only the lookup budget is part of the
+//! replicated state.
 
 use roost_proto::peer::{Charge, ChargeResponse, LookupState, ReadLookups};
 use roost_state::shard::lookup_wait_ms;

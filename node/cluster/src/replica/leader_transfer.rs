@@ -24,12 +24,13 @@ impl Replica {
             && self.group.is_responsive(target)
     }
 
-    /// Transfers leadership to another voter of the shard. Returns once another replica leads.
+    /// Transfers leadership to another voter of the shard. Returns once another replica is the
+    /// leader.
     ///
     /// # Errors
     /// [`Error::Unknown`] if the target cannot take over (in which case proposals are not paused)
-    /// or did not do so in time. This replica then remains the leader, or follows the newly elected
-    /// one.
+    /// or did not take over in time. This replica then remains the leader, or follows whichever
+    /// replica was elected.
     pub async fn transfer_leadership(
         &self,
         peers: &dyn Peers,

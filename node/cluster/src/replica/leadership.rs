@@ -1,5 +1,5 @@
-//! Leadership tracking: whether this replica leads its shard, which node does otherwise, and what a
-//! leader may serve.
+//! Leadership tracking: which node leads the shard, and which requests this replica may serve while
+//! it is the leader.
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
@@ -12,28 +12,30 @@ use super::{Error, Replica, reader};
 use crate::raft::Role;
 
 impl Replica {
-    /// Watches the node that leads the shard, as far as this replica knows. The value is `None`
-    /// while the local disk is stalled, because the replica cannot learn of a new leader then.
+    /// Returns a watch on the node that leads the shard, as far as this replica knows. The value is
+    /// `None` while the local disk is stalled, because the replica cannot learn about a new leader
+    /// during a stall.
     #[must_use]
     pub fn leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.leader.subscribe()
     }
 
     /// Whether this replica may serve reads and attachments: it is the leader, has applied
-    /// everything from earlier terms, has had recent contact with a quorum, has detected no
+    /// everything from earlier terms, has had recent contact with a quorum, has not detected
     /// corruption, and its disk is not stalled.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        // Call `silence` before `borrow`: both borrow the same watch, and nested borrows can
-        // deadlock.
-        let has_quorum = self.group.silence() <= QUORUM_SILENCE_MAX;
+        // Call `time_since_contact` before `borrow`: both borrow the same watch, and nested borrows
+        // can deadlock.
+        let has_quorum = self.group.time_since_contact() <= QUORUM_SILENCE_MAX;
         let leader_info = self.group.leader_info();
         let leader_info = leader_info.borrow();
         leader_info.role == Role::Leader
             && self.corruption.lock().is_none()
             && leader_info.applied_own_term
             && !*self.disk_stalled.borrow()
-            && (failpoints::on(Failpoint::StaleReads) || leader_info.has_quorum_ack && has_quorum)
+            && (failpoints::is_enabled(Failpoint::StaleReads)
+                || leader_info.has_quorum_ack && has_quorum)
     }
 
     /// Runs leader-only `work`, but aborts it if the node's disk stalls. Nothing can be committed
@@ -60,17 +62,17 @@ impl Replica {
         let mut disk_stalled = self.disk_stalled.clone();
         let mut leader_term = None;
         loop {
-            let stalled = *disk_stalled.borrow_and_update();
+            let is_stalled = *disk_stalled.borrow_and_update();
             let (term, is_leader, leader) = {
                 let leader_info = leader_info.borrow_and_update();
                 let is_leader = leader_info.role == Role::Leader && leader_info.applied_own_term;
                 // A stopped replica would report the last leader forever.
-                let is_current = leader_info.role != Role::Stopped && !stalled;
+                let is_current = leader_info.role != Role::Stopped && !is_stalled;
                 let leader = leader_info
                     .leader
                     .filter(|_| is_current)
                     .map(|(_, node)| node);
-                (leader_info.term, is_leader && !stalled, leader)
+                (leader_info.term, is_leader && !is_stalled, leader)
             };
             self.leader.send_if_modified(|current| {
                 let modified = *current != leader;
@@ -131,8 +133,8 @@ impl Replica {
         self.check_clock_settled()
     }
 
-    /// Whether fewer than half of the voters' nodes report a full disk. Otherwise messages are
-    /// rejected, so that the full disks only have to store acks and expirations.
+    /// Whether fewer than half of the voters' nodes report a full disk. If this is false, messages
+    /// are rejected, so that the full disks only have to store acks and expirations.
     pub(super) fn majority_has_disk_space(&self) -> bool {
         let nodes = self.group.leader_info().borrow().voting_nodes();
         let low_disk_nodes = nodes

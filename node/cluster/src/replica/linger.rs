@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Delays the next batch of work until [`Linger::DELAY`] after the previous one.
+/// Delays the next batch of work until [`Linger::DELAY`] after the previous batch.
 ///
-/// Without it, a message delivered to an online user costs five log entries: the message, its ack,
-/// the receipt, the receipt's ack, and the removal of the outbox row.
+/// Without this delay, a message delivered to an online user costs five log entries: the message,
+/// its ack, the receipt, the receipt's ack, and the removal of the outbox row.
 #[derive(Debug)]
 pub struct Linger {
     deadline: Instant,
 }
 
 impl Linger {
-    /// A longer delay brings no further savings; see the measurements in `docs/PERFORMANCE.md`.
+    /// The batching delay. A longer delay does not save any more work; see the measurements in
+    /// `docs/PERFORMANCE.md`.
     pub const DELAY: Duration = Duration::from_millis(150);
 
     /// Returns a delay that has already elapsed, so the next batch may be sent immediately.

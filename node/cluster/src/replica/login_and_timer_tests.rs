@@ -1,4 +1,4 @@
-//! Tests of login rejections and of the leader's timer task.
+//! Tests for login rejections and the leader's timer task.
 
 #![allow(clippy::unwrap_used)]
 
@@ -129,7 +129,10 @@ async fn offline_device_gets_push_notification() {
     let replica = Replica::start(group.replica(), config);
     let mut receiver = receiver.remove(PushService::Webhook as usize);
     tokio::time::sleep(std::time::Duration::from_secs(25)).await;
-    assert!(receiver.try_recv().is_err(), "the client may still attach");
+    assert!(
+        receiver.try_recv().is_err(),
+        "a push notification should not be sent while the client may still attach"
+    );
     let push_job = receiver.recv().await.unwrap();
     assert!(matches!(&push_job.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
     let finish = FinishJob {
@@ -145,6 +148,6 @@ async fn offline_device_gets_push_notification() {
     tokio::time::sleep(std::time::Duration::from_secs(200)).await;
     assert!(
         receiver.try_recv().is_err(),
-        "only one push notification is expected"
+        "only one push notification should be sent"
     );
 }

@@ -1,8 +1,9 @@
 //! A replica's periodic maintenance. Every replica applies deferred entries and purges its log. The
-//! leader also expires messages, deletes entries that no device needs, removes old dedup entries,
-//! and records which devices are connected.
+//! leader also expires messages, deletes entries that are no longer needed by any device, removes
+//! old dedup entries, and records which devices are connected.
 //!
-//! Each round is bounded. The remaining work is stored in rows, where the next round finds it.
+//! Each round does a limited amount of work. The remaining work is stored in rows, where the next
+//! round finds it.
 
 use std::time::Duration;
 
@@ -14,8 +15,9 @@ use super::{Error, Replica};
 /// Interval between checks for due work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a follower applies deferred entries and purges the log entries that all
-/// replicas have. Applying entries in bulk costs a fraction of applying them one by one. The
-/// interval is short because a new leader must apply its deferred entries before it can serve.
+/// replicas have. Applying entries in bulk is much cheaper than applying them one by one. The
+/// interval is short because a new leader must apply its deferred entries before it can serve
+/// requests.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
 /// Number of slots per interval over which the shards' checks are staggered.
 const STAGGER_SLOTS: u32 = 32;
@@ -23,22 +25,22 @@ const STAGGER_SLOTS: u32 = 32;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
-/// Maximum number of proposals per round of one maintenance task.
-const ROUNDS_MAX: usize = 64;
+/// Maximum number of pages of users that one maintenance task processes per round.
+const PAGES_MAX: usize = 64;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
     // Stagger the shards: applying the deferred entries of all shards simultaneously would cause a
     // load spike.
     let offset = POLL_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
-    let mut tick = tokio::time::interval_at(Instant::now() + offset, POLL_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval_at(Instant::now() + offset, POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_sweep: Option<Instant> = None;
     let mut catch_up_at =
         Instant::now() + CATCH_UP_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
     loop {
         tokio::select! {
-            _ = tick.tick() => {}
+            _ = ticker.tick() => {}
             () = replica.trim_needed.notified() => {}
         }
         let now = Instant::now();
@@ -72,12 +74,12 @@ pub(super) async fn run(replica: &Replica) {
 
 async fn expire(replica: &Replica) -> Result<(), Error> {
     let mut previous_users = Vec::new();
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..PAGES_MAX {
         let due_users = super::reader(&replica.view())
             .due_expiries(replica.clock.now_ms(), USERS_MAX)
             .map_err(|error| replica.handle_read_error(error))?;
-        // Stop if the same users are still due after the last command, because repeating it would
-        // make no progress.
+        // Stop if the same users are still due after the last command, because repeating the
+        // command would not make progress.
         if due_users.is_empty() || due_users == previous_users {
             break;
         }
@@ -97,7 +99,7 @@ async fn expire(replica: &Replica) -> Result<(), Error> {
 /// retried in the next round, without holding up other users.
 async fn trim(replica: &Replica) -> Result<(), Error> {
     let mut after = None;
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..PAGES_MAX {
         let users = super::reader(&replica.view())
             .pending_trims(after.as_ref(), USERS_MAX)
             .map_err(|error| replica.handle_read_error(error))?;

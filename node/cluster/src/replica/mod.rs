@@ -1,18 +1,17 @@
 //! This node's replicas: proposals, confirmed reads, leadership and delivery.
 //!
 //! A [`Replica`] is this node's copy of one shard. [`Replicas`] holds all of them and serves
-//! requests from the router and from other nodes. This module sends no requests to other shards;
-//! the router does that.
+//! requests from the router and from other nodes. This module does not send requests to other
+//! shards; the router does that.
 
 mod backup_snapshot;
 pub mod clock;
 mod consistency_check;
 mod delivery;
+mod device_last_seen;
 mod error;
 mod external_job;
-mod fair_share;
 mod global_rate_limit;
-mod last_seen;
 mod leader_transfer;
 mod leadership;
 mod linger;
@@ -21,14 +20,15 @@ mod login_and_timer_tests;
 mod maintenance;
 mod outbox_signals;
 pub mod proposal;
+mod proposal_fair_share;
 #[cfg(test)]
 mod proposal_rejection_tests;
 mod proposer;
 mod push_scanner;
+mod quorum_loss_recovery;
 mod read_barrier;
 mod readiness;
 mod reads;
-mod recovery;
 mod registry;
 #[cfg(test)]
 mod stalled_disk_tests;
@@ -42,9 +42,9 @@ use clock::{PeerHealth, ShardClock, Time};
 use consistency_check::Checksums;
 use delivery::Delivery;
 pub use delivery::{DeliveryTarget, body_bytes};
+use device_last_seen::LastSeenTracker;
 pub use error::Error;
 pub use external_job::{ExternalJob, JobQueues};
-use last_seen::LastSeenTracker;
 pub use linger::Linger;
 pub use outbox_signals::OutboxSignals;
 use parking_lot::Mutex;
@@ -139,7 +139,7 @@ impl Replica {
     /// Starts the replica's tasks.
     #[must_use]
     pub fn start(id: ReplicaId, config: ReplicaConfig) -> Arc<Self> {
-        let stop = CancellationToken::new();
+        let stop_token = CancellationToken::new();
         let group = config.group;
         let proposer = Proposer::start(
             config.shard,
@@ -147,21 +147,21 @@ impl Replica {
             Arc::clone(&config.clock),
             Arc::clone(&config.rules),
             config.limits,
-            stop.clone(),
+            stop_token.clone(),
         );
         let corruption = Arc::new(Mutex::new(None));
         let replica = Arc::new(Self {
             shard: config.shard,
             id,
             proposer,
-            barrier: ReadBarrier::start(config.shard, Arc::clone(&group), stop.clone()),
+            barrier: ReadBarrier::start(config.shard, Arc::clone(&group), stop_token.clone()),
             delivery: Delivery::start(
                 config.shard,
                 Arc::clone(&group),
                 Arc::clone(&config.clock),
                 config.attachments_max,
                 Arc::clone(&corruption),
-                stop.clone(),
+                stop_token.clone(),
             ),
             group,
             clock: config.clock,
@@ -182,7 +182,7 @@ impl Replica {
             rules: config.rules,
             backup_snapshots: BackupSnapshots::default(),
             checksums: Checksums::default(),
-            stop,
+            stop: stop_token,
         });
         let leadership_task = Arc::clone(&replica);
         tokio::spawn(async move {
@@ -226,7 +226,7 @@ impl Replica {
         &self.group
     }
 
-    /// Returns the current time, which is valid only on the leader.
+    /// Returns the shard's current time, which is valid only on the leader.
     #[must_use]
     pub fn time(&self) -> Time {
         self.clock.now()
@@ -248,7 +248,7 @@ impl Replica {
     }
 
     async fn dispatch(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
-        let revealed_user = match admission_policy::query(&request).reveals {
+        let revealed_user = match admission_policy::query_cost(&request).reveals {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
@@ -363,7 +363,7 @@ impl Replica {
             self.check_clock_settled()?;
         }
         if !versions::supports_level(proposal.feature_level) {
-            let reason = "this node's version is too old for the command";
+            let reason = "this node's version is too old to support the command";
             return Err(Error::Internal(reason.to_owned()));
         }
         self.proposer.propose(proposal).await
@@ -434,12 +434,12 @@ impl Replica {
         &self.delivery
     }
 
-    /// Performs the side effects of applied commands. A follower has no attachments and wakes no
-    /// tasks: the next leader finds the pending work in the shard's state.
+    /// Performs the side effects of applied commands. A follower does not have attachments and does
+    /// not wake any tasks; the next leader finds the pending work in the shard's state.
     pub fn apply_effects(&self, effects: Effects) {
         let receipt_users = effects.receipts.iter().map(|(user, _)| user);
         self.delivery
-            .wake(effects.woken.iter().chain(receipt_users));
+            .wake(effects.woken_users.iter().chain(receipt_users));
         for (user, device, reason) in &effects.closed_sessions {
             self.delivery.disconnect_device(user, *device, *reason);
         }
@@ -468,8 +468,8 @@ impl Replica {
         }
     }
 
-    /// Converts an error from a read outside of apply. Corruption is recorded so that the
-    /// supervisor takes the replica out of service.
+    /// Converts a storage error from a read that happened outside of applying a batch. Corruption
+    /// is recorded so that the supervisor takes the replica out of service.
     pub fn handle_read_error(&self, error: roost_state::storage::Error) -> Error {
         if matches!(error, roost_state::storage::Error::Corrupt { .. }) {
             self.corruption

@@ -1,5 +1,5 @@
-//! Wake signals from the replicas to the outbox relay: which locally led shards have outbox rows,
-//! and for which destinations.
+//! Wake-up signals from the replicas to the outbox relay. They indicate which of the shards that
+//! this node leads have outbox rows, and for which destinations.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,10 @@ use roost_base::ids::ShardId;
 use roost_base::metrics;
 use tokio::sync::Notify;
 
-/// Signals that the relay has not consumed yet. Each (source, destination) pair is stored once,
-/// however often it is raised. Receipts and copies have separate destinations, so the size is
-/// bounded by twice the number of locally led shards times the total number of shards.
+/// Signals that the relay has not consumed yet. Each (source, destination) pair is stored only
+/// once, no matter how often it is raised. Receipts and copies have separate destinations, so the
+/// size is bounded by twice the number of shards that this node leads times the total number of
+/// shards.
 #[derive(Debug)]
 pub struct OutboxSignals {
     raised: Mutex<BTreeSet<(ShardId, ShardId)>>,
@@ -29,7 +30,7 @@ impl Default for OutboxSignals {
 }
 
 impl OutboxSignals {
-    /// Signals that a locally led shard has rows for a destination.
+    /// Signals that a shard that this node leads has outbox rows for a destination.
     pub fn raise(&self, source: ShardId, destination: ShardId) {
         {
             let mut raised = self.raised.lock();

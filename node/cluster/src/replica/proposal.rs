@@ -11,7 +11,7 @@ use super::error::Error;
 /// Encodes a command that the leader proposes without delay.
 #[must_use]
 pub fn encode(command: command::Command) -> Proposal {
-    let policy = admission_policy::command(&command);
+    let policy = admission_policy::command_policy(&command);
     let proposal = Proposal {
         feature_level: policy.level,
         items: u32::try_from(policy.items).unwrap_or(u32::MAX).max(1),
@@ -35,7 +35,7 @@ pub fn encode(command: command::Command) -> Proposal {
 /// [`Linger::DELAY`](super::Linger::DELAY), so that it shares a log entry with other commands.
 ///
 /// Commands come from sessions and shards on all nodes, so only the leader can batch them. At 1,000
-/// messages per second, this halves the number of log entries.
+/// messages per second, this batching halves the number of log entries.
 #[must_use]
 pub fn encode_lingering(command: command::Command) -> Proposal {
     Proposal {
@@ -44,10 +44,11 @@ pub fn encode_lingering(command: command::Command) -> Proposal {
     }
 }
 
-/// Rejects, on the sender, a command in a format that some replicas may not understand yet.
+/// Checks, on the sending node, that all replicas understand the command's format.
 ///
 /// # Errors
-/// Fails if the command's feature level is not active, which is a bug in the code that created it.
+/// Fails if the command's feature level is not active, which is a bug in the code that created the
+/// command.
 pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String> {
     match proposal.feature_level {
         level if level <= active_level => Ok(()),
@@ -135,7 +136,10 @@ mod tests {
                 command: corrupt.into(),
                 ..proposal.clone()
             };
-            assert!(verify_checksum(&corrupt).is_err(), "bit {bit}");
+            assert!(
+                verify_checksum(&corrupt).is_err(),
+                "flipping bit {bit} should be detected"
+            );
         }
     }
 }

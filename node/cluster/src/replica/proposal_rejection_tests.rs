@@ -1,5 +1,5 @@
-//! Tests that a leader rejects commands of an inactive feature level, and rejects messages unless a
-//! majority of replicas has disk space.
+//! Tests that a leader rejects commands whose feature level is not active, and rejects messages
+//! unless a majority of replicas has disk space.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,7 @@ use roost_base::versions::FEATURE_LEVEL;
 use super::*;
 use crate::testing::{add, leader, limits, replica_config};
 
-/// Starts a leader whose node has the given active level.
+/// Starts a leader whose node has the given active feature level.
 async fn replica(level: u32) -> Arc<Replica> {
     let group = leader().await;
     let limits = limits();
@@ -19,8 +19,8 @@ async fn replica(level: u32) -> Arc<Replica> {
     Replica::start(group.replica(), config)
 }
 
-/// Proposes a command of the given level, as another node would. Returns the state's resulting
-/// level.
+/// Proposes a command with the given feature level, as another node would. Returns the resulting
+/// feature level of the state.
 async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
     let proposal = Proposal {
         feature_level,
@@ -37,7 +37,7 @@ async fn leader_rejects_command_of_inactive_level() {
     assert!(matches!(result, Err(Error::Internal(_))), "{result:?}");
 }
 
-/// Messages do not have to wait until every leader has learned that the level was raised.
+/// Messages do not have to wait until every leader has learned that the feature level was raised.
 #[tokio::test(start_paused = true)]
 async fn leader_adopts_sender_level_if_supported() {
     let replica = replica(0).await;
@@ -49,8 +49,8 @@ async fn leader_adopts_sender_level_if_supported() {
     assert!(matches!(result, Err(Error::Internal(_))), "{result:?}");
 }
 
-/// Only the disks of a shard's own replicas, not other disks in the cluster, make it reject
-/// messages.
+/// A shard rejects messages only if the disks of its own replicas are full. Other disks in the
+/// cluster do not matter.
 #[tokio::test(start_paused = true)]
 async fn messages_require_disk_space_on_majority_of_voters() {
     let group = leader().await;

@@ -2,7 +2,7 @@
 //! proposal is in flight at a time.
 //!
 //! Batching gives several times the throughput of one command per entry. Commands are applied in
-//! queue order. A command's source decides whether it may be delayed to share an entry
+//! queue order. The code that creates a command decides whether it may be delayed to share an entry
 //! ([`proposal`](super::proposal)).
 
 use std::collections::VecDeque;
@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::clock::ShardClock;
 use super::error::Error;
-use super::fair_share::{SharePermit, UserShares};
 use super::linger::Linger;
+use super::proposal_fair_share::{SharePermit, UserShares};
 use crate::raft::{ProposeError, RaftGroup};
 
 /// Limits on a single proposal and on the proposal queue. Every node uses the defaults; tests set
@@ -47,11 +47,12 @@ pub struct ProposerLimits {
 impl Default for ProposerLimits {
     fn default() -> Self {
         Self {
-            // Larger proposals save no further syncs, and delay the commands behind them.
+            // Larger proposals would not save any more syncs, and would delay the commands queued
+            // behind them.
             batch_entries_max: 1_024,
             batch_bytes_max: 1 << 20,
-            // Four full proposals; with more, callers would wait too long. The `shards` dashboard
-            // shows this number.
+            // Enough for four full proposals. With a longer queue, callers would wait too long. The
+            // `shards` dashboard shows this number.
             pending_max: 4_096,
             pending_bytes_max: 16 << 20,
             timeout: Duration::from_secs(5),
@@ -75,8 +76,8 @@ pub type RulesProvider = Arc<dyn Fn() -> BatchRules + Send + Sync>;
 /// Backoff for callers when the queue is full, in milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
-/// Number of commands at which a batch is proposed without further delay. With a threshold of 128,
-/// users who reconnected simultaneously waited about 17% longer for their queued messages.
+/// Number of buffered commands at which a batch is proposed without further delay. With a threshold
+/// of 128, users who reconnected simultaneously waited about 17% longer for their queued messages.
 const FLUSH_THRESHOLD: usize = 16;
 
 /// A shard's proposal queue.
@@ -112,7 +113,7 @@ impl QueuedCommand {
 }
 
 impl Proposer {
-    /// Starts the proposer task, which runs until `stop` is cancelled.
+    /// Starts the proposer task, which runs until `stop` is canceled.
     pub(super) fn start(
         shard: ShardId,
         group: Arc<RaftGroup>,
@@ -133,7 +134,7 @@ impl Proposer {
             is_paused,
             pending_bytes: Arc::clone(&pending_bytes),
             buffered: VecDeque::new(),
-            last_started: Instant::now(),
+            last_proposed_at: Instant::now(),
             pending_gauge: metrics::PENDING_PROPOSALS.of(shard),
             bytes_gauge: metrics::PENDING_BYTES.of(shard),
         };
@@ -179,8 +180,8 @@ impl Proposer {
         outcome.await.unwrap_or(Err(Error::Unknown))
     }
 
-    /// Charges a proposal to its user's share. Returns `None` while the queue has ample capacity
-    /// for everyone, and an error if the share is exhausted.
+    /// Charges a proposal to its user's share. Returns `Ok(None)` while the queue has ample
+    /// capacity for everyone, and an error if the user's share is exhausted.
     fn acquire_share(
         &self,
         proposal: &Proposal,
@@ -222,7 +223,7 @@ struct ProposerTask {
     /// Commands dequeued but not yet proposed; at most `batch_entries_max`.
     buffered: VecDeque<QueuedCommand>,
     /// Start time of the last proposal.
-    last_started: Instant,
+    last_proposed_at: Instant,
     pending_gauge: ::metrics::Gauge,
     bytes_gauge: ::metrics::Gauge,
 }
@@ -239,14 +240,14 @@ impl ProposerTask {
             self.drain_receiver();
             let (proposals, replies) = self.next_batch();
             batch_commands.record(proposals.len() as f64);
-            self.last_started = Instant::now();
+            self.last_proposed_at = Instant::now();
             if proposals.is_empty() {
                 continue;
             }
             let group = Arc::clone(&self.group);
             let mut proposal = pin!(group.propose(self.encode_entry(proposals)));
             let outcomes = tokio::time::timeout(self.limits.timeout, &mut proposal).await;
-            latency.record(self.last_started.elapsed());
+            latency.record(self.last_proposed_at.elapsed());
             let timed_out = outcomes.is_err();
             let outcomes = outcomes.unwrap_or(Err(ProposeError::Unknown));
             if outcomes == Err(ProposeError::Unknown) {
@@ -260,8 +261,8 @@ impl ProposerTask {
     }
 
     /// Rejects all commands until `pending_proposal` completes, which happens when its entry is
-    /// committed or leadership is lost. That entry has not reached a majority, and neither would
-    /// the next: each retry would add a log entry that cannot be purged.
+    /// committed or leadership is lost. That entry has not reached a majority, so a later entry
+    /// would not either, and each retry would only add a log entry that cannot be purged.
     async fn reject_until<T>(&mut self, pending_proposal: impl Future<Output = T>) {
         let mut pending_proposal = pin!(pending_proposal);
         loop {
@@ -287,10 +288,10 @@ impl ProposerTask {
     async fn wait_for_batch(&mut self) -> bool {
         while self.buffered.len() < FLUSH_THRESHOLD.min(self.limits.batch_entries_max) {
             let delay = self.buffered.iter().map(QueuedCommand::delay).min();
-            let next = match delay.map(|delay| self.last_started + delay) {
+            let next = match delay.map(|delay| self.last_proposed_at + delay) {
                 None => self.receiver.recv().await,
-                Some(due) if due <= Instant::now() => return true,
-                Some(due) => match tokio::time::timeout_at(due, self.receiver.recv()).await {
+                Some(due_at) if due_at <= Instant::now() => return true,
+                Some(due_at) => match tokio::time::timeout_at(due_at, self.receiver.recv()).await {
                     Ok(next) => next,
                     Err(_) => return true,
                 },
@@ -320,21 +321,21 @@ impl ProposerTask {
     fn next_batch(&mut self) -> (Vec<Proposal>, Vec<oneshot::Sender<Result<Outcome, Error>>>) {
         let (mut items, mut bytes) = (0, 0);
         let (mut proposals, mut replies) = (Vec::new(), Vec::new());
-        while let Some(next) = self.buffered.front() {
-            items += next.proposal.items as usize;
-            bytes += next.bytes();
+        while let Some(command) = self.buffered.front() {
+            items += command.proposal.items as usize;
+            bytes += command.bytes();
             let is_full =
                 items > self.limits.batch_entries_max || bytes > self.limits.batch_bytes_max;
             if is_full && !proposals.is_empty() {
                 break;
             }
-            let next = self.buffered.pop_front().expect("the buffer is not empty");
+            let command = self.buffered.pop_front().expect("the buffer is not empty");
             self.pending_bytes
-                .fetch_sub(next.bytes(), Ordering::Relaxed);
+                .fetch_sub(command.bytes(), Ordering::Relaxed);
             // Drop the command if its caller has stopped waiting; the client will resend it.
-            if !next.reply.is_closed() {
-                proposals.push(next.proposal);
-                replies.push(next.reply);
+            if !command.reply.is_closed() {
+                proposals.push(command.proposal);
+                replies.push(command.reply);
             }
         }
         self.update_metrics();
@@ -356,7 +357,8 @@ impl ProposerTask {
             time_ms: time.shard_ms,
             ahead_ms: time.ahead_ms,
             limits: Some(rules.limits),
-            // The sender of a command may have learned of a higher level before this node.
+            // The node that sent a command may have learned about a higher feature level before
+            // this node did.
             feature_level: levels.fold(rules.level, u32::max),
             commands: proposals
                 .into_iter()
@@ -388,7 +390,7 @@ fn send_replies(
             assert_eq!(
                 outcomes.len(),
                 replies.len(),
-                "apply returns one outcome per command"
+                "applying a batch should return one outcome per command"
             );
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
                 // Sending fails if the caller has stopped waiting. The client will retry with the

@@ -51,15 +51,19 @@ async fn propose_together(limits: ProposerLimits, commands: Vec<command::Command
     let (outcomes, ()) = futures::join!(proposal, async { proposer.set_paused(false) });
     assert!(outcomes.iter().all(Result::is_ok));
     let mut state = group.state();
-    let settled = state.wait_for(|state| state.last_applied == state.last_log);
-    settled.await.unwrap();
+    let all_applied = state.wait_for(|state| state.last_applied == state.last_log);
+    all_applied.await.unwrap();
     last_log_index(&group) - start_index
 }
 
 #[tokio::test(start_paused = true)]
 async fn batches_queued_commands_up_to_limits() {
     let users = |count: usize| (0..count).map(|n| add(&format!("user{n}"))).collect();
-    assert_eq!(propose_together(LIMITS, users(10)).await, 3, "4, 4 and 2");
+    assert_eq!(
+        propose_together(LIMITS, users(10)).await,
+        3,
+        "expected batches of 4, 4 and 2 commands"
+    );
     let messages = vec![
         add("bob"),
         messages("bob", 1..=3),
@@ -69,7 +73,7 @@ async fn batches_queued_commands_up_to_limits() {
     assert_eq!(
         propose_together(LIMITS, messages).await,
         3,
-        "each message counts, and a command is never split"
+        "each message should count toward the limit, and a command should never be split"
     );
     let small_limits = ProposerLimits {
         batch_bytes_max: 1,
@@ -78,7 +82,7 @@ async fn batches_queued_commands_up_to_limits() {
     assert_eq!(
         propose_together(small_limits, users(3)).await,
         3,
-        "the byte limit applies too"
+        "the byte limit should also apply"
     );
 }
 
@@ -181,12 +185,15 @@ async fn pause_blocks_proposals() {
     assert!(pending.is_err());
     let start_index = last_log_index(&group);
     proposer.set_paused(false);
-    // The command whose caller has stopped waiting is not proposed.
+    // The first command is not proposed, because its caller has stopped waiting.
     let outcome = proposer.propose(encode(messages("bob", 1..=1))).await;
     let Some(outcome::Outcome::Send(send)) = outcome.unwrap().outcome else {
         panic!("expected a send outcome");
     };
-    assert!(send.responses[0].error.is_some(), "bob was never added");
+    assert!(
+        send.responses[0].error.is_some(),
+        "the send should fail because bob was never added"
+    );
     assert_eq!(last_log_index(&group), start_index + 1);
 }
 
@@ -213,20 +220,20 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
     assert!(proposer.propose(encode_lingering(ack())).await.is_ok());
     assert!(
         started.elapsed() < Linger::DELAY,
-        "an idle shard proposes immediately"
+        "an idle shard should propose immediately"
     );
 
     let start_index = last_log_index(&group);
-    let early = proposer.propose(encode_lingering(ack()));
-    let later = async {
+    let first = proposer.propose(encode_lingering(ack()));
+    let second = async {
         tokio::time::sleep(Linger::DELAY / 5).await;
         proposer.propose(encode_lingering(ack())).await
     };
-    let (early, later) = futures::join!(early, later);
-    assert!(early.is_ok() && later.is_ok());
+    let (first, second) = futures::join!(first, second);
+    assert!(first.is_ok() && second.is_ok());
     assert!(
         started.elapsed() >= Linger::DELAY,
-        "a busy shard delays the batch"
+        "a busy shard should delay the batch"
     );
     assert_eq!(last_log_index(&group), start_index + 1);
 
@@ -240,7 +247,7 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
     assert!(lingering.is_ok() && urgent.is_ok());
     assert!(
         started.elapsed() < Linger::DELAY,
-        "the delayed command joins the urgent one"
+        "the delayed command should be proposed with the urgent one"
     );
     assert_eq!(last_log_index(&group), start_index + 1);
 }

@@ -1,8 +1,8 @@
 //! Finds devices that need a push notification because they are offline and have queued messages.
 //!
-//! Only the leader knows which devices are offline. It is notified of new messages, and of devices
-//! that disconnect with messages still queued. A new leader has missed those events, so it scans
-//! all queues once.
+//! Only the leader knows which devices are offline. The scanner is notified of new messages, and of
+//! devices that disconnect with messages still queued. A new leader has missed those events, so it
+//! scans all queues once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const PENDING_DEVICES_MAX: usize = 16_384;
 const DEVICES_MAX: usize = 256;
 /// Number of queues scanned per one-second round.
 const QUEUES_PER_PAGE: usize = 1_024;
-/// Time that clients have to attach to a new leader.
+/// Time that clients get to attach to a new leader before it scans the queues for offline devices.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -37,12 +37,12 @@ struct State {
 /// A scan of all queues.
 struct Scan {
     start_at: Instant,
-    /// The last queue scanned: its next expiry time and its user.
+    /// The last queue scanned, identified by its next expiry time and its user.
     after: Option<(u64, UserId)>,
 }
 
 impl PushScanner {
-    /// Starts a scan of all queues, because this replica has become the leader.
+    /// Schedules a scan of all queues. Called when this replica becomes the leader.
     pub(super) fn start_scan(&self) {
         let mut state = self.0.lock();
         state.pending.clear();

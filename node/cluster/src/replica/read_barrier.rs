@@ -1,5 +1,5 @@
 //! Confirmed reads: a quorum confirms that this replica is still the leader. All reads that arrive
-//! during one confirmation share the next one.
+//! while a confirmation is in progress share the next confirmation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::Error;
 use crate::raft::RaftGroup;
 
-/// Maximum number of pending reads. Further reads are rejected with a backoff.
+/// Maximum number of pending reads. Additional reads are rejected with a retry delay.
 const PENDING_READS_MAX: usize = 16 * 1024;
 
 /// Backoff for rejected reads, in milliseconds.
@@ -23,8 +23,8 @@ const OVERLOAD_RETRY_MS: u64 = 50;
 /// Average interval between confirmations under sustained reads, for example when thousands of
 /// clients reconnect simultaneously.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
-/// Amount by which confirmations may run ahead of that rate after an idle period. A login makes two
-/// consecutive reads and must not be delayed.
+/// Amount by which confirmations may run ahead of the average rate after an idle period. A login
+/// makes two consecutive reads and must not be delayed.
 const BURST_ALLOWANCE: Duration = CONFIRM_INTERVAL.saturating_mul(2);
 
 /// Confirms the reads of one shard.
@@ -33,7 +33,7 @@ pub(super) struct ReadBarrier {
 }
 
 impl ReadBarrier {
-    /// Starts the confirmation task, which runs until `stop` is cancelled.
+    /// Starts the confirmation task, which runs until `stop` is canceled.
     pub(super) fn start(shard: ShardId, group: Arc<RaftGroup>, stop: CancellationToken) -> Self {
         let (sender, queue) = mpsc::channel(PENDING_READS_MAX);
         let gauge = metrics::PENDING_READS.of(shard);
@@ -47,7 +47,7 @@ impl ReadBarrier {
     /// # Errors
     /// [`Error::NotLeader`], [`Error::Overloaded`] or [`Error::Stopping`].
     pub(super) async fn confirm(&self) -> Result<(), Error> {
-        if failpoints::on(Failpoint::StaleReads) {
+        if failpoints::is_enabled(Failpoint::StaleReads) {
             return Ok(());
         }
         let (reply, response) = oneshot::channel();

@@ -26,9 +26,9 @@ impl Replicas {
     /// Checks this node and returns whether it may send heartbeats. Call this once per heartbeat
     /// interval.
     ///
-    /// While a sync is stalled, this node cannot acknowledge anything. Its replicas serve no
-    /// requests, waiting callers are redirected to another node, and without heartbeats other nodes
-    /// take over its shards.
+    /// While a sync is stalled, this node cannot acknowledge anything. Its replicas stop serving
+    /// requests, waiting callers are redirected to another node, and other nodes take over its
+    /// shards because its heartbeats stop.
     pub fn check_node(&self) -> bool {
         let sync_started = self.context.syncer.outstanding_since();
         let is_stalled =
@@ -43,19 +43,21 @@ impl Replicas {
         let running_groups = self
             .groups()
             .filter(|group| group.leader_info().borrow().role != Role::Stopped);
-        let silences = running_groups.map(|group| group.silence());
+        let times_since_contact = running_groups.map(|group| group.time_since_contact());
         let election_max = self.timing.election_max;
         let is_partitioned = self
             .faults
             .partition_detector
             .lock()
-            .check(silences, election_max);
+            .check(times_since_contact, election_max);
         match (
             set_flag(&self.faults.is_partitioned, is_partitioned),
             is_partitioned,
         ) {
             (true, true) => {
-                tracing::warn!("lost contact with all other nodes; redirecting clients to them")
+                tracing::warn!(
+                    "lost contact with all other nodes; redirecting clients to those nodes"
+                )
             }
             (true, false) => tracing::info!("regained contact with other nodes"),
             (false, _) => {}
@@ -63,9 +65,9 @@ impl Replicas {
         !is_stalled
     }
 
-    /// Watches whether this node is partitioned from the other nodes, as of its last
-    /// [check](Self::check_node). If so, clients should try the other nodes: those nodes have
-    /// either elected new leaders or are themselves unreachable from everywhere.
+    /// Returns a watch on whether this node is partitioned from the other nodes, as of its last
+    /// [check](Self::check_node). If it is, clients should try the other nodes, which have either
+    /// elected new leaders or are themselves unreachable from everywhere.
     #[must_use]
     pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
         self.faults.is_partitioned.subscribe()
@@ -73,26 +75,26 @@ impl Replicas {
 
     /// Checks that this node is in contact with other nodes, and that every local replica has been
     /// contacted by a leader since it was opened and has applied nearly all entries that it knows
-    /// of. Replicas that are still moving to this node are ignored. So are replicas of shards that
-    /// have lost their majority, because the other shards need this node. Every shard with a
-    /// majority still has ready nodes, because its replicas can reach each other.
+    /// about. Replicas that are still moving to this node are ignored. Replicas of shards that have
+    /// lost their majority are also ignored, because the other shards need this node. Every shard
+    /// with a majority still has ready nodes, because its replicas can reach each other.
     ///
     /// # Errors
-    /// Returns a description, for the operator, of what the node is still waiting for.
+    /// Returns a message for the operator that describes what the node is still waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         let replicas = self.all();
         if replicas.is_empty() {
-            return Err("no replica is running on this node".to_owned());
+            return Err("this node is not running any replicas".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
-            let reason = "this node has no contact with a leader or a majority of any of its shards; \
-                 check that most nodes are running and reachable";
+            let reason = "this node has no contact with a leader or a majority of any of its \
+                 shards; check that most nodes are running and reachable";
             return Err(reason.to_owned());
         }
         let placement = self.context.placement();
         let mut established_replicas = replicas
             .iter()
-            .filter(|replica| !placement.is_arriving(replica.shard(), replica.id()));
+            .filter(|replica| !placement.is_incoming_replica(replica.shard(), replica.id()));
         established_replicas.try_for_each(|replica| check_replica_ready(replica))
     }
 }
@@ -107,14 +109,17 @@ fn check_replica_ready(replica: &Replica) -> Result<(), String> {
         format!("the replica of shard {shard} has failed: {failure:?}")
     } else if let Some(snapshot_progress) = snapshot_progress {
         format!(
-            "the replica of shard {shard} is catching up from a snapshot, {} bytes so far",
+            "the replica of shard {shard} is catching up from a snapshot ({} bytes received so \
+             far)",
             snapshot_progress.bytes
         )
     } else {
         match lag {
             Some(0..=LAG_MAX) => return Ok(()),
-            _ if group.silence() > NO_MAJORITY_MAX => return Ok(()),
-            None => format!("the replica of shard {shard} has had no contact with its leader yet"),
+            _ if group.time_since_contact() > NO_MAJORITY_MAX => return Ok(()),
+            None => {
+                format!("the replica of shard {shard} has not been contacted by its leader yet")
+            }
             Some(_) => format!("the replica of shard {shard} is catching up"),
         }
     };

@@ -19,14 +19,16 @@ use roost_state::storage::{Read, value};
 use super::delivery::device_rejection;
 use super::{Error, Replica, reader, rejection};
 
-/// Suggested backoff after a wrong key from a network with too many failed logins.
+/// Suggested retry delay after a login with a wrong key from a network that has had too many failed
+/// logins.
 const SUSPECT_RETRY_MS: u64 = 10_000;
 
 /// The result of looking up a device in an account.
 pub(super) enum DeviceLookup {
     /// The account and the device.
     Found(Box<User>, Device),
-    /// The hash of the device's key, and the reason that it may not have a session.
+    /// The hash of the device's key, and the reason why the device is not allowed to have a
+    /// session.
     Rejected(Bytes, Code),
     /// The account or the device does not exist.
     NotFound,
@@ -40,13 +42,14 @@ impl DeviceLookup {
         }
     }
 
-    /// Returns the reason that the device may not have a session.
+    /// Returns the error that explains why the device is not allowed to have a session.
     pub(super) fn rejection(&self) -> v1::Error {
         match self {
             Self::Rejected(_, reason) => device_rejection(*reason),
-            Self::Found(..) | Self::NotFound => {
-                rejection(Code::Unauthenticated, "no such account or device")
-            }
+            Self::Found(..) | Self::NotFound => rejection(
+                Code::Unauthenticated,
+                "the account or device does not exist",
+            ),
         }
     }
 }
@@ -114,7 +117,7 @@ impl Replica {
         let stored_device = devices.find(|stored_device| {
             auth::is_valid_device_key(&request.key, Some(&stored_device.key_hash))
         });
-        // Device numbers start at 1, so 0 is never found.
+        // Device numbers start at 1, so looking up device 0 always returns `NotFound`.
         self.device(
             &request.user,
             stored_device.map_or(0, |stored_device| stored_device.device),
@@ -189,13 +192,13 @@ impl Replica {
         })
     }
 
-    /// Reports whether the shard retains a majority without the given node.
-    pub(super) async fn read_majority(&self, without: &str) -> Result<Majority, Error> {
+    /// Reports whether the shard would keep its majority without the given node.
+    pub(super) async fn read_majority(&self, excluded_node: &str) -> Result<Majority, Error> {
         self.barrier.confirm().await?;
         let state = self.group.state().current();
         let is_on_node = |id: &ReplicaId| {
             let node = state.members.get(id);
-            node.is_some_and(|node| node.to_string() == without)
+            node.is_some_and(|node| node.to_string() == excluded_node)
         };
         let is_responsive = |id: &ReplicaId| *id == self.id || self.group.is_responsive(*id);
         let is_caught_up = |id: &ReplicaId| {
@@ -206,8 +209,8 @@ impl Replica {
         let remaining_voters =
             voters.filter(|id| !is_on_node(id) && is_responsive(id) && is_caught_up(id));
         Ok(Majority {
-            // During a membership change, both the old and the new voters need a majority. Such
-            // changes are brief.
+            // Report false during a membership change, which requires a majority of both the old
+            // and the new voters. Membership changes are brief.
             remains: !state.is_joint && 2 * remaining_voters.count() > state.voters.len(),
             node_responds: state
                 .members
@@ -233,7 +236,7 @@ impl Replica {
             found_ids.extend(matches.map(|(_, id, _)| id));
             tokio::task::yield_now().await;
         }
-        // Confirm again: a replica that was removed during the scan has lost its rows.
+        // Confirm again, because a replica that was removed during the scan has lost its rows.
         self.barrier.confirm().await?;
         Ok(found_ids)
     }
@@ -246,13 +249,13 @@ impl Replica {
         let key = Key::Cluster(view.prefix());
         let cluster = cluster_since(view.store().as_ref(), &key, known_epoch)
             .map_err(|error| self.handle_read_error(error))?;
-        // The state is not recorded yet, because the meta shard's first command is still in flight.
+        // If the row is missing, the meta shard's first command is still in flight.
         cluster.ok_or(Error::Unknown)
     }
 
     /// Delivers an ephemeral event to the recipient's connected devices, to the extent that the
-    /// recipient allows it. Returns the number of devices reached. No confirmed read is needed,
-    /// because a deposed leader soon loses its attachments.
+    /// recipient allows it. Returns the number of devices that it was pushed to. This does not need
+    /// a confirmed read, because a deposed leader soon loses its attachments.
     pub(super) fn deliver_ephemeral(&self, request: EphemeralRequest) -> Result<u32, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
@@ -330,12 +333,13 @@ mod tests {
         let store = MemoryStore::new();
         let mut batch = Batch::default();
         batch.put_row(&key, &cluster);
-        store.write(batch).expect("written");
-        let since = |epoch| cluster_since(&store, &key, epoch).expect("read");
+        store.write(batch).expect("failed to write the batch");
+        let since =
+            |epoch| cluster_since(&store, &key, epoch).expect("failed to read the cluster row");
         for other_epoch in [0, 6, 8] {
             assert_eq!(since(other_epoch), Some(cluster.clone()));
         }
-        let response = since(7).expect("there");
+        let response = since(7).expect("the cluster row should exist");
         assert_eq!((response.epoch, response.cluster_id), (7, String::new()));
     }
 }

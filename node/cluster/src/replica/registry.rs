@@ -19,8 +19,8 @@ use roost_state::shard::{Effects, Machine, UserShard};
 use tokio::sync::mpsc;
 
 use super::clock::{PeerHealth, ShardClock};
+use super::quorum_loss_recovery::RecoveryFuture;
 use super::readiness::NodeFaults;
-use super::recovery::RecoveryFuture;
 use super::{
     BatchRules, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals, ProposerLimits,
     Replica, ReplicaConfig, RulesProvider,
@@ -33,21 +33,21 @@ use crate::raft::{
 
 /// Maximum number of attachments and watches on a shard's leader. `session.sessions_max` applies
 /// instead if it is larger, so that a cluster of large nodes has capacity for its sessions. At the
-/// limit, new sessions receive nothing until capacity frees up.
+/// limit, new sessions do not receive anything until capacity frees up.
 const ATTACHMENTS_MAX: usize = 100_000;
 
-/// Maximum number of producers tracked per sender device and recipient. A client creates one at
-/// startup, so older producers are rarely resumed. At the limit, the producer that has been idle
-/// longest is evicted, and its client gets `UNKNOWN_PRODUCER`.
+/// Maximum number of producers tracked per sender device and recipient. A client creates a new
+/// producer at startup, so older producers are rarely resumed. At the limit, the producer that has
+/// been idle longest is evicted, and its client gets `UNKNOWN_PRODUCER`.
 const PRODUCERS_MAX: u32 = 64;
 
 /// Maximum number of devices per user, far more than anyone owns. Each device adds work to every
 /// message for the user. At the limit, adding a device is rejected with `TOO_MANY_DEVICES`.
 const DEVICES_MAX: u32 = 32;
 
-/// Maximum number of outbox rows from one shard to another, a few hundred megabytes in total. Rows
-/// accumulate only while the other shard has no leader. At the limit, acks that would add a row get
-/// the retryable `OVERLOADED`.
+/// Maximum number of outbox rows from one shard to another, which amounts to a few hundred
+/// megabytes. Rows accumulate only while the destination shard is without a leader. At the limit,
+/// acks that would add a row get the retryable error `OVERLOADED`.
 const OUTBOX_ROWS_MAX: u64 = 1_000_000;
 
 /// Maximum bytes of receipts pending for a user's devices (about 200,000 receipts). At the limit,
@@ -88,7 +88,7 @@ impl Replicas {
         let snapshot_limits =
             SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
         let base_timing =
-            Timing::for_elections(Duration::from_millis(config.raft.election_timeout_ms));
+            Timing::from_election_timeout(Duration::from_millis(config.raft.election_timeout_ms));
         let (jobs, receivers) = JobQueues::new();
         Self {
             timing: Timing {
@@ -109,12 +109,13 @@ impl Replicas {
         }
     }
 
-    /// Takes the workers' receivers for the due external jobs of all shards that this node leads:
-    /// SMS first, then push notifications for each push service by number, then webhooks. Empty if
-    /// they were already taken.
+    /// Takes the receivers from which workers get the due external jobs of all shards that this
+    /// node leads. The order is SMS, then push notifications for each push service by number, then
+    /// webhooks. Returns an empty list if the receivers were already taken.
     ///
-    /// After each job, the worker proposes a `FinishJob` command to the job's shard. Otherwise the
-    /// job is redispatched after about a minute, or if the shard's leader changes in the meantime.
+    /// After each job, the worker proposes a `FinishJob` command to the job's shard. If it does
+    /// not, the job is dispatched again after about a minute. The job is also dispatched again if
+    /// the shard's leader changes in the meantime.
     #[must_use]
     pub fn external_jobs(&self) -> Vec<mpsc::Receiver<ExternalJob>> {
         std::mem::take(&mut self.external_jobs.1.lock())
@@ -141,8 +142,8 @@ impl Replicas {
         replicas.map(|replica| Arc::clone(replica.group()))
     }
 
-    /// Opens a replica from this node's disk and starts it. `members` initializes a group that has
-    /// no log yet. All bootstrap members must pass the same `members`.
+    /// Opens a replica from this node's disk and starts it. `members` initializes a group that does
+    /// not have a log yet. All bootstrap members must pass the same `members`.
     ///
     /// # Errors
     /// Fails on corruption, an unknown format, or a disk failure.
@@ -192,8 +193,8 @@ impl Replicas {
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         if let Some(members) = members {
             match group.initialize(members).await {
-                // The group stopped immediately, because of corruption or another failure. The
-                // supervisor determines which.
+                // `Stopped` means that the group stopped immediately, because of corruption or
+                // another failure. The supervisor determines the cause.
                 Ok(()) | Err(InitError::Stopped) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -285,7 +286,8 @@ impl Replicas {
     /// Handles a Raft request from another replica, if the target replica is on this node.
     ///
     /// # Errors
-    /// [`Error::NoReplica`] if this node has no replica with that id, or the replica has failed.
+    /// [`Error::NoReplica`] if this node does not have a replica with that id, or the replica has
+    /// failed.
     pub async fn handle_raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
         let replica = self
             .by_id(ReplicaId(request.replica))
@@ -319,14 +321,15 @@ impl Replicas {
         if let Some(cluster) = effects.cluster.take() {
             let _ = self.context.update_placement(&cluster);
         }
-        // A replica that is still being opened has no attachments.
+        // A replica that is still being opened is not registered yet, and does not have any
+        // attachments.
         if let Some(replica) = self.get(shard) {
             replica.apply_effects(effects);
         }
     }
 
     /// Creates a shard's clock. Only the nodes that currently host the shard's replicas confirm its
-    /// time, so a shard with a majority depends on no other node.
+    /// time, so a shard with a majority does not depend on any other node.
     fn shard_clock(&self, group: &RaftGroup) -> ShardClock {
         let peer_health = Arc::clone(&self.peer_health);
         let leader_info = group.leader_info();
@@ -357,8 +360,8 @@ impl Replicas {
         })
     }
 
-    /// A proposal may use half of the client request timeout, which leaves time to retry the
-    /// request on another leader.
+    /// Returns the proposer limits. A proposal may use half of the client request timeout, which
+    /// leaves time to retry the request on another leader.
     fn proposer_limits(&self) -> ProposerLimits {
         ProposerLimits {
             timeout: self.context.request_timeout / 2,
@@ -387,7 +390,7 @@ pub fn limits(config: &Config) -> Limits {
     }
 }
 
-/// An error from opening a replica.
+/// Error returned when a replica cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Corruption, an unknown format, or a disk failure.
@@ -399,8 +402,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Returns a description if the replica is corrupt. It must then be replaced; the node
-    /// continues without it.
+    /// Returns a description of the corruption if the replica is corrupt. A corrupt replica must be
+    /// replaced, and the node continues without it.
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         match self {

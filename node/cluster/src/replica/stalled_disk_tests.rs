@@ -1,4 +1,4 @@
-//! Tests of a leader whose disk is stalled.
+//! Tests for a leader whose disk is stalled.
 
 #![allow(clippy::unwrap_used)]
 

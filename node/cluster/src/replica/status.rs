@@ -55,7 +55,9 @@ impl Replicas {
         metrics::RECEIVING_SNAPSHOTS
             .handle()
             .set(receiving_replicas.count() as f64);
-        self.reset_moved_gauges(replicas.iter().map(|replica| replica.shard()).collect());
+        self.reset_gauges_of_removed_replicas(
+            replicas.iter().map(|replica| replica.shard()).collect(),
+        );
         let placement = self.context.placement();
         for replica in replicas {
             let state = replica.group().state().current();
@@ -73,9 +75,9 @@ impl Replicas {
         }
     }
 
-    /// Zeroes the gauges of shards whose replica has left this node. Otherwise they would report
-    /// its last state forever.
-    fn reset_moved_gauges(&self, current_shards: BTreeSet<ShardId>) {
+    /// Zeroes the gauges of shards whose replica has left this node. Otherwise the gauges would
+    /// report the replica's last state forever.
+    fn reset_gauges_of_removed_replicas(&self, current_shards: BTreeSet<ShardId>) {
         let previous_shards =
             std::mem::replace(&mut *self.reported_shards.lock(), current_shards.clone());
         for shard in previous_shards.difference(&current_shards) {
@@ -222,11 +224,13 @@ fn status(replica: &Replica) -> ReplicaStatus {
     }
 }
 
-/// Returns the role to report. A leader without contact with a majority serves no users, so it is
-/// reported as a candidate.
+/// Returns the role to report. A leader that has lost contact with a majority cannot serve users,
+/// so it is reported as a candidate.
 fn reported_role(replica: &Replica, state: &State) -> Role {
     match state.role {
-        Role::Leader if replica.group().silence() > QUORUM_SILENCE_MAX => Role::Candidate,
+        Role::Leader if replica.group().time_since_contact() > QUORUM_SILENCE_MAX => {
+            Role::Candidate
+        }
         role => role,
     }
 }
@@ -241,7 +245,8 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The codes are listed in the description of the `roost_raft_role` metric.
+/// Returns the numeric code of a role. The codes are listed in the description of the
+/// `roost_raft_role` metric.
 fn role_code(role: Role) -> f64 {
     match role {
         Role::Stopped => 0.0,

@@ -18,7 +18,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of jobs read at a time.
 const JOBS_PER_PAGE: usize = 256;
 /// Maximum number of pages per round.
-const ROUNDS_MAX: usize = 64;
+const PAGES_MAX: usize = 64;
 
 /// The dispatch time of each job, keyed by due time and number. Covers only the last
 /// [`JOB_TIMEOUT`].
@@ -26,12 +26,12 @@ type DispatchTimes = BTreeMap<(u64, u64), Instant>;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
-    let mut tick = tokio::time::interval(POLL_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut dispatched, mut after) = (DispatchTimes::new(), None);
     loop {
         tokio::select! {
-            _ = tick.tick() => {}
+            _ = ticker.tick() => {}
             () = replica.job_added.notified() => {}
         }
         dispatched.retain(|_, at| at.elapsed() < JOB_TIMEOUT);
@@ -57,7 +57,7 @@ async fn run_due_jobs(
     after: &mut Option<JobId>,
 ) -> Result<(), Error> {
     let now_ms = replica.clock.now_ms();
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..PAGES_MAX {
         let view = replica.view();
         let reader = reader(&view);
         let on_error = |error| replica.handle_read_error(error);
@@ -67,7 +67,7 @@ async fn run_due_jobs(
         if due_jobs.is_empty() {
             return Ok(());
         }
-        let mut jobs = Vec::new();
+        let mut internal_jobs = Vec::new();
         for (id, job) in due_jobs {
             let queue = replica.external_jobs.queue_for(&job);
             if dispatched.contains_key(&(id.due_ms, id.number))
@@ -75,15 +75,17 @@ async fn run_due_jobs(
             {
                 continue;
             }
-            let user = |name: &str| reader.user(name);
-            if is_external(id, &job, now_ms, user).map_err(on_error)? {
+            let load_user = |name: &str| reader.user(name);
+            if is_external(id, &job, now_ms, load_user).map_err(on_error)? {
                 dispatch(replica, dispatched, id, job)
             } else {
-                jobs.push(id)
+                internal_jobs.push(id)
             }
         }
-        if !jobs.is_empty() {
-            let command = command::Command::RunJob(RunJob { jobs });
+        if !internal_jobs.is_empty() {
+            let command = command::Command::RunJob(RunJob {
+                jobs: internal_jobs,
+            });
             while has_more(&replica.propose(command.clone()).await?) {}
         }
     }

@@ -1,13 +1,14 @@
-//! Tracks key ranges in which messages and user names were deleted but may still exist in files:
-//! one range per series of rows (a queue, a user's receipts, the outbox rows for a destination),
-//! and one per range deletion.
+//! Tracks key ranges in which messages and user names were deleted but may still exist in files.
+//! There is one range per series of rows (a queue, a user's receipts, or the outbox rows for a
+//! destination), and one per range deletion.
 //!
 //! A range is recorded before the deletion is written. Its tracking row (`Key::DeletedRange`) is
 //! written together with the deletion, so a restarted node knows what remains to be purged. The
 //! record is removed once the [purge](super::purge) has compacted its range. In memory, the range
-//! of a series covers only the deleted rows. Its tracking row covers the entire series, so that it
-//! is written once rather than with every ack. Other single rows are not tracked, because they
-//! contain neither a message nor another user's name; RocksDB's own compactions remove their bytes.
+//! of a series covers only the deleted rows. Its tracking row covers the entire series, so that the
+//! row is written once rather than with every ack. Deletions of other individual rows are not
+//! tracked, because those rows contain neither a message nor another user's name; RocksDB's own
+//! compactions remove their bytes.
 //!
 //! When an account is erased, its user row is removed with a range deletion. The user's name may
 //! still appear in the keys of old expiry rows. These can be anywhere among the shard's expiry
@@ -23,8 +24,8 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 
-/// Maximum number of tracked deleted ranges. Above it, each range is merged with its neighbor, and
-/// the purge also covers the keys between them.
+/// Maximum number of tracked deleted ranges. Above this limit, each range is merged with its
+/// neighbor, and the purge also covers the keys between them.
 pub(super) const RANGES_MAX: usize = 32_768;
 
 /// The deleted ranges that await purging; see the module docs.
@@ -38,9 +39,10 @@ pub(super) struct DeletedRanges {
 
 #[derive(Default)]
 struct RangeSet {
-    /// Keyed by column family and by the range start stored in the tracking row.
+    /// The ranges that await purging, keyed by column family and by the range start stored in the
+    /// tracking row.
     pending: BTreeMap<(Column, Bytes), DeletedRange>,
-    /// The range ends stored in the tracking rows of the ranges being purged. A new tracking row
+    /// For each range being purged, the range end stored in its tracking row. A new tracking row
     /// under the same key must not have a lower end.
     purging: BTreeMap<(Column, Bytes), Bytes>,
 }
@@ -71,7 +73,7 @@ impl PurgeRange {
 
     /// Whether the range starts with the row of a user whose account was erased.
     pub(super) fn is_erased_user(&self) -> bool {
-        self.column == Column::State && keys::is_user(&self.start)
+        self.column == Column::State && keys::is_user_key(&self.start)
     }
 }
 
@@ -123,7 +125,7 @@ impl DeletedRanges {
                     if range.start < range.end =>
                 {
                     state.add_range(*column, range, next_snapshot, &mut rows);
-                    if *column == Column::State && keys::is_user(&range.start) {
+                    if *column == Column::State && keys::is_user_key(&range.start) {
                         for time_ordered_range in keys::time_ordered_rows(&range.start) {
                             state.add_range(
                                 Column::State,
@@ -236,7 +238,7 @@ impl RangeSet {
         self.insert(position, tracked_range, rows);
     }
 
-    /// Adjacent ranges, such as those from purging a log, are merged.
+    /// Tracks a range deletion. Adjacent ranges, such as those from purging a log, are merged.
     fn add_range(
         &mut self,
         column: Column,
@@ -359,7 +361,7 @@ mod tests {
             assert!(covers(&deleted_ranges, &entry(user)), "user {user}");
             assert!(
                 covers(&reloaded, &entry(user)),
-                "user {user} after a restart"
+                "user {user} should still be covered after a restart"
             );
         }
         let (purging, remaining) = deleted_ranges.begin_purge(0);

@@ -1,5 +1,5 @@
-//! Checks of the device that holds a data directory: its free space, and whether it reads back what
-//! was written.
+//! Health checks for the device that holds a data directory: its free space, and whether it reads
+//! back what was written.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -31,10 +31,10 @@ impl DiskSpace {
     /// Returns the free fraction of bytes or of inodes, whichever is smaller.
     #[must_use]
     pub fn free_ratio(&self) -> f64 {
-        let bytes = self.available_bytes as f64 / self.total_bytes.max(1) as f64;
+        let bytes_ratio = self.available_bytes as f64 / self.total_bytes.max(1) as f64;
         match self.total_inodes {
-            0 => bytes,
-            total => bytes.min(self.available_inodes as f64 / total as f64),
+            0 => bytes_ratio,
+            total => bytes_ratio.min(self.available_inodes as f64 / total as f64),
         }
     }
 }
@@ -56,11 +56,12 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, Error> {
     })
 }
 
-/// Writes the marker that makes the next start test the device. Errors are only logged, because the
-/// device may be rejecting all writes.
+/// Writes the marker that makes the node run the write check the next time it starts. Errors are
+/// only logged, because the device may be rejecting all writes.
 pub(super) fn record_failure(dir: &Path, error: &Error) {
     let text = format!(
-        "{error}\nThe next start will test this device and remove this file if the test passes.\n"
+        "{error}\nOn its next start, the node will run a write check on this disk and remove \
+         this file if the check passes.\n"
     );
     let result = File::create(dir.join(FAILURE_MARKER_NAME)).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -72,7 +73,7 @@ pub(super) fn record_failure(dir: &Path, error: &Error) {
     }
 }
 
-/// Tests the device if an earlier sync failed, and removes the marker if it passes.
+/// Runs the write check if an earlier sync failed, and removes the marker if the device passes.
 pub(super) fn check_after_failure(dir: &Path) -> Result<(), OpenError> {
     let marker = dir.join(FAILURE_MARKER_NAME);
     if !marker.exists() {
@@ -82,7 +83,10 @@ pub(super) fn check_after_failure(dir: &Path) -> Result<(), OpenError> {
         path: dir.to_owned(),
         detail: error.to_string(),
     })?;
-    tracing::warn!("a sync failed on this device earlier; starting because it passed its test");
+    tracing::warn!(
+        "a sync failed on this disk earlier, but the disk now passes the write check; starting \
+         normally"
+    );
     fs::remove_file(&marker).map_err(file_error("removing", &marker))
 }
 
@@ -94,7 +98,7 @@ fn write_and_read_back(path: &Path) -> io::Result<()> {
 }
 
 fn write_and_compare(path: &Path) -> io::Result<()> {
-    // A pattern in which no two pages are identical.
+    // Use a pattern in which no two pages are identical.
     let expected: Vec<u8> = (0..TEST_BYTES as u32 / 4)
         .flat_map(|n| n.wrapping_mul(0x9e37_79b9).to_be_bytes())
         .collect();
@@ -123,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn space_is_plausible() {
+    fn disk_space_is_plausible() {
         let space = disk_space(Path::new("/")).unwrap();
         assert!(space.total_bytes > 0 && space.available_bytes <= space.total_bytes);
         assert!(disk_space(Path::new("/no/such/place")).is_err());
@@ -140,11 +144,11 @@ mod tests {
             total_inodes: 100,
         };
         assert_eq!(space.free_ratio(), 0.05);
-        let no_bytes = DiskSpace {
+        let low_on_bytes = DiskSpace {
             available_bytes: 2,
             ..space
         };
-        assert_eq!(no_bytes.free_ratio(), 0.02);
+        assert_eq!(low_on_bytes.free_ratio(), 0.02);
         let no_inode_limit = DiskSpace {
             available_inodes: 0,
             total_inodes: 0,
@@ -158,7 +162,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = Error::Io {
             action: "syncing",
-            message: "for a test".to_owned(),
+            message: "injected failure".to_owned(),
         };
         record_failure(dir.path(), &error);
         assert!(dir.path().join(FAILURE_MARKER_NAME).exists());

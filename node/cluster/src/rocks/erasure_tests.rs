@@ -16,7 +16,7 @@ use super::{Options, RocksStore};
 /// they were deleted. RocksDB's MANIFEST contains keys until it is rewritten, so it is searched
 /// only after a restart.
 #[test]
-fn no_file_contains_erased_user() {
+fn erased_user_is_removed_from_all_files() {
     for purge_interval in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
         let mut shard = Shard::empty();
@@ -35,22 +35,26 @@ fn no_file_contains_erased_user() {
         assert_ne!(
             files_containing_ann(dir.path()),
             [""; 0],
-            "the search must find the user before the purge"
+            "the search should find the user before the purge"
         );
         store.purge().unwrap();
         let mut remaining_files = files_containing_ann(dir.path());
         remaining_files.retain(|file| !file.starts_with("MANIFEST"));
         assert_eq!(
             remaining_files, [""; 0],
-            "purged every {purge_interval} steps"
+            "the user remains in files when purging every {purge_interval} steps"
         );
         drop((shard, store));
         drop(open());
-        assert_eq!(files_containing_ann(dir.path()), [""; 0], "after a restart");
+        assert_eq!(
+            files_containing_ann(dir.path()),
+            [""; 0],
+            "the user remains in files after a restart"
+        );
     }
 }
 
-/// Returns the names of all files that contain Ann's number.
+/// Returns the names of all files that contain Ann's phone number.
 fn files_containing_ann(dir: &Path) -> Vec<String> {
     let mut file_names = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {

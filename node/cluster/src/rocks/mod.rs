@@ -6,35 +6,35 @@
 //! not confined to a single replica.
 //!
 //! **Recovery guarantees.** After a crash, the store holds all batches up to some point, in order,
-//! including every batch covered by a completed [`Store::sync`]. Otherwise it fails to open and
-//! changes nothing. RocksDB alone cannot guarantee this. By default it truncates the WAL at the
-//! first bad record and opens without an error, whether the crash tore the record or it was synced
-//! long ago and corrupted since. Its other recovery modes judge a bad record by its position in the
-//! WAL. The kernel writes pages in any order, so these modes mistake a torn tail of several pages
-//! for corruption. Every sync therefore first writes its number as a row, and afterward writes the
-//! same number to `SYNCED`. If the row's number is lower than the file's, synced writes are
-//! missing.
+//! including every batch covered by a completed [`Store::sync`]. If it cannot, it fails to open and
+//! does not modify anything. RocksDB alone cannot guarantee this. By default it truncates the WAL
+//! at the first bad record and opens without an error, whether the crash tore the record or the
+//! record was synced long ago and has been corrupted since. Its other recovery modes classify a bad
+//! record by its position in the WAL. The kernel writes pages in any order, so these modes mistake
+//! a torn tail of several pages for corruption. Every sync therefore first writes its number as a
+//! row, and afterward writes the same number to `SYNCED`. If the row's number is lower than the
+//! file's, synced writes are missing.
 //!
 //! **Limits of detection.** `SYNCED` itself is synced only once per second. After a power loss,
 //! corruption of writes synced during the last second is mistaken for a torn tail. After a process
-//! kill, all such corruption is detected. Corruption in table files is detected when they are read,
-//! not at startup.
+//! kill, all corruption of synced writes is detected. Corruption in table files is detected when
+//! they are read, not at startup.
 
-pub mod corruption;
-pub mod crash_points;
 mod deleted_ranges;
 mod disk_checks;
+pub mod disk_step_hooks;
 #[cfg(test)]
 mod erasure_tests;
 #[doc(hidden)]
 pub mod fuzzing;
 mod options;
 mod purge;
+pub mod quarantine;
+mod resource_usage;
 mod snapshot;
 mod sync_marker;
 #[cfg(test)]
 mod tests;
-mod usage;
 pub(crate) mod wal_headers;
 
 use std::fs::{self, File, TryLockError};
@@ -57,23 +57,24 @@ pub use self::options::Options;
 use self::snapshot::{LiveSnapshots, OwnedSnapshot};
 use self::sync_marker::SyncMarker;
 
-/// An error from opening a data directory.
+/// Error returned when a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process is using the directory.
     #[error(
-        "{0} is in use by another process; stop that node, or give this one its own data directory"
+        "{0} is in use by another process; stop that process, or give this node its own data \
+         directory"
     )]
     InUse(PathBuf),
-    /// An earlier sync failed, and the device still fails its test.
+    /// An earlier sync failed, and the disk still fails the write check.
     #[error(
-        "an earlier write to {path} was lost, and the device still fails its test ({detail}); \
-         free up space on it or replace it"
+        "an earlier write to {path} was lost, and the disk still fails the write check \
+         ({detail}); free up space on the disk or replace it"
     )]
     DeviceFailed {
         /// The data directory.
         path: PathBuf,
-        /// The reason that the test failed.
+        /// The reason why the write check failed.
         detail: String,
     },
     /// A file operation failed.
@@ -94,8 +95,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Returns a description if the store is corrupt, and `None` if it is inaccessible, in use, or
-    /// from a newer version.
+    /// Returns a description of the corruption if the store is corrupt. Returns `None` if the store
+    /// is inaccessible, in use, or from a newer version.
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         match self {
@@ -126,8 +127,8 @@ struct Engine {
 
 struct SyncState {
     marker: SyncMarker,
-    /// The first sync error. After it, the state of the device is unknown: a later success would
-    /// prove nothing about earlier writes.
+    /// The first sync error. After a sync error, the state of the device is unknown: a later
+    /// successful sync would not prove that earlier writes are durable.
     first_error: Option<Error>,
 }
 
@@ -138,16 +139,16 @@ impl RocksStore {
     /// # Errors
     /// See [`OpenError`]. A corrupt directory is left untouched.
     pub fn open(dir: &Path, options: &Options) -> Result<Self, OpenError> {
-        fs::create_dir_all(dir).map_err(file_error("making", dir))?;
-        crash_points::passed("the directory is there");
+        fs::create_dir_all(dir).map_err(file_error("creating", dir))?;
+        disk_step_hooks::reached("the directory is created");
         let lock = lock(dir)?;
-        crash_points::passed("the store is locked");
+        disk_step_hooks::reached("the store is locked");
         disk_checks::check_after_failure(dir)?;
-        corruption::check(dir)?;
+        quarantine::check(dir)?;
         let db_dir = dir.join("db");
         let database_exists = db_dir.join("CURRENT").exists();
         let mut marker = SyncMarker::open(dir, database_exists)?;
-        crash_points::passed("the sync mark is there");
+        disk_step_hooks::reached("the sync marker is opened");
         verify_database(&db_dir, options, marker.number())?;
         let db = DB::open_cf_descriptors(&options.database(), &db_dir, options.column_families())
             .map_err(|error| engine_error("opening", error))?;
@@ -166,9 +167,9 @@ impl RocksStore {
             }),
             dir: dir.to_owned(),
         };
-        crash_points::passed("the database is there");
+        disk_step_hooks::reached("the database is opened");
         store.sync()?;
-        crash_points::passed("the first sync is done");
+        disk_step_hooks::reached("the first sync is done");
         let deletions = store.scan(Column::Node, keys::deleted_ranges());
         store.engine.deleted_ranges.load(deletions)?;
         Ok(store)
@@ -179,7 +180,7 @@ impl RocksStore {
         let is_corrupt = error.kind() == ErrorKind::Corruption;
         let error = write_error(action, error);
         if is_corrupt {
-            corruption::mark_corrupt(&self.dir, &error.to_string())
+            quarantine::mark_corrupt(&self.dir, &error.to_string())
         } else {
             disk_checks::record_failure(&self.dir, &error)
         }
@@ -200,14 +201,15 @@ impl Engine {
         for op in &batch.0 {
             match op {
                 Op::Put(column, key, value) => writes.put_cf(family(column), key, value),
-                // The row is written once and deleted once, so a compaction can drop both records
-                // as soon as it sees them together, without waiting for the last level.
+                // The row is written once and deleted once, so use `SingleDelete`. A compaction can
+                // then drop both records as soon as it sees them together, without waiting until
+                // they reach the bottommost level.
                 Op::Delete(column @ Column::State, key) if keys::is_write_once(key) => {
                     writes.single_delete_cf(family(column), key);
                 }
                 Op::Delete(column, key) => writes.delete_cf(family(column), key),
                 Op::DeleteRange(column, range) => {
-                    // RocksDB rejects an inverted range, and the entire batch with it.
+                    // Skip an inverted range, because RocksDB would reject the entire batch.
                     if range.start < range.end {
                         writes.delete_range_cf(family(column), &range.start, &range.end);
                     }
@@ -264,11 +266,11 @@ impl Read for RocksStore {
 impl Store for RocksStore {
     fn write(&self, mut batch: Batch) -> Result<(), Error> {
         let Engine {
-            deleted_ranges: deleted,
-            snapshots: views,
+            deleted_ranges,
+            snapshots,
             ..
         } = &*self.engine;
-        let _guard = deleted.record(&mut batch, views.next_number());
+        let _guard = deleted_ranges.record(&mut batch, snapshots.next_number());
         let result = self.engine.write(&batch);
         result.map_err(|error| self.record_failure("writing", error))
     }
@@ -292,7 +294,7 @@ impl Store for RocksStore {
     }
 
     fn usage(&self) -> Result<StoreUsage, Error> {
-        usage::measure(&self.engine, &self.dir.join("db"))
+        resource_usage::measure(&self.engine, &self.dir.join("db"))
     }
 }
 
@@ -330,7 +332,8 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Fails if the database is corrupt or lacks synced writes, and leaves it unchanged in that case.
+/// Fails if the database is corrupt or is missing synced writes, and leaves it unchanged in that
+/// case.
 fn verify_database(db_dir: &Path, options: &Options, expected_sync: u64) -> Result<(), OpenError> {
     if !db_dir.exists() {
         return match expected_sync {
@@ -373,7 +376,7 @@ fn check_synced_writes(
     let recovered_sync = last_sync(&db)?;
     if recovered_sync < expected_sync {
         return Err(lost_writes_error(format!(
-            "recovery reached only sync {recovered_sync}, but sync {expected_sync} had succeeded"
+            "sync {expected_sync} had completed, but recovery only reached sync {recovered_sync}"
         )));
     }
     Ok(())
@@ -384,21 +387,21 @@ fn last_sync(db: &DB) -> Result<u64, Error> {
     let key = Key::SyncMark.encode();
     let row = db.get_cf(family(db, Column::Node), &key);
     Ok(match row.map_err(read_error)? {
-        Some(row) => value::decode::<Number>("sync mark", &key, row.into())?.number,
+        Some(row) => value::decode::<Number>("sync marker", &key, row.into())?.number,
         None => 0,
     })
 }
 
 fn lost_writes_error(detail: String) -> OpenError {
     OpenError::Store(Error::Corrupt {
-        what: "write-ahead log",
+        row_kind: "write-ahead log",
         detail,
     })
 }
 
 fn family(db: &DB, column: Column) -> &ColumnFamily {
     db.cf_handle(options::column_name(column))
-        .expect("the database was opened with all of its columns")
+        .expect("the database should be open with all of its column families")
 }
 
 /// Returns options for an iterator limited to `range`, or `None` if the range is empty.
@@ -426,8 +429,9 @@ fn read_error(error: rocksdb::Error) -> Error {
     engine_error("reading", error)
 }
 
-/// Corruption detected during a write is not confined to a single replica: RocksDB rejects all
-/// further writes, so the node must stop.
+/// Converts a RocksDB write error to an I/O error, even if it reports corruption. Corruption
+/// detected during a write is not confined to a single replica: RocksDB rejects all further writes,
+/// so the node must stop.
 fn write_error(action: &'static str, error: rocksdb::Error) -> Error {
     let kind = match error.kind() {
         ErrorKind::Corruption => "a database file is corrupt: ",
@@ -442,7 +446,7 @@ fn write_error(action: &'static str, error: rocksdb::Error) -> Error {
 fn engine_error(action: &'static str, error: rocksdb::Error) -> Error {
     match error.kind() {
         ErrorKind::Corruption => Error::Corrupt {
-            what: "database file",
+            row_kind: "database file",
             detail: error.into_string(),
         },
         _ => Error::Io {

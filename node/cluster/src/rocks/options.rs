@@ -23,7 +23,7 @@ pub struct Options {
     pub open_files_max: i32,
     /// Target size of a table file. Removing one deleted row rewrites at least this much.
     pub table_file_bytes: u64,
-    /// Size of the first fully sorted level. Each purge rewrites at least this much.
+    /// Size of L1, the first fully sorted level. Each purge rewrites at least this much.
     pub first_level_bytes: u64,
     /// Maximum number of flush and compaction threads.
     pub background_jobs_max: i32,
@@ -46,7 +46,7 @@ impl Default for Options {
 /// Block size. A point lookup reads one block.
 const BLOCK_BYTES: usize = 8 * 1024;
 
-/// Size of the partitions in which filters and indexes are cached.
+/// Partition size for cached filters and indexes.
 const METADATA_BLOCK_BYTES: usize = 4 * 1024;
 
 /// Number of level-0 files in the log column family that triggers a compaction.
@@ -65,12 +65,12 @@ impl Options {
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         // Lets RocksDB detect a closed, synced WAL file that is missing or truncated.
         options.set_track_and_verify_wals_in_manifest(true);
-        // One write(2) per sync instead of one per batch. A process kill loses only unsynced writes
-        // from this buffer.
+        // Issues one write(2) per sync instead of one per batch. If the process is killed, only
+        // unsynced writes are lost from the WAL buffer.
         options.set_manual_wal_flush(true);
         options.set_max_total_wal_size(self.wal_bytes_max);
         // WAL files are neither archived nor recycled once their rows are in table files, because
-        // deleted bodies must be removed from disk.
+        // deleted message bodies must be removed from disk.
         options.set_wal_ttl_seconds(0);
         options.set_wal_size_limit_mb(0);
         options.set_recycle_log_file_num(0);
@@ -80,10 +80,11 @@ impl Options {
         // Spreads out writeback, so that a WAL sync does not wait for an entire table file.
         options.set_bytes_per_sync(MIB as u64);
         options.set_paranoid_checks(true);
-        // At info level, RocksDB logs the keys of compacted ranges, which contain phone numbers.
+        // Log only warnings and errors. At info level, RocksDB logs the keys of compacted ranges,
+        // which contain phone numbers.
         options.set_log_level(LogLevel::Warn);
-        // The MANIFEST records the first and last key of each table file, including deleted ones. A
-        // new MANIFEST is started at each startup and at this size.
+        // The MANIFEST records the first and last key of each table file, including deleted files.
+        // A new MANIFEST is started at each startup and whenever it reaches this size.
         options.set_max_manifest_file_size(MIB);
         options.set_keep_log_file_num(3);
         options.set_max_log_file_size(MIB);
@@ -93,8 +94,8 @@ impl Options {
     pub(super) fn column_families(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
         [
-            // The sync marker is overwritten hundreds of times per second. This size avoids flushes
-            // for the marker alone.
+            // The sync marker is overwritten hundreds of times per second. This buffer is large
+            // enough that the marker alone does not cause flushes.
             (Column::Node, 8 * MIB),
             (Column::Log, 24 * MIB),
             (Column::State, 24 * MIB),
@@ -129,45 +130,46 @@ fn column_options(cache: &Cache, write_buffer_bytes: usize) -> rocksdb::Options 
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(cache);
     tables.set_block_size(BLOCK_BYTES);
-    // Ten bits per key: one in a hundred lookups of an unknown message id reads a block needlessly.
+    // With ten bits per key, one in a hundred lookups of an unknown message id reads a block
+    // needlessly.
     tables.set_bloom_filter(10.0, false);
     // Count indexes and filters against the cache limit. Otherwise a million queued entries would
     // use memory outside of it.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // Cache filters in small partitions. The filter of an entire table file is larger than a cache
-    // shard. Without partitions, with a few hundred thousand entries, every lookup reread and
-    // verified the filter, and accepting messages became ten times slower.
+    // Cache filters in small partitions, because the filter of an entire table file is larger than
+    // a cache shard. In a store with a few hundred thousand entries and no partitions, every lookup
+    // reread and verified the filter, and accepting messages became ten times slower.
     tables.set_partition_filters(true);
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_metadata_block_size(METADATA_BLOCK_BYTES);
     tables.set_pin_top_level_index_and_filter(true);
-    let mut options = with_insert_hints();
+    let mut options = options_with_insert_hints();
     options.set_block_based_table_factory(&tables);
     options.set_write_buffer_size(write_buffer_bytes);
     // Writes continue while several buffers are being flushed. `write_buffer_bytes` limits their
     // total size.
     options.set_max_write_buffer_number(4);
     // Most of the disk holds message bodies, which are encrypted and incompressible. Keys do
-    // compress, and LZ4 is enough for them: with Zstandard on the last level, compactions used a
-    // sixth of the CPU under load, half of that for compression. The first two levels are
-    // uncompressed, because they are small and often rewritten, and compression is half the cost of
+    // compress, and LZ4 is enough for them. With Zstandard on the bottommost level, compactions
+    // used a sixth of the CPU under load, half of that for compression. L0 and L1 are uncompressed,
+    // because they are small and often rewritten, and compression accounts for half the cost of
     // writing them.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4]);
-    // Most lookups are for ids and pairs that do not exist. The filter spares them a search through
-    // a skip list of long keys.
+    // Most lookups are for ids and pairs that do not exist. The memtable filter lets these lookups
+    // avoid searching a skip list of long keys.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     options
 }
 
-/// Batches are sorted, so each row can be inserted after the last row of its kind without searching
-/// the entire skip list.
-fn with_insert_hints() -> rocksdb::Options {
-    // 13 bytes: the replica, generation and kind of a state row, or the replica, kind and upper
-    // half of the index of a log row.
+/// Returns options that enable memtable insert hints. Batches are sorted, so each row can be
+/// inserted after the last row of its kind without searching the entire skip list.
+fn options_with_insert_hints() -> rocksdb::Options {
+    // The 13-byte prefix is the replica, generation and kind of a state row, or the replica, kind
+    // and upper half of the index of a log row.
     const HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.13";
     let options = rocksdb::Options::default().get_options_from_string(HINTS);
-    options.expect("the option string is valid")
+    options.expect("the option string should be valid")
 }

@@ -1,13 +1,13 @@
 //! Purges deleted messages from every file. The cost depends on what was deleted.
 //!
-//! A deletion only hides a row. Its bytes remain in the WAL until all column families have flushed
-//! their rows from that WAL file, and in table files until a compaction has pushed the tombstone
-//! down to them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB first
-//! checks whether a file has any rows there. Entries are removed with `SingleDelete`, so an entry
-//! that is written and deleted within one memtable leaves neither a row nor a tombstone. A purge
-//! therefore rewrites only the table files that messages reached before they were deleted, and the
-//! adjacent files. Receipts and outbox rows are purged the same way, because they contain user
-//! names.
+//! A deletion only hides a row. The row's bytes remain in the WAL until all column families have
+//! flushed their rows from that WAL file, and in table files until a compaction has pushed the
+//! tombstone down to them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB
+//! first checks whether a file has any rows in the range. Entries are removed with `SingleDelete`,
+//! so an entry that is written and deleted within one memtable leaves neither a row nor a
+//! tombstone. A purge therefore rewrites only the table files that contain since-deleted messages,
+//! and the adjacent files. Receipts and outbox rows are purged the same way, because they contain
+//! user names.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,8 +23,8 @@ use roost_state::storage::keys::Key;
 use super::deleted_ranges::PurgeRange;
 use super::{Column, Engine, Error, PurgeStats, engine_error, write_error};
 
-/// Maximum number of times that all column families are flushed. After that, the old WAL files are
-/// deleted or about to be.
+/// Maximum number of times that one purge flushes all column families. After that many flushes, the
+/// old WAL files have been deleted or are about to be.
 const FLUSHES_MAX: u32 = 3;
 /// Maximum number of polls for the deletion of obsolete files, which RocksDB deletes in the
 /// background.
@@ -37,7 +37,8 @@ const PINNED_CHECKS_MAX: u32 = 25;
 pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error> {
     engine.pinned_files.lock().retain(|file| file.exists());
     if !engine.pinned_files.lock().is_empty() && engine.snapshots.has_any() {
-        // Only the pinned files remain. Rewriting the same rows again would not remove them.
+        // A snapshot is still pinning files from an earlier purge. Rewriting the same rows again
+        // would not remove those files.
         return Ok(PurgeStats {
             deferred: engine.deleted_ranges.ranges(),
             ..PurgeStats::default()
@@ -133,16 +134,16 @@ fn remove_from_files(
 /// deleted.
 ///
 /// RocksDB deletes a WAL file once no column family needs it. A column family with an empty
-/// memtable releases the file only when another family starts a new WAL file, and only if it is not
-/// already being flushed for another reason. Otherwise the file would remain until that family's
-/// next flush. One column family therefore always gets a new row and is flushed last, and the
-/// sequence is repeated while any old file remains.
+/// memtable releases the file only when another family starts a new WAL file, and only if the empty
+/// family is not already being flushed for another reason. Otherwise the file would remain until
+/// that family's next flush. One column family therefore always gets a new write and is flushed
+/// last, and the sequence is repeated while any old file remains.
 fn flush_wal_to_tables(engine: &Engine, db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut obsolete_files = wal_files(db_dir)?;
     for _ in 0..FLUSHES_MAX {
         flush(engine, Column::Log)?;
         flush(engine, Column::State)?;
-        // Delete a row that never exists: a new write that leaves nothing behind.
+        // Delete a row that never exists. This counts as a new write but leaves nothing behind.
         let unused_key = Key::DeletedRange(Column::Node, b"").encode();
         let result = engine.db.delete_cf(engine.family(Column::Node), unused_key);
         result.map_err(|error| write_error("flushing", error))?;
@@ -165,7 +166,7 @@ fn flush(engine: &Engine, column: Column) -> Result<(), Error> {
 
 fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
     let mut options = CompactOptions::default();
-    // Unless forced, RocksDB skips the last level, which holds the old rows.
+    // Unless forced, RocksDB skips the bottommost level, which holds the old rows.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     options.set_exclusive_manual_compaction(false);
     let (start, last) = (&range.start[..], last_before(&range.end));
@@ -176,9 +177,10 @@ fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
 }
 
 /// Returns the last possible key before `end`. RocksDB's compaction ranges are inclusive, and the
-/// row at `end` may be live and in a file that needs no rewriting.
+/// row at `end` may be live and in a file that does not need to be rewritten.
 fn last_before(end: &[u8]) -> Vec<u8> {
-    /// No string or number in a key has this many consecutive 0xff bytes.
+    /// Sorts after any real key suffix, because no string or number in a key has this many
+    /// consecutive 0xff bytes.
     const MAX_SUFFIX: [u8; 16] = [u8::MAX; 16];
     match end.split_last() {
         None => Vec::new(),
@@ -225,12 +227,12 @@ pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
 
 /// Waits until the files are deleted. Returns false if a snapshot is still reading some of them.
 fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Error> {
-    for checks in 0..CHECKS_MAX {
+    for attempt in 0..CHECKS_MAX {
         files.retain(|file| file.exists());
         if files.is_empty() {
             return Ok(true);
         }
-        if checks >= PINNED_CHECKS_MAX && engine.snapshots.has_any() {
+        if attempt >= PINNED_CHECKS_MAX && engine.snapshots.has_any() {
             *engine.pinned_files.lock() = files;
             return Ok(false);
         }

@@ -1,12 +1,12 @@
-//! A point-in-time snapshot that owns the database it reads.
+//! A point-in-time snapshot that owns the database that it reads.
 //!
 //! RocksDB's snapshot borrows the database, but `Arc<dyn Read>` must own it. `self_cell` soundly
-//! holds the owner and the borrower together, without unsafe code in Roost. The alternatives cost
-//! more: a thread per snapshot that serves its reads, or an on-disk checkpoint opened as a second
-//! database.
+//! holds the owner and the borrower together, without unsafe code in Roost. The alternatives are
+//! more expensive: a thread per snapshot that serves its reads, or an on-disk checkpoint opened as
+//! a second database.
 
-// For the `self_cell` macro, which forgets the guard that would free a cell if its builder
-// panicked.
+// Needed by the `self_cell` macro, which calls `mem::forget` on the guard that would free a cell if
+// its builder panicked.
 #![allow(clippy::mem_forget)]
 
 use std::collections::BTreeSet;
@@ -29,7 +29,8 @@ self_cell::self_cell!(
     }
 );
 
-/// Fields drop in order, so the snapshot's number is released after the RocksDB snapshot.
+/// A RocksDB snapshot that keeps its database open. Fields drop in order, so the snapshot's number
+/// is released after the RocksDB snapshot.
 pub(super) struct OwnedSnapshot {
     cell: Cell,
     _number: SnapshotGuard,
@@ -62,7 +63,8 @@ impl LiveSnapshots {
         self.0.lock().next
     }
 
-    /// Returns the number of the oldest live snapshot, or of the next one if there is none.
+    /// Returns the number of the oldest live snapshot, or the number of the next snapshot if none
+    /// are live.
     pub(super) fn oldest(&self) -> u64 {
         let numbers = self.0.lock();
         let oldest = numbers.live.first().copied();

@@ -11,10 +11,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Error, OpenError, crash_points, file_error, lost_writes_error};
+use super::{Error, OpenError, disk_step_hooks, file_error, lost_writes_error};
 
 const FILE_NAME: &str = "SYNCED";
-/// Each slot has its own page, and page writes are atomic.
+/// Distance between the slots. Each slot has its own page, and page writes are atomic.
 const SLOT_STRIDE_BYTES: u64 = 4096;
 const SLOT_BYTES: usize = 12;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ impl SyncMarker {
             if database_exists {
                 return Err(lost_writes_error("the SYNCED file is missing".to_owned()));
             }
-            create(dir).map_err(file_error("making", &path))?;
+            create(dir).map_err(file_error("creating", &path))?;
         }
         let file = File::options()
             .read(true)
@@ -80,7 +80,7 @@ fn create(dir: &Path) -> io::Result<()> {
     file.set_len(2 * SLOT_STRIDE_BYTES)?;
     write_slot(&file, 0)?;
     file.sync_all()?;
-    crash_points::passed("the sync mark is written");
+    disk_step_hooks::reached("the sync marker is written");
     fs::rename(temp_path, dir.join(FILE_NAME))?;
     File::open(dir)?.sync_all()
 }

@@ -1,4 +1,4 @@
-//! Tests of the RocksDB store. Crashes are simulated by copying the data directory while the store
+//! Tests for the RocksDB store. Crashes are simulated by copying the data directory while the store
 //! is open, which captures exactly what a process kill leaves behind.
 
 #![allow(clippy::unwrap_used)]
@@ -52,9 +52,9 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for file in files(dir) {
-        let to = copy.path().join(file.strip_prefix(dir).unwrap());
-        fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::copy(&file, to).unwrap();
+        let destination = copy.path().join(file.strip_prefix(dir).unwrap());
+        fs::create_dir_all(destination.parent().unwrap()).unwrap();
+        fs::copy(&file, destination).unwrap();
     }
     copy
 }
@@ -87,7 +87,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files.into_iter().map(read).collect()
 }
 
-/// Both implementations uphold the guarantees of the interface.
+/// Both implementations uphold the guarantees of the `Store` trait.
 #[test]
 fn both_stores_behave_identically() {
     let dir = tempfile::tempdir().unwrap();
@@ -137,25 +137,25 @@ fn synced_writes_survive_crash() {
     put(&store, Column::State, "synced", b"");
     store.sync().unwrap();
     put(&store, Column::State, "unsynced", b"");
-    let after = crash_image(dir.path());
-    let store = open(after.path()).unwrap();
+    let crashed_dir = crash_image(dir.path());
+    let store = open(crashed_dir.path()).unwrap();
     assert_eq!(keys(&store, Column::State), ["synced"]);
     drop(store);
-    // Recovery itself is durable: another crash immediately afterward changes nothing.
-    let recovered = crash_image(after.path());
+    // Recovery itself is durable: another crash immediately afterward does not change anything.
+    let recovered = crash_image(crashed_dir.path());
     assert_eq!(
         keys(&open(recovered.path()).unwrap(), Column::State),
         ["synced"]
     );
 }
 
-/// After a power loss, `SYNCED` may be older than the database, so the count must resume from the
-/// database. Regression: it resumed from the file, and other nodes would have mistaken the store
-/// for an old copy.
+/// After a power loss, `SYNCED` may be older than the database, so the sync count must resume from
+/// the database. Regression: the count resumed from the file, and other nodes would have mistaken
+/// the store for an old copy.
 #[test]
 fn sync_count_resumes_from_database() {
     let dir = tempfile::tempdir().unwrap();
-    let last = |store: &RocksStore| {
+    let last_sync = |store: &RocksStore| {
         let row = value::get::<Number>(store, &Key::SyncMark).unwrap();
         row.unwrap().number
     };
@@ -165,10 +165,10 @@ fn sync_count_resumes_from_database() {
     for _ in 0..5 {
         store.sync().unwrap();
     }
-    let before = last(&store);
+    let before = last_sync(&store);
     drop(store);
     fs::write(&marker, old_marker).unwrap();
-    assert_eq!(last(&open(dir.path()).unwrap()), before + 1);
+    assert_eq!(last_sync(&open(dir.path()).unwrap()), before + 1);
 }
 
 #[test]
@@ -232,22 +232,29 @@ impl WalFixture {
     }
 }
 
-/// Corruption of synced writes is rejected, and the evidence is preserved. The test flips one bit
-/// in every eleventh byte of the synced WAL, and every bit of its last record including the header.
-/// (A flipped bit in a record's type once hung RocksDB's recovery; see `wal_headers`.)
+/// A store with corrupt synced writes is rejected, and the evidence is preserved. The test flips
+/// one bit in every eleventh byte of the synced WAL, and every bit of its last record including the
+/// header. (A flipped bit in a record's type once hung RocksDB's recovery; see `wal_headers`.)
 #[test]
 fn corrupt_synced_writes_are_rejected_and_left_untouched() {
     let fixture = wal_fixture();
     let (dir, wal) = fixture.copy();
-    // The unsynced part is not needed, and a small file is faster to compare and replay.
+    // Truncate most of the unsynced part. It is not needed, and a small file is faster to compare
+    // and replay.
     let file = File::options().write(true).open(&wal).unwrap();
     file.set_len(fixture.synced_bytes as u64 + 10_000).unwrap();
     let before = contents(dir.path());
     let assert_rejected = |byte: usize, bit: u32| {
         flip_bit(&wal, byte, bit);
-        assert!(is_corrupt(&open(dir.path())), "byte {byte} bit {bit}");
+        assert!(
+            is_corrupt(&open(dir.path())),
+            "flipping bit {bit} of byte {byte} should be detected"
+        );
         flip_bit(&wal, byte, bit);
-        assert!(contents(dir.path()) == before, "byte {byte} bit {bit}");
+        assert!(
+            contents(dir.path()) == before,
+            "the failed open should not modify any files (byte {byte}, bit {bit})"
+        );
     };
     for byte in (0..fixture.synced_bytes).step_by(11) {
         assert_rejected(byte, byte as u32 % 8);
@@ -255,7 +262,7 @@ fn corrupt_synced_writes_are_rejected_and_left_untouched() {
     for byte in fixture.synced_bytes - LAST_RECORD_BYTES..fixture.synced_bytes {
         (0..8).for_each(|bit| assert_rejected(byte, bit));
     }
-    assert!(open(dir.path()).is_ok(), "the intact store opens");
+    assert!(open(dir.path()).is_ok(), "the intact store should open");
 }
 
 /// The store recovers from a torn tail: flipped bits, truncation and zeroed pages after the synced
@@ -264,7 +271,7 @@ fn corrupt_synced_writes_are_rejected_and_left_untouched() {
 fn corruption_after_last_sync_is_treated_as_torn_tail() {
     let fixture = wal_fixture();
     let end = fs::metadata(&fixture.wal).unwrap().len() as usize;
-    let tear = |corrupt_wal: &dyn Fn(&Path)| {
+    let count_surviving_unsynced = |corrupt_wal: &dyn Fn(&Path)| {
         let (dir, wal) = fixture.copy();
         corrupt_wal(&wal);
         let store = open(dir.path()).unwrap();
@@ -277,64 +284,79 @@ fn corruption_after_last_sync_is_treated_as_torn_tail() {
         }
         keys.len() - SYNCED_ROWS
     };
-    let untorn_rows = tear(&|_| {});
+    let untorn_rows = count_surviving_unsynced(&|_| {});
     assert!(untorn_rows >= 10);
-    let first = fixture.synced_bytes;
+    let tail_start = fixture.synced_bytes;
     for byte in [
-        first,
-        first + 4,
-        first + 6,
-        first + 7,
-        first + 5000,
+        tail_start,
+        tail_start + 4,
+        tail_start + 6,
+        tail_start + 7,
+        tail_start + 5000,
         end - 1,
     ] {
         assert!(
-            tear(&|wal| flip_bit(wal, byte, 3)) <= untorn_rows,
-            "byte {byte}"
+            count_surviving_unsynced(&|wal| flip_bit(wal, byte, 3)) <= untorn_rows,
+            "bit flipped in byte {byte}"
         );
     }
-    for length in [first, first + 1, first + 8, first + 500_000, end - 1] {
+    for length in [
+        tail_start,
+        tail_start + 1,
+        tail_start + 8,
+        tail_start + 500_000,
+        end - 1,
+    ] {
         let truncate = |wal: &Path| {
             let file = File::options().write(true).open(wal).unwrap();
             file.set_len(length as u64).unwrap();
         };
-        assert!(tear(&truncate) < untorn_rows + 1, "truncated at {length}");
+        assert!(
+            count_surviving_unsynced(&truncate) < untorn_rows + 1,
+            "WAL truncated to {length} bytes"
+        );
     }
     let zeroed_page = |wal: &Path| {
         let mut bytes = fs::read(wal).unwrap();
-        let page = first.next_multiple_of(4096) + 4096;
+        let page = tail_start.next_multiple_of(4096) + 4096;
         bytes[page..page + 4096].fill(0);
         fs::write(wal, bytes).unwrap();
     };
-    assert_eq!(tear(&zeroed_page), 0);
+    assert_eq!(count_surviving_unsynced(&zeroed_page), 0);
     let zeroed_tail = |wal: &Path| {
         let mut bytes = fs::read(wal).unwrap();
-        bytes.truncate(first);
-        bytes.resize(first + 1_000_000, 0);
+        bytes.truncate(tail_start);
+        bytes.resize(tail_start + 1_000_000, 0);
         fs::write(wal, bytes).unwrap();
     };
-    assert_eq!(tear(&zeroed_tail), 0);
+    assert_eq!(count_surviving_unsynced(&zeroed_tail), 0);
 }
 
 /// A hole in the synced part is rejected even if it starts and ends at record boundaries. The test
-/// zeroes everything from the start of a record to the end of its block, and intact records follow.
+/// zeroes everything from the start of a record to the end of its block, and leaves the following
+/// records intact.
 #[test]
 fn rejects_hole_between_records() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "a", b"");
     store.sync().unwrap();
-    let hole = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
+    let hole_start = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
     // Fill the block: header, batch header, tag, column family, key and lengths take another 26
     // bytes.
-    put(&store, Column::State, "b", &vec![7; 32 * 1024 - hole - 27]);
+    put(
+        &store,
+        Column::State,
+        "b",
+        &vec![7; 32 * 1024 - hole_start - 27],
+    );
     store.sync().unwrap();
     put(&store, Column::State, "c", b"");
     store.sync().unwrap();
     let corrupt_dir = crash_image(dir.path());
     let wal = &wal_files(corrupt_dir.path())[0];
     let mut bytes = fs::read(wal).unwrap();
-    bytes[hole..32 * 1024].fill(0);
+    bytes[hole_start..32 * 1024].fill(0);
     assert!(bytes.len() > 32 * 1024);
     fs::write(wal, bytes).unwrap();
     assert!(is_corrupt(&open(corrupt_dir.path())));
@@ -354,7 +376,7 @@ fn rejects_truncated_or_missing_synced_wal() {
     fs::remove_dir_all(dir.path().join("db")).unwrap();
     assert!(
         is_corrupt(&open(dir.path())),
-        "the database must not be recreated"
+        "the database should not be recreated"
     );
     let (dir, _) = fixture.copy();
     fs::remove_file(dir.path().join("SYNCED")).unwrap();
@@ -362,7 +384,7 @@ fn rejects_truncated_or_missing_synced_wal() {
 }
 
 /// Corruption in an older WAL file is also rejected when only some column families have been
-/// flushed. Each file in turn gets a bit flipped in the middle, or is removed.
+/// flushed. For each file in turn, the test flips a bit in the middle, and then removes the file.
 #[test]
 fn rejects_corruption_in_any_wal_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -380,15 +402,21 @@ fn rejects_corruption_in_any_wal_file() {
     put(&store, Column::Log, "last", b"");
     store.sync().unwrap();
     let count = wal_files(dir.path()).len();
-    assert!(count >= 3, "{count} WAL files");
+    assert!(count >= 3, "expected at least 3 WAL files, got {count}");
     for index in 0..count {
         let corrupt_dir = crash_image(dir.path());
         let wal = &wal_files(corrupt_dir.path())[index];
         let middle = fs::metadata(wal).unwrap().len() as usize / 2;
         flip_bit(wal, middle, 0);
-        assert!(is_corrupt(&open(corrupt_dir.path())), "flip in WAL {index}");
+        assert!(
+            is_corrupt(&open(corrupt_dir.path())),
+            "a flipped bit in WAL file {index} should be detected"
+        );
         fs::remove_file(wal).unwrap();
-        assert!(is_corrupt(&open(corrupt_dir.path())), "WAL {index} removed");
+        assert!(
+            is_corrupt(&open(corrupt_dir.path())),
+            "the removal of WAL file {index} should be detected"
+        );
     }
     let intact_dir = crash_image(dir.path());
     assert_eq!(
@@ -421,16 +449,16 @@ const STATE_PREFIX: StatePrefix = StatePrefix {
     generation: 0,
 };
 
-/// Random bodies, which compression cannot hide.
+/// Random message bodies. They are incompressible, so they can be found by searching the raw files.
 struct Bodies(BTreeMap<u64, Vec<u8>>);
 
 impl Bodies {
     fn random(count: u64, bytes: usize) -> Self {
-        // The seed depends on the count, so that sets of different sizes share no bytes.
-        let mut random = StdRng::seed_from_u64(count);
+        // The seed depends on the count, so that sets of different sizes do not share any bodies.
+        let mut rng = StdRng::seed_from_u64(count);
         let body = |index| {
             let mut body = vec![0; bytes];
-            random.fill_bytes(&mut body);
+            rng.fill_bytes(&mut body);
             (index, body)
         };
         Self((0..count).map(body).collect())
@@ -475,7 +503,7 @@ fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
     store.sync().unwrap();
 }
 
-/// Moves all rows into table files on the last level.
+/// Moves all rows into table files on the bottommost level.
 fn compact_all(store: &RocksStore) {
     for column in [Column::Node, Column::Log, Column::State] {
         let family = store.engine.family(column);
@@ -490,9 +518,9 @@ fn compact_all(store: &RocksStore) {
     }
 }
 
-/// A batched lookup returns the same as individual lookups, which matters because dedup depends on
-/// rows *not* being found. Covers rows that exist, never existed, were overwritten, or were deleted
-/// in one of three ways, whether in memory, in files or in both.
+/// A batched lookup returns the same results as individual lookups, which matters because dedup
+/// depends on rows *not* being found. Covers rows that exist, never existed, were overwritten, or
+/// were deleted in one of three ways, whether in memory, in files or in both.
 #[test]
 fn get_many_matches_individual_gets() {
     const ROWS: u64 = 400;
@@ -537,7 +565,7 @@ fn get_many_matches_individual_gets() {
         assert_same("in files");
     }
     compact_all(&store);
-    assert_same("on the last level");
+    assert_same("on the bottommost level");
 }
 
 /// Returns the table files of the state column family, with their sizes in bytes.
@@ -559,7 +587,7 @@ fn small_files() -> Options {
 /// files, or among live rows. The test searches all files for random bodies before and after the
 /// purge.
 #[test]
-fn purged_rows_are_in_no_file() {
+fn purge_removes_deleted_rows_from_all_files() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     let mut bodies = Bodies::random(200, 500);
@@ -567,7 +595,7 @@ fn purged_rows_are_in_no_file() {
     bodies.put(&store, Column::Log, log);
     let later_bodies = Bodies(bodies.0.split_off(&100));
     bodies.put(&store, Column::State, entry);
-    // Put half of the bodies in table files on the last level, and half in the WAL.
+    // Put half of the bodies in table files on the bottommost level, and half in the WAL.
     compact_all(&store);
     later_bodies.put(&store, Column::State, entry);
     bodies.0.extend(later_bodies.0);
@@ -596,9 +624,9 @@ fn purged_rows_are_in_no_file() {
     assert_eq!(store.purge().unwrap(), PurgeStats::default());
 }
 
-/// Queues without deletions are not rewritten. With 6 MB of queues in a hundred last-level table
-/// files, purging a few entries in two places must remove their bodies and leave nearly all files
-/// unchanged.
+/// Queues without deletions are not rewritten. With 6 MB of queues in a hundred bottommost-level
+/// table files, purging a few entries in two places must remove their bodies and leave nearly all
+/// files unchanged.
 #[test]
 fn purge_does_not_rewrite_untouched_queues() {
     let dir = tempfile::tempdir().unwrap();
@@ -621,7 +649,7 @@ fn purge_does_not_rewrite_untouched_queues() {
         .sum();
     assert!(
         unchanged_bytes * 10 > bytes * 9,
-        "{unchanged_bytes} of {bytes} bytes unchanged, {stats:?}"
+        "only {unchanged_bytes} of {bytes} bytes are unchanged: {stats:?}"
     );
     assert!(stats.rewritten_bytes * 10 < bytes, "{stats:?}");
     let deleted_bodies = Bodies(
@@ -639,10 +667,10 @@ fn purge_does_not_rewrite_untouched_queues() {
     );
 }
 
-/// Messages that are written and deleted between two purges cause no rewrites, regardless of the
-/// adjacent rows.
+/// Messages that are written and deleted between two purges do not cause any files to be rewritten,
+/// regardless of the adjacent rows.
 #[test]
-fn short_lived_entries_cause_no_rewrites() {
+fn short_lived_entries_do_not_cause_rewrites() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(dir.path(), &small_files()).unwrap();
     Bodies::random(6_000, 1_000).put(&store, Column::State, entry);
@@ -669,7 +697,7 @@ fn short_lived_entries_cause_no_rewrites() {
     assert!(removed.is_empty(), "{removed:?} were rewritten");
 }
 
-/// Each usage figure tracks its own resource as 4 MB of bodies move from the memtable and WAL into
+/// Each usage metric tracks its own resource as 4 MB of bodies move from the memtable and WAL into
 /// table files, are read, and are partly deleted.
 #[test]
 fn usage_tracks_bytes_through_memtable_wal_and_cache() {
@@ -711,7 +739,7 @@ fn usage_tracks_bytes_through_memtable_wal_and_cache() {
         "{after_flush:?}, {after_read:?}"
     );
 
-    // The entries of four users.
+    // Delete the entries of four users.
     delete(&store, 0..32);
     assert_eq!(store.usage().unwrap().deleted_ranges, 4);
     store.purge().unwrap();
@@ -734,20 +762,21 @@ fn deletions_before_crash_are_purged_after_restart() {
         .db
         .flush_cf(store.engine.family(Column::State))
         .unwrap();
-    let after = crash_image(dir.path());
-    let recovered = open(after.path()).unwrap();
-    assert_eq!(bodies.count_in_files(after.path()), 80);
+    let crashed_dir = crash_image(dir.path());
+    let recovered = open(crashed_dir.path()).unwrap();
+    assert_eq!(bodies.count_in_files(crashed_dir.path()), 80);
     assert_eq!(recovered.purge().unwrap().ranges, 5);
-    assert_eq!(bodies.count_in_files(after.path()), 40);
+    assert_eq!(bodies.count_in_files(crashed_dir.path()), 40);
     drop(recovered);
     assert_eq!(
-        open(after.path()).unwrap().purge().unwrap(),
+        open(crashed_dir.path()).unwrap().purge().unwrap(),
         PurgeStats::default()
     );
 }
 
-/// Files that a snapshot is still reading cause no error and are purged later. A snapshot taken
-/// after the deletion is mid-scan, so RocksDB retains the files.
+/// Files that a snapshot is still reading do not cause an error, and are purged later. In this
+/// test, a snapshot taken after the deletion is in the middle of a scan, so RocksDB retains the
+/// files.
 #[test]
 fn files_pinned_by_scan_are_purged_afterward() {
     let dir = tempfile::tempdir().unwrap();
@@ -756,15 +785,15 @@ fn files_pinned_by_scan_are_purged_afterward() {
     bodies.put(&store, Column::State, entry);
     compact_all(&store);
     delete(&store, 0..8);
-    let view = store.snapshot();
-    let mut rows = view.scan(Column::State, keys::generation_range(STATE_PREFIX));
+    let snapshot = store.snapshot();
+    let mut rows = snapshot.scan(Column::State, keys::generation_range(STATE_PREFIX));
     assert!(rows.next().unwrap().is_ok());
     for _ in 0..2 {
         let stats = store.purge().unwrap();
         assert_eq!((stats.ranges, stats.deferred), (0, 1));
     }
     drop(rows);
-    drop(view);
+    drop(snapshot);
     assert_eq!(store.purge().unwrap().ranges, 1);
     assert_eq!(bodies.count_in_files(dir.path()), 8);
 }
@@ -777,7 +806,7 @@ fn rows_pinned_by_snapshot_are_purged_after_drop() {
     let store = open(dir.path()).unwrap();
     let bodies = Bodies::random(16, 500);
     bodies.put(&store, Column::State, entry);
-    let view = store.snapshot();
+    let snapshot = store.snapshot();
     delete(&store, 0..8);
     let _later = store.snapshot();
     let deferred_stats = PurgeStats {
@@ -785,8 +814,8 @@ fn rows_pinned_by_snapshot_are_purged_after_drop() {
         ..PurgeStats::default()
     };
     assert_eq!(store.purge().unwrap(), deferred_stats);
-    assert!(view.get(Column::State, &entry(3)).unwrap().is_some());
-    drop(view);
+    assert!(snapshot.get(Column::State, &entry(3)).unwrap().is_some());
+    drop(snapshot);
     assert_eq!(store.purge().unwrap().ranges, 1);
     assert_eq!(bodies.count_in_files(dir.path()), 8);
 }

@@ -7,11 +7,11 @@
 //!   header forever. A single flipped bit then hangs startup instead of being rejected
 //!   (facebook/rocksdb#11968 is the same loop).
 //! - An all-zero header makes the reader silently skip the rest of the block and continue with the
-//!   next.
+//!   next block.
 //!
-//! Roost never writes either kind. [`patch`] changes the type of these headers to one that no
-//! RocksDB version knows. The record's checksum then fails, and recovery stops there as it does at
-//! any corrupt record. [`PatchedHeaders::restore`] restores the original types.
+//! Roost never writes either kind. [`patch`] changes the type of these headers to a value that is
+//! not defined in any RocksDB version. The record's checksum then fails, and recovery stops there
+//! as it does at any corrupt record. [`PatchedHeaders::restore`] restores the original types.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -44,9 +44,9 @@ pub(crate) fn patch(db_dir: &Path) -> io::Result<PatchedHeaders> {
         if is_manifest {
             // After a power loss, the tail of a MANIFEST may be zeros, and RocksDB reads nothing
             // unreferenced after them.
-            patched.scan_file(&path, is_recycled)?;
+            patched.scan_file(&path, is_recyclable)?;
         } else if path.extension().is_some_and(|ext| ext == "log") {
-            patched.scan_file(&path, |header| is_recycled(header) || is_zero(header))?;
+            patched.scan_file(&path, |header| is_recyclable(header) || is_zero(header))?;
         }
     }
     patched.write(|_| UNKNOWN_TYPE)?;
@@ -109,9 +109,9 @@ fn payload_bytes(header: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([header[4], header[5]]))
 }
 
-/// Whether the type is one of those in `db/log_format.h` whose longer headers include the file
-/// number.
-fn is_recycled(header: &[u8]) -> bool {
+/// Whether the header has one of the recyclable record types in `db/log_format.h`, whose longer
+/// headers include the file number.
+fn is_recyclable(header: &[u8]) -> bool {
     matches!(header[TYPE_OFFSET], 5..=8 | 11 | 131)
 }
 

@@ -23,10 +23,11 @@ pub fn retryable(code: Code, message: &str, retry_after_ms: u64) -> Error {
 
 /// Converts a router error to a client-facing error.
 pub fn from_router(error: &super::Error) -> Error {
-    /// Retry delay while the shard has no majority; an immediate retry would not help.
+    /// Retry delay while the shard is without a majority. An immediate retry would not help.
     const UNAVAILABLE_RETRY_MS: u64 = 500;
-    /// Retry delay when disk space is low. Within this time, a leader whose own disk is low has
-    /// transferred its leadership. If all disks are low, retries at this rate are harmless.
+    /// Retry delay when disk space is low. A leader whose own disk is low on space transfers its
+    /// leadership within this time. If all disks are low on space, retries at this rate are
+    /// harmless.
     const DISK_LOW_RETRY_MS: u64 = 1_000;
     let message = error.to_string();
     match error {

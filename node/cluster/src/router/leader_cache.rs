@@ -1,4 +1,4 @@
-//! Tracks each shard's leader, as far as this node knows, and whether it is responsive.
+//! Caches each shard's last known leader and tracks whether the shard is responsive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ pub(super) struct LeaderCache {
     unreachable_nodes: watch::Receiver<BTreeSet<NodeId>>,
     /// The node that last responded as each shard's leader; only a hint.
     pub(super) hints: Mutex<BTreeMap<ShardId, NodeId>>,
-    /// The shards with pending requests, plus those that were unresponsive when their last request
-    /// was abandoned, so that the next request knows immediately that the shard is unresponsive.
-    /// Bounded by the number of shards.
+    /// The shards that have pending requests. A shard that was unresponsive when its last request
+    /// was abandoned also stays in the map, so that the next request sees immediately that it is
+    /// unresponsive. Bounded by the number of shards.
     pending: Mutex<BTreeMap<ShardId, PendingRequests>>,
 }
 
@@ -43,7 +43,8 @@ impl LeaderCache {
         }
     }
 
-    /// Whether the shard is not responding to this node. False if there were no requests.
+    /// Whether the shard has stopped responding to this node. False if no request has been sent to
+    /// it.
     pub(super) fn is_unresponsive(&self, shard: ShardId) -> bool {
         let pending = self.pending.lock();
         let requests = pending.get(&shard);
@@ -72,7 +73,7 @@ impl LeaderCache {
     /// round-robin order. A node that fails `is_eligible` is chosen only if no node is eligible.
     /// Without this filter, a leader that has just failed would be retried, because local replicas
     /// may still report it.
-    pub(super) fn candidate(
+    pub(super) fn next_candidate(
         &self,
         shard: ShardId,
         attempts: usize,
@@ -101,8 +102,8 @@ impl LeaderCache {
         *self.replicas.get(shard)?.leader().borrow()
     }
 
-    /// Watches for new leaders that a local replica learns of. The leader that the replica
-    /// currently reports does not count, because the hint that led to `node` may be newer.
+    /// Watches for new leaders that the local replica learns of. The leader that the replica
+    /// currently reports is ignored, because the hint that pointed to `node` may be more recent.
     pub(super) fn watch_leader(&self, shard: ShardId, node: NodeId) -> LeaderWatch {
         let leaders = self.replicas.get(shard).map(|replica| replica.leader());
         let initial = leaders.as_ref().and_then(|leaders| *leaders.borrow());
@@ -124,25 +125,27 @@ pub(super) struct LeaderSearch<'a> {
     redirect: Option<NodeId>,
     /// The last node that failed to serve the request.
     last_failed: Option<NodeId>,
-    /// The last node that did not respond, and the value of `attempts` up to which it is skipped.
+    /// The last node that did not respond. It is skipped until `attempts` exceeds the accompanying
+    /// number.
     skipped: Option<(NodeId, usize)>,
 }
 
 impl LeaderSearch<'_> {
-    /// Returns the next node to try, or `None` if the shard is not placed.
+    /// Returns the next node to try, or `None` if the shard has no replicas in the placement.
     pub(super) fn next_node(&mut self) -> Option<NodeId> {
         let (attempts, redirect) = (self.attempts, self.redirect.take());
         self.attempts += 1;
         redirect.or_else(|| {
             let is_eligible =
                 |node: &NodeId| Some(*node) != self.last_failed && !self.is_unreachable(*node);
-            self.leaders.candidate(self.shard, attempts, is_eligible)
+            self.leaders
+                .next_candidate(self.shard, attempts, is_eligible)
         })
     }
 
     /// Returns the shard's nodes that are unreachable from this node. Another node may forward the
     /// request to them.
-    pub(super) fn unreachable(&self) -> Vec<String> {
+    pub(super) fn unreachable_nodes(&self) -> Vec<String> {
         let placement = self.leaders.replicas.context.placement();
         let nodes = placement.replicas(self.shard).iter().map(|(_, node)| *node);
         nodes
@@ -157,7 +160,7 @@ impl LeaderSearch<'_> {
             || self.leaders.unreachable_nodes.borrow().contains(&node)
     }
 
-    /// Completes once `node`, the current target, counts as unresponsive.
+    /// Completes once `node`, the current target, is considered unresponsive.
     pub(super) async fn wait_until_unresponsive(&self, node: NodeId) {
         let sent_at = Instant::now();
         while let Some(deadline) = self.unresponsive_at(node, sent_at) {
@@ -165,7 +168,8 @@ impl LeaderSearch<'_> {
         }
     }
 
-    /// Returns the time at which `node` counts as unresponsive, or `None` if that time has passed.
+    /// Returns the time at which `node` will be considered unresponsive, or `None` if that time has
+    /// passed.
     fn unresponsive_at(&self, node: NodeId, sent_at: Instant) -> Option<Instant> {
         let shards = self.leaders.pending.lock();
         let deadline = shards.get(&self.shard)?.responses.silent_at(node, sent_at);
@@ -181,7 +185,7 @@ impl LeaderSearch<'_> {
     }
 
     /// Records that a node failed to serve the request, so that other nodes are tried first.
-    pub(super) fn last_failed(&mut self, node: NodeId) {
+    pub(super) fn record_failure(&mut self, node: NodeId) {
         self.leaders.hints.lock().remove(&self.shard);
         self.last_failed = Some(node);
     }
@@ -191,7 +195,7 @@ impl LeaderSearch<'_> {
         self.last_failed = None;
     }
 
-    /// Treats a node that did not respond as unreachable for the next attempts.
+    /// Treats a node that did not respond as unreachable for the next few attempts.
     pub(super) fn skip(&mut self, node: NodeId) {
         self.skipped = Some((node, self.attempts + SKIP_ATTEMPTS));
     }
@@ -223,19 +227,19 @@ impl Drop for LeaderSearch<'_> {
     }
 }
 
-/// Detects when a node other than `node` leads the shard.
+/// Detects when a node other than `node` becomes the shard's leader.
 pub(super) struct LeaderWatch {
     leaders: Option<watch::Receiver<Option<NodeId>>>,
-    /// The leader when the watch was created. It counts as a change only after another node has
-    /// led.
+    /// The leader at the time the watch was created. Seeing it again counts as a change only if
+    /// another node has been the leader in between.
     initial: Option<NodeId>,
     node: NodeId,
 }
 
 impl LeaderWatch {
-    /// Completes when a local replica learns that a node other than `node` leads. Never completes
-    /// if there is no local replica.
-    pub(super) async fn wait_for_move(&mut self) {
+    /// Completes when the local replica learns that a node other than `node` is the leader. Never
+    /// completes if there is no local replica.
+    pub(super) async fn wait_for_other_leader(&mut self) {
         let node = self.node;
         self.wait_for_change(|leader| leader != node).await;
     }
@@ -270,8 +274,8 @@ mod tests {
     use super::*;
     use crate::testing::{MockPeers, SHARD, node, router};
 
-    /// A slow but responsive leader is not treated as frozen. One request waits while others get
-    /// responses, first from the same node and then from another.
+    /// A slow but responsive leader is not treated as frozen. One request keeps waiting while other
+    /// requests get responses, first from the same node and then from a different one.
     #[tokio::test(start_paused = true)]
     async fn waits_for_slow_leader_that_responds_to_other_requests() {
         let router = router(&Arc::new(MockPeers::new(|_, _| None)));
@@ -292,13 +296,13 @@ mod tests {
         assert_eq!(
             timed_out,
             Duration::from_secs(9),
-            "the last response arrived after 6 s"
+            "the timeout should restart at node 1's last response, at 6 s"
         );
     }
 
-    /// The leader that the local replica reported when a session attached does not count as a
-    /// change, unless another node has led in between. Otherwise the session would stay attached to
-    /// a frozen leader.
+    /// The leader that the local replica reported when a session attached is ignored at first, but
+    /// counts as a change once another node has been the leader in between. Otherwise the session
+    /// would stay attached to a frozen leader.
     #[tokio::test]
     async fn reelected_leader_counts_as_change() {
         let (sender, leaders) = watch::channel(Some(node(1)));
@@ -310,11 +314,19 @@ mod tests {
         for leader in [None, Some(node(1)), Some(node(2))] {
             sender.send_replace(leader);
             assert!(
-                leader_watch.wait_for_move().now_or_never().is_none(),
+                leader_watch
+                    .wait_for_other_leader()
+                    .now_or_never()
+                    .is_none(),
                 "{leader:?}"
             );
         }
         sender.send_replace(Some(node(1)));
-        assert!(leader_watch.wait_for_move().now_or_never().is_some());
+        assert!(
+            leader_watch
+                .wait_for_other_leader()
+                .now_or_never()
+                .is_some()
+        );
     }
 }

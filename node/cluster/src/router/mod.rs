@@ -6,21 +6,21 @@
 //! The router also serves requests from the routers of other nodes ([`peer_service`]).
 
 pub mod client_errors;
+mod delivery_stream;
 mod leader_cache;
 pub mod outbox_relay;
 pub mod peer_service;
-mod push_stream;
-mod recovery;
+mod quorum_loss_recovery;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use delivery_stream::{Credits, PushStream};
 use futures::channel::mpsc;
 use leader_cache::LeaderCache;
 use parking_lot::Mutex;
-pub use push_stream::{Credits, PushStream};
 use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics;
 use roost_proto::peer::{
@@ -43,7 +43,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// Timeout for charging a rate limit. Long enough for a new leader to be elected.
 const CHARGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The reason that the router gave up on a request.
+/// Error returned when the router gives up on a request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// No leader responded before the deadline. The request may or may not have been applied.
@@ -58,7 +58,7 @@ pub enum Error {
         /// Backoff before a retry, in milliseconds.
         retry_after_ms: u64,
     },
-    /// The leader accepts no new messages because disk space is low.
+    /// The leader is rejecting new messages because disk space is low.
     #[error("the disk is nearly full on the shard's leader or on too many of its replicas")]
     DiskLow,
     /// A node failure or a bug.
@@ -95,11 +95,11 @@ impl Router {
         self.context.placement()
     }
 
-    /// Reads the cluster state from the meta shard's leader. Returns the placement that this leader
-    /// confirmed, even if this node has learned of a newer one elsewhere.
+    /// Reads the cluster state from the meta shard's leader. Returns the placement that the leader
+    /// confirmed, even if this node has learned about a newer placement from another source.
     ///
     /// # Errors
-    /// See [`Error`]. This node then keeps its current placement.
+    /// See [`Error`]. On error, this node keeps its current placement.
     pub async fn refresh_placement(&self, timeout: Duration) -> Result<Arc<Placement>, Error> {
         let current = self.placement();
         let request = shard_request::Request::ReadCluster(ReadCluster {
@@ -125,8 +125,8 @@ impl Router {
         ShardId::of(user, self.context.placements.borrow().shards)
     }
 
-    /// Whether the shard has not responded to any of this node's requests for longer than an
-    /// election takes. False if there were no requests.
+    /// Whether the shard has gone without responding to any of this node's requests for longer than
+    /// an election takes. Returns false if there were no requests.
     #[must_use]
     pub fn is_unresponsive(&self, shard: ShardId) -> bool {
         self.leaders.is_unresponsive(shard)
@@ -136,7 +136,7 @@ impl Router {
     /// shutting down, and its replicas have caught up.
     ///
     /// # Errors
-    /// A description, for the operator, of what the node is waiting for.
+    /// Returns a message for the operator that describes what the node is waiting for.
     pub fn readiness(&self) -> Result<(), String> {
         self.context.health.readiness()?;
         if self.placement().has_left(self.context.node_id) {
@@ -252,13 +252,14 @@ impl Router {
         let reply = self.call_leader(shard, timeout, |node, attempt_timeout, _| {
             let request = request.clone();
             let stream = &stream;
-            // Create this before sending the request, so that a leader elected while it is in
-            // flight counts as a change.
+            // Create the watch before sending the request, so that a leader elected while the
+            // request is in flight counts as a leader change.
             let leader_watch = self.leaders.watch_leader(shard, node);
             async move {
-                // Bounded by the windows of `request`: every push needs credit, except the last.
+                // Bounded by the flow-control windows in `request`: every push except the final one
+                // requires a credit.
                 let (sink, pushes) = mpsc::unbounded();
-                let (number, response) = self
+                let (attachment_id, response) = self
                     .peers
                     .attach(node, attempt_timeout, request, sink)
                     .await?;
@@ -266,7 +267,7 @@ impl Router {
                 *stream.lock() = Some(PushStream {
                     peers,
                     node,
-                    number,
+                    attachment_id,
                     shard,
                     pushes,
                     leader_watch,
@@ -284,8 +285,9 @@ impl Router {
         Ok((push_stream, response))
     }
 
-    /// Tries nodes until one responds as the leader. `attempt` receives the shard's nodes that are
-    /// unreachable from this node, so that another node can forward the request to them.
+    /// Tries nodes until one responds as the leader. `attempt` receives the list of the shard's
+    /// nodes that are unreachable from this node, so that the node it calls can forward the request
+    /// to them.
     async fn call_leader<A>(
         &self,
         shard: ShardId,
@@ -304,13 +306,13 @@ impl Router {
         {
             let mut leader_watch = self.leaders.watch_leader(shard, node);
             let reply = tokio::select! {
-                reply = attempt(node, remaining(), search.unreachable()) => {
+                reply = attempt(node, remaining(), search.unreachable_nodes()) => {
                     if let Err(peer::Error::Unreachable(_) | peer::Error::TimedOut(_)) = &reply {
                         search.skip(node);
                     }
                     reply
                 }
-                () = leader_watch.wait_for_move() => Err(peer::Error::TimedOut(node)),
+                () = leader_watch.wait_for_other_leader() => Err(peer::Error::TimedOut(node)),
                 () = search.wait_until_unresponsive(node) => {
                     search.skip(node);
                     Err(peer::Error::TimedOut(node))
@@ -327,7 +329,7 @@ impl Router {
                         continue;
                     }
                 }
-                NextAction::Retry => search.last_failed(node),
+                NextAction::Retry => search.record_failure(node),
             }
             tokio::select! {
                 () = tokio::time::sleep(backoff.min(remaining())) => {}
@@ -340,7 +342,7 @@ impl Router {
     }
 }
 
-/// Decides how to proceed after an attempt's reply.
+/// Decides how to proceed based on the reply to an attempt.
 fn classify_reply(
     shard: ShardId,
     node: NodeId,
@@ -379,7 +381,12 @@ fn classify_reply(
         }
         replica::Error::DiskLow => NextAction::Fail(Error::DiskLow),
         replica::Error::Internal(message) => {
-            tracing::warn!(%shard, %node, message, "request failed on a node");
+            tracing::warn!(
+                %shard,
+                %node,
+                message,
+                "request failed with an internal error on the target node"
+            );
             metrics::FORWARDS.of("failed").increment(1);
             NextAction::Retry
         }
@@ -404,5 +411,5 @@ enum NextAction {
 }
 
 fn unexpected_response() -> Error {
-    Error::Internal("a node's response does not match the request".to_owned())
+    Error::Internal("a node returned an unexpected response type".to_owned())
 }

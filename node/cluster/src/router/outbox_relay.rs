@@ -4,8 +4,9 @@
 //! Rows are sent in order. The destination applies each row exactly once, because it keeps a
 //! watermark per source. Rows are removed at the source only after the destination has committed
 //! them. Each (source, destination) pair has its own relay, so a dead destination does not delay
-//! the others. Receipts and message copies also have separate relays ([`ShardId::copy_outbox`]),
-//! because a destination whose disk is low accepts receipts but not copies.
+//! other destinations. Receipts and message copies also have separate relays
+//! ([`ShardId::copy_outbox`]), because a destination that is low on disk space accepts receipts but
+//! not copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,9 +39,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed attempt.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// Number of delivered rows that triggers an immediate trim. Fewer rows [linger](Linger), so that
-/// one command removes several. If the leader changes first, the next leader resends the rows and
-/// the destination skips them.
+/// Number of delivered rows that triggers an immediate trim. Below this threshold the trim is
+/// delayed ([linger](Linger)), so that one command removes several rows. If the leader changes
+/// before the trim, the next leader resends the rows and the destination skips them.
 const TRIM_ROWS: u64 = 1024;
 
 type Route = (ShardId, ShardId);
@@ -69,8 +70,8 @@ pub async fn run(router: Arc<Router>) {
     }
 }
 
-/// The running relays, each with the signal that notifies it of new rows. Bounded by twice the
-/// number of locally led shards times the total number of shards.
+/// The running relays, each with the signal that notifies it of new rows. Bounded by 2 × (shards
+/// that this node leads) × (total shards).
 #[derive(Default)]
 struct Relays(Mutex<BTreeMap<Route, Arc<WakeSignal>>>);
 
@@ -81,8 +82,8 @@ struct WakeSignal {
 }
 
 impl Relays {
-    /// Returns the signal for a new relay if the route has none yet. Otherwise wakes the running
-    /// relay.
+    /// Returns the signal for a new relay if none is running for the route. Otherwise wakes the
+    /// running relay and returns `None`.
     fn start_or_wake(&self, route: Route) -> Option<Arc<WakeSignal>> {
         let mut running_relays = self.0.lock();
         if let Some(signal) = running_relays.get(&route) {
@@ -126,7 +127,8 @@ struct OutboxRelay<'a> {
     committed: u64,
     /// The number of the last row that has been removed at the source.
     trimmed: u64,
-    /// Started when the destination commits the first row that has not been removed yet.
+    /// The delay before the next trim. It starts when the destination commits the oldest untrimmed
+    /// row.
     linger: Linger,
 }
 
@@ -142,8 +144,8 @@ impl<'a> OutboxRelay<'a> {
         }
     }
 
-    /// Forwards rows until none remain or this node no longer leads the source. The next leader
-    /// finds any remaining rows.
+    /// Forwards rows until none remain or this node no longer leads the source shard. The next
+    /// leader picks up any remaining rows.
     async fn run(mut self, signal: &WakeSignal) {
         let mut backoff = BACKOFF_RANGE.0;
         while self.replica.group().leader_info().borrow().role == crate::raft::Role::Leader {
@@ -152,7 +154,12 @@ impl<'a> OutboxRelay<'a> {
                 Ok(false) => return,
                 Err(error) => {
                     let source = self.replica.shard();
-                    tracing::debug!(%source, destination = %self.destination, %error, "failed to forward outbox rows");
+                    tracing::debug!(
+                        %source,
+                        destination = %self.destination,
+                        %error,
+                        "failed to forward outbox rows"
+                    );
                     metrics::OUTBOX_RETRIES.handle().increment(1);
                     tokio::time::sleep(backoff).await;
                     backoff = (backoff * 2).min(BACKOFF_RANGE.1);
@@ -202,8 +209,8 @@ impl<'a> OutboxRelay<'a> {
             source: source.0,
             items: items.collect(),
         };
-        if failpoints::on(Failpoint::OutboxTrimmed) {
-            return self.forward_unconfirmed(inbound).await;
+        if failpoints::is_enabled(Failpoint::OutboxTrimmed) {
+            return self.forward_without_confirmation(inbound).await;
         }
         let proposal = self.propose(inbound, ATTEMPT_TIMEOUT);
         let Some(outcome::Outcome::Inbound(response)) = proposal.await?.outcome else {
@@ -265,7 +272,7 @@ impl<'a> OutboxRelay<'a> {
     }
 
     /// For [`Failpoint::OutboxTrimmed`]: treats rows as delivered as soon as they are sent.
-    async fn forward_unconfirmed(&mut self, inbound: Inbound) -> Result<bool, Error> {
+    async fn forward_without_confirmation(&mut self, inbound: Inbound) -> Result<bool, Error> {
         self.committed = inbound
             .items
             .last()

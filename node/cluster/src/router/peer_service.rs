@@ -53,9 +53,9 @@ impl Service for PeerService {
                 respond(async move { relay(&*peers, &replicas, shard).await }).boxed()
             }
             Some(PeerRequest::Shard(shard)) => {
-                respond(async move { handle(&replicas, shard).await }).boxed()
+                respond(async move { handle_shard_request(&replicas, shard).await }).boxed()
             }
-            // Reject the transfer: the requesting leader may not know yet that this node is
+            // Reject the transfer. The requesting leader may not know yet that this node is
             // shutting down, and leadership would have to move again immediately.
             Some(PeerRequest::TransferLeader(_)) if context.health.is_stopping() => {
                 respond(async { Err(Error::NoReplica) }).boxed()
@@ -94,7 +94,7 @@ impl Service for PeerService {
             }
             Some(PeerRequest::Media(media)) => {
                 let context = Arc::clone(&router.context);
-                respond(async move { handle_file(&context, media).await }).boxed()
+                respond(async move { handle_media_request(&context, media).await }).boxed()
             }
             Some(PeerRequest::Recover(request)) => {
                 let router = Arc::clone(&self.0);
@@ -147,32 +147,38 @@ impl Service for PeerService {
     }
 }
 
-async fn handle(replicas: &Replicas, shard: ShardRequest) -> Result<PeerResponse, Error> {
+async fn handle_shard_request(
+    replicas: &Replicas,
+    shard: ShardRequest,
+) -> Result<PeerResponse, Error> {
     let request = shard.request.ok_or_else(unknown_request)?;
     let response = replicas.handle(ShardId(shard.shard), request).await?;
     Ok(PeerResponse::Shard(response))
 }
 
-async fn handle_file(context: &NodeContext, request: MediaRequest) -> Result<PeerResponse, Error> {
+async fn handle_media_request(
+    context: &NodeContext,
+    request: MediaRequest,
+) -> Result<PeerResponse, Error> {
     if matches!(request.step, Some(Step::Write(_))) && context.health.file_space_low() {
         return Err(Error::DiskLow);
     }
     let result = blobs::handle_request(&context.blobs, request).await;
     result.map(PeerResponse::Media).map_err(|error| {
-        tracing::warn!(%error, "failed to read or write a user's file");
+        tracing::warn!(%error, "failed to read or write a media file");
         Error::Internal(format!("file operation failed: {error}"))
     })
 }
 
-/// Handles the request, or forwards it to the leader if the requesting node cannot reach it but a
-/// majority can.
+/// Handles the request locally, or forwards it to the leader if the requesting node cannot reach
+/// the leader but a majority can.
 async fn relay(
     peers: &dyn Peers,
     replicas: &Replicas,
     mut shard: ShardRequest,
 ) -> Result<PeerResponse, Error> {
     let unreachable = std::mem::take(&mut shard.unreachable);
-    let leader = match handle(replicas, shard.clone()).await {
+    let leader = match handle_shard_request(replicas, shard.clone()).await {
         Err(Error::NotLeader {
             leader: Some(leader),
         }) if unreachable.contains(&leader.to_string()) => leader,
@@ -204,7 +210,7 @@ fn respond(
     })
 }
 
-/// Returns the error for a request from a newer version.
+/// Returns the error for an unknown request type, which a node running a newer version may send.
 fn unknown_request() -> Error {
     Error::Internal("this node does not support this request type".to_owned())
 }

@@ -24,8 +24,8 @@ async fn propose(router: &Router) -> Result<Outcome, Error> {
 
 #[tokio::test(start_paused = true)]
 async fn follows_hint_immediately_and_caches_it() {
-    let peers = Arc::new(MockPeers::new(|at, _| {
-        if at == node(3) {
+    let peers = Arc::new(MockPeers::new(|target, _| {
+        if target == node(3) {
             done()
         } else {
             not_leader(Some(node(3)))
@@ -35,23 +35,23 @@ async fn follows_hint_immediately_and_caches_it() {
     router.leaders.hints.lock().insert(SHARD, node(1));
     let started = Instant::now();
     propose(&router).await.unwrap();
-    assert_eq!(peers.called(), [node(1), node(3)]);
+    assert_eq!(peers.called_nodes(), [node(1), node(3)]);
     assert!(started.elapsed() < BACKOFF_MIN, "{:?}", started.elapsed());
     propose(&router).await.unwrap();
-    assert_eq!(peers.called()[2..], [node(3)]);
+    assert_eq!(peers.called_nodes()[2..], [node(3)]);
 }
 
 /// Two nodes that each report the other as the leader do not cause a busy loop.
 #[tokio::test(start_paused = true)]
 async fn backs_off_on_circular_hints() {
-    let peers = Arc::new(MockPeers::new(|at, _| {
-        not_leader(Some(node(if at == node(1) { 2 } else { 1 })))
+    let peers = Arc::new(MockPeers::new(|target, _| {
+        not_leader(Some(node(if target == node(1) { 2 } else { 1 })))
     }));
     let started = Instant::now();
     let error = propose(&router(&peers)).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(started.elapsed() >= TIMEOUT);
-    let calls = peers.called().len() as u32;
+    let calls = peers.called_nodes().len() as u32;
     assert!(
         calls <= 2 * (TIMEOUT.as_millis() / BACKOFF_MAX.as_millis()) as u32 + 12,
         "{calls}"
@@ -73,35 +73,38 @@ async fn tries_all_replicas_until_deadline() {
         "{elapsed:?}"
     );
     for number in 1..=3 {
-        assert!(peers.called().contains(&node(number)), "node {number}");
+        assert!(
+            peers.called_nodes().contains(&node(number)),
+            "node {number} was never tried"
+        );
     }
 }
 
-/// A replica may still report an old leader, which the router would otherwise retry forever. Here
-/// the placement or the cached leader points to an unresponsive node first.
+/// A replica may still report an old leader, which the router would otherwise retry forever. In
+/// this test, the first choice of the placement or the leader cache is an unresponsive node.
 #[tokio::test(start_paused = true)]
 async fn failed_leader_is_not_retried_immediately() {
     let cluster_router = router(&Arc::new(MockPeers::new(|_, _| None)));
     for attempts in 0..6 {
-        for unresponsive in 1..=3 {
+        for unresponsive_node in 1..=3 {
             cluster_router
                 .leaders
                 .hints
                 .lock()
-                .insert(SHARD, node(unresponsive));
+                .insert(SHARD, node(unresponsive_node));
             let next = cluster_router
                 .leaders
-                .candidate(SHARD, attempts, |next| *next != node(unresponsive))
+                .next_candidate(SHARD, attempts, |next| *next != node(unresponsive_node))
                 .unwrap();
-            assert_ne!(next, node(unresponsive), "attempt {attempts}");
+            assert_ne!(next, node(unresponsive_node), "attempt {attempts}");
             let hinted_node = cluster_router
                 .leaders
-                .candidate(SHARD, attempts, |_| true)
+                .next_candidate(SHARD, attempts, |_| true)
                 .unwrap();
             assert_eq!(
                 hinted_node,
-                node(unresponsive),
-                "a hint is used until it fails"
+                node(unresponsive_node),
+                "a hint should be used until it fails"
             );
         }
     }
@@ -115,12 +118,12 @@ fn requests_relay(request: &Request) -> bool {
     shard.unreachable == [node(1).to_string()]
 }
 
-/// An unreachable leader is contacted through another node, and directly again once it is
-/// reachable.
+/// An unreachable leader is contacted through another node. Once it is reachable again, it is
+/// contacted directly.
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_is_reached_through_relay() {
-    let peers = Arc::new(MockPeers::new(|at, request| {
-        if at == node(1) || requests_relay(request) {
+    let peers = Arc::new(MockPeers::new(|target, request| {
+        if target == node(1) || requests_relay(request) {
             done()
         } else {
             not_leader(Some(node(1)))
@@ -132,19 +135,23 @@ async fn partitioned_leader_is_reached_through_relay() {
     for _ in 0..2 {
         propose(&router).await.unwrap();
     }
-    let called_nodes = peers.called();
-    assert_eq!(called_nodes.len(), 2, "the node that responded is cached");
+    let called_nodes = peers.called_nodes();
+    assert_eq!(
+        called_nodes.len(),
+        2,
+        "the node that responded should be cached"
+    );
     assert!(!called_nodes.contains(&node(1)));
     peers.set_unreachable([]);
     propose(&router).await.unwrap();
-    assert_eq!(peers.called().last(), Some(&node(1)));
+    assert_eq!(peers.called_nodes().last(), Some(&node(1)));
 }
 
-/// The relay is also used before the links have detected that the leader is unreachable. Only one
-/// attempt fails.
+/// A relay is used even before the peer links have detected that the leader is unreachable, so only
+/// one attempt fails.
 #[tokio::test(start_paused = true)]
 async fn newly_unreachable_leader_is_reached_through_relay() {
-    let peers = Arc::new(MockPeers::new(|at, request| match at == node(1) {
+    let peers = Arc::new(MockPeers::new(|target, request| match target == node(1) {
         true => None,
         false if requests_relay(request) => done(),
         false => not_leader(Some(node(1))),
@@ -152,16 +159,16 @@ async fn newly_unreachable_leader_is_reached_through_relay() {
     let router = router(&peers);
     router.leaders.hints.lock().insert(SHARD, node(1));
     propose(&router).await.unwrap();
-    assert_eq!(peers.called().len(), 2);
+    assert_eq!(peers.called_nodes().len(), 2);
 }
 
-/// A leader that was unreachable once is retried soon, even if no other node can forward the
+/// A leader that was briefly unreachable is retried soon, even if no other node can forward the
 /// request.
 #[tokio::test(start_paused = true)]
 async fn recovered_leader_is_retried() {
     let started = Instant::now();
     let recovery_delay = Duration::from_millis(100);
-    let peers = Arc::new(MockPeers::new(move |at, _| match at == node(1) {
+    let peers = Arc::new(MockPeers::new(move |target, _| match target == node(1) {
         true if started.elapsed() < recovery_delay => None,
         true => done(),
         false => not_leader(Some(node(1))),
@@ -194,7 +201,7 @@ async fn temporary_errors_are_retried() {
         }
     }));
     propose(&router(&peers)).await.unwrap();
-    assert_eq!(peers.called().len(), transient_errors().len() + 1);
+    assert_eq!(peers.called_nodes().len(), transient_errors().len() + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,12 +218,12 @@ async fn leader_rejections_are_not_retried() {
         }));
         let error = propose(&router(&peers)).await.unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
-        assert_eq!(peers.called().len(), 1);
+        assert_eq!(peers.called_nodes().len(), 1);
     }
 }
 
-/// An election does not make a shard count as unresponsive. After a longer outage, it counts as
-/// unresponsive for later requests too, until it responds.
+/// An outage as short as an election does not mark a shard as unresponsive. After a longer outage,
+/// the shard stays marked for later requests too, until it responds.
 #[tokio::test(start_paused = true)]
 async fn shard_is_unresponsive_after_one_second_until_next_response() {
     let is_responding = Arc::new(AtomicBool::new(false));
@@ -228,7 +235,7 @@ async fn shard_is_unresponsive_after_one_second_until_next_response() {
     for (timeout_ms, unresponsive) in [(900, false), (900, false), (1_100, true), (10, true)] {
         let timeout = Duration::from_millis(timeout_ms);
         let result = tokio::time::timeout(timeout, propose(&router)).await;
-        assert!(result.is_err(), "no node responds");
+        assert!(result.is_err(), "the request should time out");
         assert_eq!(
             router.is_unresponsive(SHARD),
             unresponsive,
@@ -240,7 +247,7 @@ async fn shard_is_unresponsive_after_one_second_until_next_response() {
     assert!(!router.is_unresponsive(SHARD));
     assert!(
         !router.is_unresponsive(ShardId(1)),
-        "there was no request for this shard"
+        "no request was sent to this shard"
     );
 }
 
@@ -264,5 +271,5 @@ async fn unplaced_shard_is_unavailable_immediately() {
         .propose(ShardId(99), add("bob"), TIMEOUT)
         .await;
     assert!(matches!(result, Err(Error::Unavailable { .. })));
-    assert!(peers.called().is_empty());
+    assert!(peers.called_nodes().is_empty());
 }

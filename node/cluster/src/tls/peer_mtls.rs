@@ -1,4 +1,4 @@
-//! Mutual TLS between nodes. It needs no certificate files, only the cluster token.
+//! Mutual TLS between nodes, based on the cluster token instead of certificate files.
 //!
 //! Every node derives the same certificate authority from the token, and issues itself a
 //! certificate for its node id. Each side verifies that its peer's certificate was issued by an
@@ -6,8 +6,8 @@
 //! node, and the server learns the client's id from the certificate. A process without the token
 //! can therefore neither eavesdrop nor join, and no node can be mistaken for another.
 //!
-//! A token needs 32 random bytes, because any host that can reach the port obtains a certificate
-//! signed with the derived key, and can brute-force the token against it offline.
+//! A token must contain 32 random bytes, because any host that can reach the port can obtain a
+//! certificate signed with the derived key and use it to brute-force the token offline.
 //!
 //! The certificates are valid from 1970 to 4096, because a node's clock may be wrong. To rotate the
 //! token without downtime, do three rolling restarts: append the new token to the list, then move
@@ -34,8 +34,8 @@ use super::self_signed::LOOPBACK;
 
 /// The only protocol used between nodes.
 const HTTP2: &[u8] = b"h2";
-/// Salt and purpose for key derivation (RFC 5869). Nodes with different values do not trust each
-/// other.
+/// Salt and purpose labels for key derivation (RFC 5869). Nodes with different values do not trust
+/// each other.
 const SALT: &[u8] = b"roost cluster token";
 const CA_PURPOSE: &[u8] = b"certificate authority";
 const LOCAL_PURPOSE: &[u8] = b"local clients";
@@ -43,7 +43,7 @@ const LOCAL_PURPOSE: &[u8] = b"local clients";
 const ED25519_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
-/// A name that every node's certificate has in addition to the node id.
+/// A DNS name that every node's certificate contains in addition to the node id.
 const ANY_NODE: &str = "any-node";
 
 /// An error from issuing a node's certificate.
@@ -53,7 +53,7 @@ pub enum Error {
     #[error("failed to issue this node's certificate: {0}")]
     Certificate(#[from] rcgen::Error),
     /// The TLS library rejected a certificate that this node issued. This is a bug.
-    #[error("cannot use this node's certificate: {0}")]
+    #[error("failed to use this node's certificate: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -64,26 +64,26 @@ pub struct ClusterTls {
     pub server: Arc<ServerConfig>,
     /// Configuration for outgoing connections. [`server_name`] returns the name to connect to.
     pub client: Arc<ClientConfig>,
-    /// Configuration for clients on this host that will not send a password without TLS, used when
-    /// no other certificate is configured. Its certificate is self-signed, so users must accept it,
-    /// but only once: it is identical on every node and across restarts.
+    /// Configuration for clients on this host that refuse to send a password without TLS. Used when
+    /// no other certificate is configured. The certificate is self-signed, so users must accept it
+    /// manually, but only once, because it is identical on every node and across restarts.
     pub local: Arc<ServerConfig>,
 }
 
 impl ClusterTls {
-    /// Issues a certificate for node `me` using the first token. Certificates from any of `tokens`
-    /// are accepted. If there are no tokens, a random one is generated, so that no other node can
-    /// connect.
+    /// Issues a certificate for `node_id` using the first token. Certificates derived from any of
+    /// `tokens` are accepted. If `tokens` is empty, a random token is generated, so that no other
+    /// node can connect.
     ///
     /// # Errors
     /// See [`Error`].
-    pub fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
+    pub fn issue(tokens: &[Token], node_id: NodeId) -> Result<Self, Error> {
         let generated = [Token::generate()];
         let tokens = match tokens {
             [] => &generated[..],
             tokens => tokens,
         };
-        let identity = Identity::issue(tokens, me)?;
+        let identity = Identity::issue(tokens, node_id)?;
         Ok(Self {
             server: Arc::new(identity.server_config()?),
             client: Arc::new(identity.client_config()?),
@@ -92,8 +92,8 @@ impl ClusterTls {
     }
 }
 
-/// Returns the name that the server's certificate must have. `None` accepts any node of the
-/// cluster, for a caller that does not know yet which node listens at an address.
+/// Returns the name that the server's certificate must contain. `None` accepts any node of the
+/// cluster, for callers that do not know yet which node is listening at an address.
 #[must_use]
 pub fn server_name(expected: Option<NodeId>) -> ServerName<'static> {
     let name = expected.map_or_else(|| ANY_NODE.to_owned(), |node| node.to_string());
@@ -118,16 +118,16 @@ struct Identity {
 }
 
 impl Identity {
-    /// Issues a certificate for node `me` with a new random key. `tokens` must not be empty.
-    fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
-        let issuer = authority(&tokens[0])?;
+    /// Issues a certificate for `node_id` with a new random key. `tokens` must not be empty.
+    fn issue(tokens: &[Token], node_id: NodeId) -> Result<Self, Error> {
+        let issuer = derive_authority(&tokens[0])?;
         let mut authorities = RootCertStore::empty();
         for token in tokens {
-            authorities.add(authority(token)?.der().clone())?;
+            authorities.add(derive_authority(token)?.der().clone())?;
         }
-        let names = [me.to_string(), ANY_NODE.to_owned()];
+        let names = [node_id.to_string(), ANY_NODE.to_owned()];
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
-        let certificate = parameters("Roost node", names)?.signed_by(&key, &issuer)?;
+        let certificate = certificate_params("Roost node", names)?.signed_by(&key, &issuer)?;
         Ok(Self {
             authorities,
             cert_chain: vec![certificate.der().clone()],
@@ -163,7 +163,8 @@ impl Identity {
 /// Builds the configuration for [`ClusterTls::local`].
 fn local_config(token: &Token) -> Result<ServerConfig, Error> {
     let key = derive_key_pair(token, LOCAL_PURPOSE)?;
-    let certificate = parameters("Roost", LOOPBACK.map(str::to_owned))?.self_signed(&key)?;
+    let certificate =
+        certificate_params("Roost", LOOPBACK.map(str::to_owned))?.self_signed(&key)?;
     let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS12, &TLS13])?
         .with_no_client_auth()
@@ -172,9 +173,9 @@ fn local_config(token: &Token) -> Result<ServerConfig, Error> {
 }
 
 /// Derives a token's certificate authority.
-fn authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> {
+fn derive_authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> {
     let key = derive_key_pair(token, CA_PURPOSE)?;
-    let mut parameters = parameters("Roost cluster", [])?;
+    let mut parameters = certificate_params("Roost cluster", [])?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     Ok(CertifiedIssuer::self_signed(parameters, key)?)
 }
@@ -192,12 +193,12 @@ fn derive_key_pair(token: &Token, purpose: &[u8]) -> Result<KeyPair, Error> {
     self::root_secret(token)
         .expand(&[purpose], HKDF_SHA256)
         .and_then(|derived| derived.fill(secret))
-        .expect("SHA-256 gives 32 bytes");
+        .expect("HKDF-SHA256 can produce 32 bytes");
     let key = PrivatePkcs8KeyDer::from(key.as_slice());
     Ok(KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?)
 }
 
-fn parameters<const N: usize>(
+fn certificate_params<const N: usize>(
     subject: &str,
     names: [String; N],
 ) -> Result<CertificateParams, rcgen::Error> {
@@ -215,7 +216,7 @@ mod tests {
     use rustls::Error as TlsError;
     use rustls::version::TLS12;
 
-    use super::super::testing::{client, handshake, self_signed};
+    use super::super::testing::{client_builder, handshake, self_signed};
     use super::*;
 
     fn alice() -> NodeId {
@@ -230,15 +231,17 @@ mod tests {
         tokens.map(Token::from).to_vec()
     }
 
-    /// Alice connects, expecting the node `expected`, and reaches Bob.
+    /// Connects Alice to Bob. Alice expects to reach the node `expected`.
     async fn connect(
         alice_tokens: &[Token],
         bob_tokens: &[Token],
         expected: Option<NodeId>,
     ) -> Result<(), TlsError> {
-        let server = ClusterTls::issue(bob_tokens, bob()).expect("issued").server;
+        let server = ClusterTls::issue(bob_tokens, bob())
+            .expect("failed to issue a certificate")
+            .server;
         let client = ClusterTls::issue(alice_tokens, alice())
-            .expect("issued")
+            .expect("failed to issue a certificate")
             .client;
         let (client, server) = handshake(client, server, server_name(expected)).await?;
         assert_eq!(peer_id(&client), Some(bob()));
@@ -262,25 +265,32 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_different_token() {
-        let (ours, other) = (tokens(["secret"]), tokens(["guess"]));
-        let result = connect(&other, &ours, Some(bob())).await;
+        let (cluster_tokens, other) = (tokens(["secret"]), tokens(["guess"]));
+        let result = connect(&other, &cluster_tokens, Some(bob())).await;
         assert!(
             matches!(result, Err(TlsError::InvalidCertificate(_))),
             "{result:?}"
         );
-        assert!(connect(&[], &[], Some(bob())).await.is_err(), "no token");
+        assert!(
+            connect(&[], &[], Some(bob())).await.is_err(),
+            "the handshake should fail without a token"
+        );
     }
 
     /// The client trusts the server, so only the server can reject the handshake.
     #[tokio::test]
     async fn server_rejects_untrusted_client() {
-        let ours = tokens(["secret"]);
-        let server = ClusterTls::issue(&ours, bob()).expect("issued").server;
+        let cluster_tokens = tokens(["secret"]);
+        let server = ClusterTls::issue(&cluster_tokens, bob())
+            .expect("failed to issue a certificate")
+            .server;
         let trusting_client = || {
-            let ours = Identity::issue(&ours, alice()).expect("tokens");
-            client(&TLS13).with_root_certificates(ours.authorities)
+            let cluster_tokens =
+                Identity::issue(&cluster_tokens, alice()).expect("failed to issue an identity");
+            client_builder(&TLS13).with_root_certificates(cluster_tokens.authorities)
         };
-        let untrusted_identity = Identity::issue(&tokens(["guess"]), alice()).expect("tokens");
+        let untrusted_identity =
+            Identity::issue(&tokens(["guess"]), alice()).expect("failed to issue an identity");
         let (own_cert, own_key) = self_signed(alice().to_string());
         for client in [
             trusting_client()
@@ -288,7 +298,7 @@ mod tests {
             trusting_client().with_client_auth_cert(vec![own_cert], own_key),
             Ok(trusting_client().with_no_client_auth()),
         ] {
-            let client = Arc::new(client.expect("a valid certificate"));
+            let client = Arc::new(client.expect("the certificate should be valid"));
             let result = handshake(client, Arc::clone(&server), server_name(Some(bob()))).await;
             assert!(
                 matches!(
@@ -300,8 +310,8 @@ mod tests {
         }
     }
 
-    /// Checks each of the three rotation steps between an updated node and one that is not updated
-    /// yet.
+    /// At each of the three rotation steps, an updated node and a node that has not been updated
+    /// yet can connect to each other.
     #[tokio::test]
     async fn token_can_be_rotated_by_rolling_restarts() {
         let steps = [
@@ -320,13 +330,16 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_older_tls_versions() {
-        let ours = tokens(["secret"]);
-        let identity = Identity::issue(&ours, alice()).expect("tokens");
-        let client = client(&TLS12)
+        let cluster_tokens = tokens(["secret"]);
+        let identity =
+            Identity::issue(&cluster_tokens, alice()).expect("failed to issue an identity");
+        let client = client_builder(&TLS12)
             .with_root_certificates(identity.authorities)
             .with_client_auth_cert(identity.cert_chain, identity.key)
-            .expect("a valid certificate");
-        let server = ClusterTls::issue(&ours, bob()).expect("issued").server;
+            .expect("the certificate should be valid");
+        let server = ClusterTls::issue(&cluster_tokens, bob())
+            .expect("failed to issue a certificate")
+            .server;
         let result = handshake(Arc::new(client), server, server_name(Some(bob()))).await;
         assert!(
             matches!(result, Err(TlsError::PeerIncompatible(_))),
@@ -338,7 +351,8 @@ mod tests {
     /// split the cluster.
     #[test]
     fn derived_authority_matches_golden_value() {
-        let identity = Identity::issue(&tokens(["secret"]), alice()).expect("tokens");
+        let identity =
+            Identity::issue(&tokens(["secret"]), alice()).expect("failed to issue an identity");
         let authority = &identity.authorities.roots[0];
         let identity = [&*authority.subject, &*authority.subject_public_key_info].concat();
         assert_eq!(

@@ -2,8 +2,8 @@
 //! renewed certificate from the same files.
 //!
 //! The files are reread every minute, so it does not matter how they are replaced. (In a Kubernetes
-//! secret they are symlinks, and only the directory that they point to changes.) As long as the
-//! files contain no usable certificate, the old one stays in use.
+//! secret they are symlinks, and only the directory that they point to changes.) If the files do
+//! not contain a usable certificate, the old one stays in use.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,12 +30,13 @@ use super::tickets::Ticketer;
 
 /// Interval between reloads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// Remaining validity below which a certificate triggers a warning. The alert uses the same value.
+/// A warning is raised when the certificate expires in less than this time. The alert uses the same
+/// threshold.
 const EXPIRY_WARNING_THRESHOLD: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Interval at which an unchanged expiry warning is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The reason that a usable certificate needs renewal.
+/// The reason why a loaded certificate needs to be renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpiryWarning {
     /// The certificate expires at the given time, within 14 days.
@@ -53,11 +54,11 @@ pub enum ExpiryWarning {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be read or is not valid PEM.
-    #[error("cannot read a {content} from {}: {source}", path.display())]
+    #[error("failed to read a {content} from {}: {source}", path.display())]
     File {
-        /// The expected content of the file.
+        /// The kind of PEM item that the file should contain.
         content: &'static str,
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,
@@ -65,7 +66,7 @@ pub enum Error {
     /// The certificate is corrupt, does not match the key, or is of an unknown type.
     #[error("cannot use the certificate in {}: {source}", path.display())]
     Certificate {
-        /// The certificate file.
+        /// Path of the certificate file.
         path: PathBuf,
         /// The underlying error.
         source: rustls::Error,
@@ -82,11 +83,11 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Loads a certificate, followed by the intermediate certificates that clients need, and its
-    /// key. Clients can resume their sessions on any node that has these tokens.
+    /// Loads a certificate chain (the leaf, followed by the intermediates that clients need) and
+    /// its private key. Clients can resume their sessions on any node that has the same `tokens`.
     ///
     /// # Errors
-    /// Fails if the files contain no usable certificate.
+    /// Fails if the files do not contain a usable certificate.
     pub async fn load(
         chain_path: PathBuf,
         key_path: PathBuf,
@@ -135,11 +136,14 @@ impl Certificate {
         match read_certified_key(&self.chain_path, &self.key_path).await {
             Ok(new) if new.cert != self.current.read().cert => {
                 *self.current.write() = Arc::new(new);
-                tracing::info!(%path, "reloaded the certificate of the public listeners");
+                tracing::info!(%path, "reloaded the public TLS certificate");
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "failed to reload the certificate of the public listeners; keeping the old one");
+                tracing::warn!(
+                    %error,
+                    "failed to reload the public TLS certificate; keeping the old one"
+                );
             }
         }
     }
@@ -163,9 +167,9 @@ impl Certificate {
         }
     }
 
-    /// Returns a listener configuration for this certificate, which remains valid when the
-    /// certificate changes. `protocols` are the ALPN protocols (RFC 7301), in order of preference.
-    /// TLS 1.2 and 1.3 are accepted.
+    /// Returns a listener configuration that always serves the current certificate, even after a
+    /// reload. `protocols` are the ALPN protocols (RFC 7301), in order of preference. TLS 1.2 and
+    /// 1.3 are accepted.
     #[must_use]
     pub fn server_config(self: &Arc<Self>, protocols: &[&str]) -> Arc<ServerConfig> {
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(self) as _;
@@ -190,8 +194,8 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-/// Pins exactly this certificate, regardless of its names, dates and issuer, for a node that
-/// connects to itself.
+/// Certificate pinning for a node that connects to itself: accepts exactly this certificate,
+/// regardless of its names, dates and issuer.
 impl ServerCertVerifier for Certificate {
     fn verify_server_cert(
         &self,
@@ -238,9 +242,9 @@ async fn read_certified_key(chain_path: &Path, key_path: &Path) -> Result<Certif
     let certificates = read_pem("certificate", chain_path, |text| {
         CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
     });
-    let secret = read_pem("private key", key_path, PrivateKeyDer::from_pem_slice);
-    let (certificates, secret) = (certificates.await?, secret.await?);
-    let certified_key = CertifiedKey::from_der(certificates, secret, &crypto_provider());
+    let private_key = read_pem("private key", key_path, PrivateKeyDer::from_pem_slice);
+    let (certificates, private_key) = (certificates.await?, private_key.await?);
+    let certified_key = CertifiedKey::from_der(certificates, private_key, &crypto_provider());
     certified_key.map_err(|source| Error::Certificate {
         path: chain_path.to_owned(),
         source,
@@ -289,13 +293,13 @@ mod tests {
     use rustls::{ProtocolVersion, RootCertStore, SupportedProtocolVersion};
 
     use super::super::self_signed::SelfSigned;
-    use super::super::testing::{client, handshake};
+    use super::super::testing::{client_builder, handshake};
     use super::*;
 
     fn write(directory: &Path, files: &SelfSigned) {
-        fs::create_dir_all(directory).expect("a directory");
-        fs::write(directory.join("tls.crt"), &files.certificate).expect("written");
-        fs::write(directory.join("tls.key"), &files.key).expect("written");
+        fs::create_dir_all(directory).expect("failed to create the directory");
+        fs::write(directory.join("tls.crt"), &files.certificate).expect("failed to write the file");
+        fs::write(directory.join("tls.key"), &files.key).expect("failed to write the file");
     }
 
     async fn load(directory: &Path) -> Result<Arc<Certificate>, Error> {
@@ -310,30 +314,33 @@ mod tests {
         version: &'static SupportedProtocolVersion,
     ) -> Result<Option<ProtocolVersion>, rustls::Error> {
         let mut roots = RootCertStore::empty();
-        let root = CertificateDer::from_pem_slice(trusted.certificate.as_bytes()).expect("PEM");
-        roots.add(root).expect("a certificate");
-        let client = client(version)
+        let root = CertificateDer::from_pem_slice(trusted.certificate.as_bytes())
+            .expect("the certificate should be valid PEM");
+        roots
+            .add(root)
+            .expect("the root certificate should be valid");
+        let client = client_builder(version)
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let name = ServerName::try_from("127.0.0.1").expect("an address");
+        let name = ServerName::try_from("127.0.0.1").expect("the name should be valid");
         let (client, _) = handshake(Arc::new(client), Arc::clone(server), name).await?;
         Ok(client.protocol_version())
     }
 
     #[tokio::test]
     async fn accepts_tls12_and_tls13() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let files = SelfSigned::generate().expect("made");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let files = SelfSigned::generate().expect("failed to generate a certificate");
         write(dir.path(), &files);
         let server = load(dir.path())
             .await
-            .expect("loaded")
+            .expect("failed to load the certificate")
             .server_config(&["h2"]);
         for version in [&TLS12, &TLS13] {
             let result = connect(&server, &files, version).await;
             assert_eq!(result, Ok(Some(version.version)));
         }
-        let other = SelfSigned::generate().expect("made");
+        let other = SelfSigned::generate().expect("failed to generate a certificate");
         assert!(connect(&server, &other, &TLS13).await.is_err());
     }
 
@@ -341,20 +348,24 @@ mod tests {
     /// directory that they point to.
     #[tokio::test]
     async fn reloads_certificate_when_files_change() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = |name: &str| dir.path().join(name);
-        let [old, new] = [(); 2].map(|()| SelfSigned::generate().expect("made"));
+        let [old, new] =
+            [(); 2].map(|()| SelfSigned::generate().expect("failed to generate a certificate"));
         write(&path("old"), &old);
         write(&path("new"), &new);
         let switch_to = |name: &str| {
-            symlink(name, path("..next")).expect("a link");
-            fs::rename(path("..next"), path("..data")).expect("renamed");
+            symlink(name, path("..next")).expect("failed to create the symlink");
+            fs::rename(path("..next"), path("..data")).expect("failed to rename the symlink");
         };
         switch_to("old");
         for file in ["tls.crt", "tls.key"] {
-            symlink(Path::new("..data").join(file), path(file)).expect("a link");
+            symlink(Path::new("..data").join(file), path(file))
+                .expect("failed to create the symlink");
         }
-        let certificate = load(dir.path()).await.expect("loaded");
+        let certificate = load(dir.path())
+            .await
+            .expect("failed to load the certificate");
         let server = certificate.server_config(&["h2"]);
         assert!(connect(&server, &old, &TLS13).await.is_ok());
 
@@ -370,7 +381,7 @@ mod tests {
             &|| fs::remove_file(path("new/tls.crt")),
         ];
         for corrupt in corruptions {
-            corrupt().expect("corrupt");
+            corrupt().expect("failed to corrupt the files");
             certificate.reload().await;
             assert!(connect(&server, &new, &TLS13).await.is_ok());
             assert!(
@@ -382,29 +393,38 @@ mod tests {
 
     #[tokio::test]
     async fn reports_expiring_certificate() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let mut parameters = CertificateParams::default();
         parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
-        write(dir.path(), &SelfSigned::sign(&parameters).expect("signed"));
-        let certificate = load(dir.path()).await.expect("loaded");
-        let end = certificate.expires_at().expect("an expiry");
+        write(
+            dir.path(),
+            &SelfSigned::sign(&parameters).expect("failed to sign the certificate"),
+        );
+        let certificate = load(dir.path())
+            .await
+            .expect("failed to load the certificate");
+        let expires_at = certificate
+            .expires_at()
+            .expect("the certificate should have an expiry time");
         assert_eq!(
-            certificate.check_expiry(end - EXPIRY_WARNING_THRESHOLD),
+            certificate.check_expiry(expires_at - EXPIRY_WARNING_THRESHOLD),
             Ok(())
         );
         assert_eq!(
-            certificate.check_expiry(end - RELOAD_INTERVAL),
-            Err(ExpiryWarning::Soon(end))
+            certificate.check_expiry(expires_at - RELOAD_INTERVAL),
+            Err(ExpiryWarning::Soon(expires_at))
         );
         assert_eq!(
-            certificate.check_expiry(end + RELOAD_INTERVAL),
-            Err(ExpiryWarning::Expired(end))
+            certificate.check_expiry(expires_at + RELOAD_INTERVAL),
+            Err(ExpiryWarning::Expired(expires_at))
         );
 
         let last_warning = RwLock::new(None);
         let watcher = certificate.watch_files(|warning| *last_warning.write() = warning);
         assert!(futures::FutureExt::now_or_never(watcher).is_none());
-        let warning = last_warning.into_inner().expect("a warning");
+        let warning = last_warning
+            .into_inner()
+            .expect("a warning should have been reported");
         assert!(
             warning.contains("expired at 2020-01-01T00:00:00Z"),
             "{warning}"
@@ -414,13 +434,15 @@ mod tests {
     /// Times from the year 2050 onward use a different encoding.
     #[tokio::test]
     async fn parses_expiry_in_both_time_formats() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         for (year, seconds) in [(2030, 1_893_456_000), (2060, 2_840_140_800)] {
             let mut parameters = CertificateParams::default();
             parameters.not_after = rcgen::date_time_ymd(year, 1, 1);
-            let files = SelfSigned::sign(&parameters).expect("signed");
+            let files = SelfSigned::sign(&parameters).expect("failed to sign the certificate");
             write(dir.path(), &files);
-            let certificate = load(dir.path()).await.expect("loaded");
+            let certificate = load(dir.path())
+                .await
+                .expect("failed to load the certificate");
             let expected = UNIX_EPOCH + Duration::from_secs(seconds);
             assert_eq!(certificate.expires_at(), Some(expected));
         }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 
-/// The names and addresses of a cluster on this host.
+/// The loopback host name and addresses of a local cluster.
 pub(super) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Line length in a PEM file (RFC 7468).
 const LINE_BYTES: usize = 64;
@@ -36,14 +36,14 @@ impl SelfSigned {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = parameters.self_signed(&key)?;
         Ok(Self {
-            certificate: pem("CERTIFICATE", certificate.der()),
-            key: pem("PRIVATE KEY", key.serialized_der()),
+            certificate: encode_pem("CERTIFICATE", certificate.der()),
+            key: encode_pem("PRIVATE KEY", key.serialized_der()),
         })
     }
 }
 
 /// Encodes a certificate or key as PEM.
-pub(super) fn pem(label: &str, der: &[u8]) -> String {
+pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let mut pem = format!("-----BEGIN {label}-----\n");
     let mut rest = text.as_str();

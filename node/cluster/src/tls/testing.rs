@@ -12,12 +12,12 @@ use rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Returns a builder for a client that supports a single TLS version.
-pub(super) fn client(
+pub(super) fn client_builder(
     version: &'static SupportedProtocolVersion,
 ) -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_provider(super::crypto_provider())
         .with_protocol_versions(&[version])
-        .expect("a supported version")
+        .expect("the TLS version should be supported")
 }
 
 /// Performs a handshake. Returns the state of both ends, or the error of the end that rejected it.
@@ -44,12 +44,12 @@ fn root_cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
     let mut errors = errors.filter_map(|error| error.downcast::<Error>().ok());
     errors
         .find(|error| !matches!(error, Error::AlertReceived(_)))
-        .expect("one end rejected the handshake")
+        .expect("one side should have rejected the handshake")
 }
 
 /// Generates a self-signed certificate and its key.
 pub(super) fn self_signed(name: String) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
     let CertifiedKey { cert, signing_key } =
-        rcgen::generate_simple_self_signed([name]).expect("a valid name");
+        rcgen::generate_simple_self_signed([name]).expect("the name should be valid");
     (cert.der().clone(), signing_key.into())
 }

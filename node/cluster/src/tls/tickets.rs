@@ -1,12 +1,14 @@
 //! TLS session resumption tickets (RFC 8446, section 2.2). A reconnecting client presents its last
 //! ticket, and neither side needs the certificate. Any node in the cluster can decrypt the ticket,
-//! because the keys are derived from the token.
+//! because the keys are derived from the cluster token.
 //!
-//! A ticket is valid on the day of issue and the following day (UTC). A node whose clock is behind
-//! also accepts tomorrow's tickets. Each ticket has its own key, so no key is used twice.
+//! A ticket is valid on the day of issue and the following day (UTC). Tickets dated tomorrow are
+//! also accepted, in case this node's clock is behind. Each ticket has its own key, so no key is
+//! used twice.
 //!
-//! Tickets are issued only for TLS 1.3, where a resumed connection still exchanges fresh keys, so a
-//! token that leaks later cannot decrypt recorded connections. With TLS 1.2, it could.
+//! Tickets are issued only for TLS 1.3, where a resumed connection still performs a fresh key
+//! exchange, so a token that leaks later cannot be used to decrypt recorded traffic. TLS 1.2 does
+//! not offer this protection.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -19,7 +21,7 @@ use rustls::server::ProducesTickets;
 use super::peer_mtls::root_secret;
 
 const DAY_SECONDS: u32 = 86_400;
-/// Purpose for key derivation (RFC 5869).
+/// Purpose label for key derivation (RFC 5869).
 const PURPOSE: &[u8] = b"session ticket";
 /// Size of the ticket header, which holds the day of issue (days since 1970) and random bytes. The
 /// ticket's key is derived from the header.
@@ -31,7 +33,7 @@ pub(super) struct Ticketer(Vec<Prk>);
 
 impl Ticketer {
     /// Creates a ticketer that issues tickets with the first token and accepts tickets issued with
-    /// any of the tokens. If there are no tokens, no other node accepts its tickets.
+    /// any of the tokens. If `tokens` is empty, no other node accepts its tickets.
     pub(super) fn new(tokens: &[Token]) -> Self {
         let secrets = tokens.iter().map(root_secret);
         Self(match tokens {
@@ -98,13 +100,13 @@ fn ticket_key(secret: &Prk, header: &[u8]) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::from(key)))
 }
 
-/// The nonce is the same for all tickets, because no two share a key.
+/// Returns the nonce. A constant nonce is safe because no two tickets share a key.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// Extracts the TLS version from a session as encoded by rustls, where it follows the server name
-/// if the client sent one.
+/// Extracts the TLS version from a session encoded by rustls. The version follows the optional
+/// server name.
 fn session_version(session: &[u8]) -> Option<ProtocolVersion> {
     let rest = match session {
         [0, rest @ ..] => rest,
@@ -127,20 +129,22 @@ mod tests {
 
     use super::super::public_certificate::Certificate;
     use super::super::self_signed::SelfSigned;
-    use super::super::testing::client;
+    use super::super::testing::client_builder;
     use super::*;
 
-    /// A TLS 1.3 session without a server name, truncated to the part that tickets inspect.
+    /// A TLS 1.3 session without a server name, truncated to the part that the ticketer inspects.
     const SESSION: [u8; 4] = [0, 3, 4, 7];
 
-    fn tickets<const N: usize>(tokens: [&str; N]) -> Ticketer {
+    fn ticketer<const N: usize>(tokens: [&str; N]) -> Ticketer {
         Ticketer::new(&tokens.map(Token::from))
     }
 
     #[test]
     fn ticket_is_valid_on_any_node_today_and_tomorrow() {
-        let (one, other) = (tickets(["a"]), tickets(["a"]));
-        let ticket = one.seal(100, &SESSION).expect("sealed");
+        let (issuer, other) = (ticketer(["a"]), ticketer(["a"]));
+        let ticket = issuer
+            .seal(100, &SESSION)
+            .expect("failed to seal the ticket");
         for (today, is_valid) in [
             (98, false),
             (99, true),
@@ -152,35 +156,46 @@ mod tests {
             assert_eq!(plaintext.is_some(), is_valid, "{today}");
         }
         assert_eq!(other.open(100, &ticket).as_deref(), Some(&SESSION[..]));
-        assert_ne!(one.seal(100, &SESSION), one.seal(100, &SESSION));
+        assert_ne!(issuer.seal(100, &SESSION), issuer.seal(100, &SESSION));
     }
 
     #[test]
     fn rejects_foreign_truncated_or_tampered_tickets() {
-        let ticket = tickets(["a"]).seal(100, &SESSION).expect("sealed");
-        assert_eq!(tickets(["b"]).open(100, &ticket), None);
-        assert_eq!(tickets([]).open(100, &ticket), None);
+        let ticket = ticketer(["a"])
+            .seal(100, &SESSION)
+            .expect("failed to seal the ticket");
+        assert_eq!(ticketer(["b"]).open(100, &ticket), None);
+        assert_eq!(ticketer([]).open(100, &ticket), None);
         assert!(
-            tickets(["b", "a"]).open(100, &ticket).is_some(),
-            "the token is being rotated"
+            ticketer(["b", "a"]).open(100, &ticket).is_some(),
+            "the ticket should stay valid during token rotation"
         );
         for length in 0..ticket.len() {
-            assert_eq!(tickets(["a"]).open(100, &ticket[..length]), None);
+            assert_eq!(ticketer(["a"]).open(100, &ticket[..length]), None);
         }
         for index in 0..ticket.len() {
             let mut tampered = ticket.clone();
             tampered[index] ^= 1;
-            assert_eq!(tickets(["a"]).open(100, &tampered), None, "byte {index}");
+            assert_eq!(
+                ticketer(["a"]).open(100, &tampered),
+                None,
+                "tampering with byte {index} was not detected"
+            );
         }
     }
 
     /// Creates a node's listener configuration with the given certificate.
-    async fn node(files: &SelfSigned, tokens: &[Token]) -> (Arc<Certificate>, Arc<ServerConfig>) {
-        let dir = tempfile::tempdir().expect("a directory");
+    async fn listener_config(
+        files: &SelfSigned,
+        tokens: &[Token],
+    ) -> (Arc<Certificate>, Arc<ServerConfig>) {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
-        std::fs::write(&chain, &files.certificate).expect("written");
-        std::fs::write(&key, &files.key).expect("written");
-        let certificate = Certificate::load(chain, key, tokens).await.expect("loaded");
+        std::fs::write(&chain, &files.certificate).expect("failed to write the file");
+        std::fs::write(&key, &files.key).expect("failed to write the file");
+        let certificate = Certificate::load(chain, key, tokens)
+            .await
+            .expect("failed to load the certificate");
         let config = certificate.server_config(&["h2"]);
         (certificate, config)
     }
@@ -188,47 +203,59 @@ mod tests {
     /// Connects and reads one byte, which ensures that the session ticket has arrived.
     async fn connect(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
-        let name = ServerName::try_from("roost.example").expect("a name");
+        let name = ServerName::try_from("roost.example").expect("the name should be valid");
         let server_side = async {
             let accepted = TlsAcceptor::from(Arc::clone(server))
                 .accept(server_io)
                 .await;
-            accepted.expect("accepted").write_all(b"!").await
+            accepted
+                .expect("the server handshake failed")
+                .write_all(b"!")
+                .await
         };
         let client_side = async {
             let connecting = TlsConnector::from(Arc::clone(client)).connect(name, client_io);
-            let mut stream = connecting.await.expect("connected");
-            stream.read_u8().await.expect("a byte");
+            let mut stream = connecting.await.expect("the client handshake failed");
+            stream
+                .read_u8()
+                .await
+                .expect("failed to read from the server");
             stream
                 .get_ref()
                 .1
                 .handshake_kind()
-                .expect("after the handshake")
+                .expect("the handshake is complete")
         };
         let (server_side, kind) = tokio::join!(server_side, client_side);
-        server_side.expect("written");
+        server_side.expect("the server failed to write");
         kind
     }
 
     /// After a rolling update, all clients reconnect, most of them to a different node.
     #[tokio::test]
     async fn client_resumes_session_on_another_node() {
-        let files = SelfSigned::generate().expect("made");
-        let (ours, theirs) = ([Token::from("a")], [Token::from("b")]);
-        let (certificate, first) = node(&files, &ours).await;
-        let (_, second) = node(&files, &ours).await;
-        let (_, other_cluster) = node(&files, &theirs).await;
+        let files = SelfSigned::generate().expect("failed to generate a certificate");
+        let (cluster_tokens, other_tokens) = ([Token::from("a")], [Token::from("b")]);
+        let (certificate, first) = listener_config(&files, &cluster_tokens).await;
+        let (_, second) = listener_config(&files, &cluster_tokens).await;
+        let (_, other_cluster) = listener_config(&files, &other_tokens).await;
         let client = |version: &'static SupportedProtocolVersion| {
-            let client = client(version).dangerous();
+            let client = client_builder(version).dangerous();
             let builder = client.with_custom_certificate_verifier(Arc::clone(&certificate) as _);
             Arc::new(builder.with_no_client_auth())
         };
-        let new = client(&TLS13);
-        assert_eq!(connect(&new, &first).await, HandshakeKind::Full);
-        assert_eq!(connect(&new, &second).await, HandshakeKind::Resumed);
-        assert_eq!(connect(&new, &other_cluster).await, HandshakeKind::Full);
-        let old = client(&TLS12);
-        assert_eq!(connect(&old, &first).await, HandshakeKind::Full);
-        assert_eq!(connect(&old, &second).await, HandshakeKind::Full);
+        let tls13_client = client(&TLS13);
+        assert_eq!(connect(&tls13_client, &first).await, HandshakeKind::Full);
+        assert_eq!(
+            connect(&tls13_client, &second).await,
+            HandshakeKind::Resumed
+        );
+        assert_eq!(
+            connect(&tls13_client, &other_cluster).await,
+            HandshakeKind::Full
+        );
+        let tls12_client = client(&TLS12);
+        assert_eq!(connect(&tls12_client, &first).await, HandshakeKind::Full);
+        assert_eq!(connect(&tls12_client, &second).await, HandshakeKind::Full);
     }
 }

@@ -18,7 +18,8 @@ use super::contacts::NAME_BYTES_MAX;
 use super::{Accounts, Identity, invalid};
 use crate::limiter::Caller;
 
-/// Maximum time for which a key that the app has revoked is still accepted.
+/// Maximum age of the cached JWKS. A key that the app has revoked is still accepted for up to this
+/// long.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Clock skew tolerance. A token is accepted this long before it becomes valid, because the
@@ -62,8 +63,8 @@ impl Accounts {
         })
     }
 
-    /// Creates an app user's account, so that messages can queue before the first login. An empty
-    /// `name`, or `None` for `suspended`, leaves that value unchanged.
+    /// Creates an app user's account, so that messages can be queued for them before their first
+    /// login. An empty `name`, or `None` for `suspended`, leaves that value unchanged.
     ///
     /// # Errors
     /// Fails if the shard rejects the command.
@@ -89,7 +90,7 @@ impl Accounts {
         self.propose(Caller::Trusted, user, suspend).await
     }
 
-    /// Returns the identity of a user on whose behalf the cluster itself acts.
+    /// Returns an identity without a device, for when the cluster itself acts on behalf of a user.
     pub(super) fn deviceless_identity(&self, user: UserId) -> Identity {
         Identity {
             shard: self.router.shard_of(&user),
@@ -106,19 +107,19 @@ impl Accounts {
                 "token login is disabled on this server; an administrator must set app.jwks";
             return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
-        let check = async |age_max| {
+        let validate = async |age_max| {
             let key_set = self.app_keys.get(age_max).await;
             let claims = key_set.keys.validate(token, &app.audience, &app.issuer);
             (claims, key_set.has_failed)
         };
-        let result = match check(KEYS_AGE_MAX).await {
+        let result = match validate(KEYS_AGE_MAX).await {
             // The app may have rotated its keys.
-            (Err(jwt::Error::Signature), _) => check(Duration::ZERO).await,
+            (Err(jwt::Error::Signature), _) => validate(Duration::ZERO).await,
             result => result,
         };
         match result {
             (Err(jwt::Error::Signature), true) => {
-                let reason = "this node failed to load the app's keys; see its log";
+                let reason = "this node failed to load the app's signing keys; see the server log";
                 Err(client_errors::retryable(Code::Unavailable, reason, 0))
             }
             (claims, _) => claims.map_err(|error| unauthenticated(&error.to_string())),
@@ -126,8 +127,9 @@ impl Accounts {
     }
 }
 
-/// Returns the deadline by which a token may add a device: at most 10 minutes after it was issued.
-/// The shard checks this again against its own time, and retains the token until then.
+/// Returns the deadline until which a token may be used to add a device: at most 10 minutes after
+/// it was issued. The shard checks the deadline again against its own clock, and keeps a record of
+/// the token until then.
 fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
     let issued_ms = claims.issued_ms;
     if claims.not_before_ms.max(issued_ms.unwrap_or(0)) > now_ms + CLOCK_LEEWAY_MS {
@@ -177,19 +179,25 @@ mod tests {
         assert!(is_valid(Some(9_500), 9_500, 10_100));
         assert!(
             is_valid(Some(10_030), 10_030, 10_630),
-            "the issuer's clock is ahead"
+            "a token should be accepted if the issuer's clock is slightly ahead"
         );
-        assert!(!is_valid(Some(9_400), 0, 10_000), "the token has expired");
+        assert!(
+            !is_valid(Some(9_400), 0, 10_000),
+            "an expired token should be rejected"
+        );
         assert!(
             !is_valid(Some(7_000), 0, 10_100),
-            "long-lived token issued long ago"
+            "a long-lived token issued long ago should be rejected"
         );
         assert!(
             is_valid(Some(9_401), 0, 99_000),
-            "long-lived token issued recently"
+            "a long-lived token issued recently should be accepted"
         );
         assert!(!is_valid(Some(9_400), 0, 99_000));
-        assert!(!is_valid(Some(10_100), 0, 99_000), "issued in the future");
+        assert!(
+            !is_valid(Some(10_100), 0, 99_000),
+            "a token issued in the future should be rejected"
+        );
         assert!(!is_valid(None, 0, 11_000));
         assert!(!is_valid(None, 10_100, 10_200));
     }

@@ -29,8 +29,8 @@ const PROFILES_MAX: usize = 100;
 const PROFILE_CONCURRENCY: usize = 25;
 /// Timeout for reading each profile in a batch request.
 const PROFILE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Total avatar bytes after which no further profile is added to a response. By default, gRPC
-/// clients reject responses over 4 MiB.
+/// Total size of avatars, in bytes, at which a response stops including more profiles. By default,
+/// gRPC clients reject responses over 4 MiB.
 const RESPONSE_AVATAR_BYTES_MAX: usize = 2 << 20;
 /// Maximum length of a user's name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
@@ -44,8 +44,8 @@ const AVATAR_BYTES_MAX: usize = 64 * 1024;
 const AVATAR_TYPE_BYTES_MAX: usize = 64;
 
 impl Accounts {
-    /// Returns the account's contact list, and pending subscription requests from users who are not
-    /// in it.
+    /// Returns the account's contact list, plus pending subscription requests from users who are
+    /// not on the list.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
@@ -83,12 +83,12 @@ impl Accounts {
             groups: groups.collect(),
             ..request
         };
-        check_length("a contact's name", &request.name, NAME_BYTES_MAX)?;
+        validate_text_field("a contact's name", &request.name, NAME_BYTES_MAX)?;
         if request.groups.len() > GROUPS_MAX {
             return Err(invalid("a contact can be in at most 8 groups"));
         }
         for group in &request.groups {
-            check_length("a group's name", group, GROUP_NAME_BYTES_MAX)?;
+            validate_text_field("a group's name", group, GROUP_NAME_BYTES_MAX)?;
         }
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         let command = command::Command::SetContact(SetContact {
@@ -113,7 +113,7 @@ impl Accounts {
     ) -> Result<(), Error> {
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         if request.action() == Subscription::Unspecified {
-            return Err(invalid("the request specifies no action"));
+            return Err(invalid("the request does not specify an action"));
         }
         let command = command::Command::Subscribe(Subscribe {
             user: identity.user.to_string(),
@@ -124,7 +124,7 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Returns the phone numbers that have an account. Invalid numbers are ignored.
+    /// Returns those of the given phone numbers that have an account. Invalid numbers are ignored.
     ///
     /// # Errors
     /// `INVALID` for too many numbers or an unknown country; `TOO_MANY_REQUESTS` after too many
@@ -186,8 +186,8 @@ impl Accounts {
         })
     }
 
-    /// Returns a user's profile as visible to the caller. Empty if the user shares nothing or has
-    /// no account.
+    /// Returns the parts of a user's profile that the caller may see. The profile is empty if the
+    /// user does not share anything or does not have an account.
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profile reads; `UNAVAILABLE` if the user's
@@ -226,13 +226,13 @@ impl Accounts {
             );
         let mut reads =
             stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILE_CONCURRENCY);
-        let (mut result, mut bytes, mut rejection) = (Profiles::default(), 0, None);
-        while bytes < RESPONSE_AVATAR_BYTES_MAX
+        let (mut result, mut avatar_bytes, mut rejection) = (Profiles::default(), 0, None);
+        while avatar_bytes < RESPONSE_AVATAR_BYTES_MAX
             && let Some((user, response)) = reads.next().await
         {
             match response.map(|response| response.and_then(extract_profile)) {
                 Ok(Ok(profile)) => {
-                    bytes += profile.avatar.len();
+                    avatar_bytes += profile.avatar.len();
                     result.profiles.insert(user.to_string(), profile);
                 }
                 Ok(Err(error)) if error.code() == Code::TooManyRequests => rejection = Some(error),
@@ -259,15 +259,15 @@ impl Accounts {
         Ok(())
     }
 
-    /// Like [`Accounts::set_profile`], but does not notify contacts, because another change
-    /// follows.
+    /// Like [`Accounts::set_profile`], but does not notify contacts. For callers that are about to
+    /// make another change.
     pub async fn store_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
         let profile = Profile {
             name: sanitize_display_name(&profile.name),
             ..profile
         };
-        check_length("a name", &profile.name, NAME_BYTES_MAX)?;
-        check_avatar(&profile.avatar, &profile.avatar_type)?;
+        validate_text_field("a name", &profile.name, NAME_BYTES_MAX)?;
+        validate_avatar(&profile.avatar, &profile.avatar_type)?;
         let command = command::Command::SetProfile(SetProfile {
             user: identity.user.to_string(),
             by_device: identity.device,
@@ -296,8 +296,8 @@ fn extract_profile(response: shard_response::Response) -> Result<Profile, Error>
 }
 
 /// Rejects an avatar or media type that is too long.
-pub(super) fn check_avatar(avatar: &[u8], media_type: &str) -> Result<(), Error> {
-    check_length("an avatar's type", media_type, AVATAR_TYPE_BYTES_MAX)?;
+pub(super) fn validate_avatar(avatar: &[u8], media_type: &str) -> Result<(), Error> {
+    validate_text_field("an avatar's media type", media_type, AVATAR_TYPE_BYTES_MAX)?;
     if avatar.len() <= AVATAR_BYTES_MAX {
         Ok(())
     } else {
@@ -305,12 +305,12 @@ pub(super) fn check_avatar(avatar: &[u8], media_type: &str) -> Result<(), Error>
     }
 }
 
-fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<(), Error> {
+fn validate_text_field(field: &str, text: &str, bytes_max: usize) -> Result<(), Error> {
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         Ok(())
     } else {
         Err(invalid(format!(
-            "{field} must be at most {bytes_max} bytes and contain no line breaks"
+            "{field} must be at most {bytes_max} bytes and must not contain line breaks"
         )))
     }
 }

@@ -88,7 +88,7 @@ impl Accounts {
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_devices(&self, identity: &Identity) -> Result<DeviceList, Error> {
-        let account = self.own_account(identity).await?;
+        let account = self.load_own_account(identity).await?;
         let devices = account.devices.into_iter().map(|device| AccountDevice {
             device: device.device,
             name: device.name,
@@ -143,7 +143,7 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Removes one of the account's devices. Succeeds if it does not exist.
+    /// Removes one of the account's devices. Succeeds even if the device does not exist.
     ///
     /// # Errors
     /// Fails if the shard rejects the command.
@@ -178,7 +178,7 @@ impl Accounts {
         });
         self.propose_as(identity, command).await?;
         if request.blocked {
-            let devices = self.own_account(identity).await?.devices;
+            let devices = self.load_own_account(identity).await?.devices;
             let devices = devices.iter().map(|device| device.device);
             ephemeral::appear_offline(&self.router, identity, devices.collect(), &peer).await;
         }
@@ -190,12 +190,12 @@ impl Accounts {
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
     pub async fn list_blocked(&self, identity: &Identity) -> Result<BlockedList, Error> {
-        let users = self.own_account(identity).await?.blocked;
+        let users = self.load_own_account(identity).await?.blocked;
         Ok(BlockedList { users })
     }
 
-    /// Sets or removes the code that is required, in addition to the PIN, to register the phone
-    /// number.
+    /// Sets or removes the registration lock: a code that is required, in addition to the PIN, to
+    /// register the phone number.
     ///
     /// # Errors
     /// `INVALID`; `LOCKED` if the current code is missing or wrong.
@@ -219,7 +219,7 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Erases the account.
+    /// Deletes the account.
     ///
     /// # Errors
     /// `INVALID` if the request specifies another user; `LOCKED` if the registration lock code is
@@ -230,7 +230,7 @@ impl Accounts {
         request: DeleteAccountRequest,
     ) -> Result<(), Error> {
         if request.user != identity.user.as_str() {
-            return Err(invalid("the user in the request is not the caller"));
+            return Err(invalid("the user in the request does not match the caller"));
         }
         let command = command::Command::RemoveAccount(RemoveAccount {
             current_hash: self.code_hash(identity, &request.lock),
@@ -251,15 +251,16 @@ impl Accounts {
         }
     }
 
-    async fn own_account(&self, identity: &Identity) -> Result<AccountState, Error> {
-        let account = self.account(identity.caller(), &identity.user).await?;
+    async fn load_own_account(&self, identity: &Identity) -> Result<AccountState, Error> {
+        let account = self.load_account(identity.caller(), &identity.user).await?;
         let account = Some(account).filter(|state| state.exists);
-        account
-            .ok_or_else(|| client_errors::permanent(Code::NotFound, "the account was just removed"))
+        account.ok_or_else(|| {
+            client_errors::permanent(Code::NotFound, "the account has just been deleted")
+        })
     }
 
-    /// Reads an account from its shard. Empty if it does not exist.
-    pub(super) async fn account(
+    /// Reads an account from its shard. Returns an empty state if the account does not exist.
+    pub(super) async fn load_account(
         &self,
         caller: Caller,
         user: &UserId,

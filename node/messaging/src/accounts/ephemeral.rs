@@ -1,7 +1,7 @@
 //! Best-effort events for other users, such as presence and pubsub notifications.
 //!
-//! An event is sent to the leader of the recipient's shard, which knows the recipient's sessions
-//! and whose events the recipient accepts.
+//! An event is sent to the leader of the recipient's shard, which tracks the recipient's sessions
+//! and checks whether the recipient accepts events from the sender.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(crate) struct Audience {
     contacts: Vec<Contact>,
     blocked: Vec<String>,
     has_other_devices: bool,
-    /// Whether the device has a session that receives its queue.
+    /// Whether the device has a session that is receiving messages from its queue.
     pub(crate) is_attached: bool,
 }
 
@@ -67,8 +67,9 @@ impl Audience {
     }
 
     /// Sends the event to every contact who may see the user's presence, and to the user's other
-    /// devices. If `wants_presence` is set, they respond with their own presence. Blocked contacts
-    /// see the user as offline and get no pubsub events. Returns the number and size of the events.
+    /// devices. If `wants_presence` is set, the recipients respond with their own presence. Blocked
+    /// contacts see the user as offline and do not receive pubsub events. Returns the number and
+    /// total size of the events.
     pub(crate) async fn broadcast(
         self,
         router: &Router,

@@ -16,7 +16,7 @@ use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::NAMES_MAX;
 
-use super::contacts::check_avatar;
+use super::contacts::validate_avatar;
 use super::{Accounts, Identity, invalid, random_code, unexpected_response};
 use crate::limiter::Caller;
 
@@ -26,11 +26,11 @@ const INVITE_CODE_CHARS: usize = 26;
 /// Maximum length of a group name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Delays between polls while waiting for the new members' shards to respond: 5 s in total.
+/// Delays between polls while waiting for the new members' shards to respond. They add up to 5 s.
 const JOIN_POLL_DELAYS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
 
 impl Accounts {
-    /// Creates a group, or returns the one that an earlier attempt created.
+    /// Creates a group. If an earlier attempt already created it, returns that group.
     ///
     /// # Errors
     /// `INVALID` (also for too many members), `ALREADY_EXISTS`, or a rejection by the shard.
@@ -42,7 +42,7 @@ impl Accounts {
         let name = validate_group_name(&request.name)?;
         validate_user_count(request.members.len())?;
         if name.is_empty() {
-            return Err(invalid("a group needs a name"));
+            return Err(invalid("the group name must not be empty"));
         }
         let group = parse_group_id(&request.group)?;
         let edit = GroupEdit {
@@ -52,7 +52,7 @@ impl Accounts {
         };
         self.propose_group_action(actor, &group, Action::Create(edit))
             .await?;
-        let result = self.group(actor, &request.group).await;
+        let result = self.get_group(actor, &request.group).await;
         result.map_err(|error| match error.code() {
             Code::NotFound => client_errors::permanent(
                 Code::AlreadyExists,
@@ -75,7 +75,7 @@ impl Accounts {
         let name = validate_group_name(&request.name)?;
         validate_user_count(request.add.len() + request.remove.len() + request.roles.len())?;
         if let Some(avatar) = &request.avatar {
-            check_avatar(&avatar.avatar, &avatar.avatar_type)?;
+            validate_avatar(&avatar.avatar, &avatar.avatar_type)?;
         }
         let group = parse_group_id(&request.group)?;
         let edit = GroupEdit {
@@ -90,7 +90,7 @@ impl Accounts {
             .await
     }
 
-    /// Creates an invite code that lets anyone join a group. Only its hash is stored.
+    /// Creates an invite code that lets anyone join a group. Only the code's hash is stored.
     ///
     /// # Errors
     /// Same as [`Accounts::change_group`].
@@ -121,7 +121,7 @@ impl Accounts {
         let hash = self.secret().code_hash(&group, &code).to_vec();
         self.propose_group_action(actor, &id, Action::Join(hash.into()))
             .await?;
-        self.group(actor, &group).await
+        self.get_group(actor, &group).await
     }
 
     /// Changes an app-managed group on behalf of a service account, creating the group if needed.
@@ -184,7 +184,7 @@ impl Accounts {
                 return Ok(users);
             }
         }
-        let reason = "the shard of a new member has not responded yet";
+        let reason = "timed out waiting for a new member's shard to respond";
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
@@ -206,7 +206,7 @@ impl Accounts {
     ///
     /// # Errors
     /// `NOT_FOUND` if the group does not exist or the user is not a member.
-    pub async fn group(&self, actor: &Identity, group: &str) -> Result<Group, Error> {
+    pub async fn get_group(&self, actor: &Identity, group: &str) -> Result<Group, Error> {
         let id = parse_group_id(group)?;
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_owned(),
@@ -226,7 +226,7 @@ impl Accounts {
     ///
     /// # Errors
     /// `NOT_FOUND` if the user did not send the message, or it is too old.
-    pub async fn group_receipts(
+    pub async fn get_group_receipts(
         &self,
         actor: &Identity,
         request: GetGroupReceiptsRequest,
@@ -274,7 +274,8 @@ fn normalize_user_ids(users: &[String]) -> Result<Vec<String>, Error> {
     users.collect::<Result<_, _>>().map_err(invalid)
 }
 
-/// Rejects an oversized request before it is charged. The shard enforces the same limit.
+/// Rejects a request that lists too many users, before the caller is charged for it. The shard
+/// enforces the same limit.
 fn validate_user_count(count: usize) -> Result<(), Error> {
     if count <= NAMES_MAX {
         Ok(())

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::jobs::http_client;
 
-/// Minimum time between two loads. Any unauthenticated client can trigger one by presenting a token
-/// with an unknown key.
+/// Minimum time between loads. Any unauthenticated client can trigger a load by presenting a token
+/// signed with an unknown key.
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Timeout for loading the keys. Logins wait for the load.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,13 +28,13 @@ pub(super) struct LoadedKeys {
     pub(super) keys: Arc<PublicKeys>,
     pub(super) has_failed: bool,
     /// Start and end time of the load.
-    times: Option<(Instant, Instant)>,
+    load_times: Option<(Instant, Instant)>,
 }
 
 pub(super) struct JwksCache {
     source: String,
     last_load: Mutex<LoadedKeys>,
-    /// Lets one login reload the keys while the others wait for its result.
+    /// Ensures that only one login reloads the keys, while concurrent logins wait for the result.
     reload_lock: Arc<Semaphore>,
 }
 
@@ -51,13 +51,14 @@ impl JwksCache {
     /// this call.
     pub(super) async fn get(self: &Arc<Self>, age_max: Duration) -> LoadedKeys {
         let requested_at = Instant::now();
-        let is_fresh = |last: &LoadedKeys| {
-            last.times
+        let is_fresh = |last_load: &LoadedKeys| {
+            last_load
+                .load_times
                 .is_some_and(|(started, _)| started + age_max >= requested_at)
         };
-        let last = self.last_load.lock().clone();
-        if is_fresh(&last) {
-            return last;
+        let last_load = self.last_load.lock().clone();
+        if is_fresh(&last_load) {
+            return last_load;
         }
         let permit = Arc::clone(&self.reload_lock).acquire_owned().await;
         if !is_fresh(&self.last_load.lock()) {
@@ -75,20 +76,20 @@ impl JwksCache {
     }
 
     async fn reload(&self) {
-        let mut last = self.last_load.lock().clone();
-        if let Some((_, ended)) = last.times {
+        let mut last_load = self.last_load.lock().clone();
+        if let Some((_, ended)) = last_load.load_times {
             sleep_until(ended + RELOAD_INTERVAL_MIN).await;
         }
         let started = Instant::now();
         let result = timeout(LOAD_TIMEOUT, self.fetch()).await;
         let result = result.context("request timed out").flatten();
-        last.has_failed = result.is_err();
-        last.times = Some((started, Instant::now()));
+        last_load.has_failed = result.is_err();
+        last_load.load_times = Some((started, Instant::now()));
         match result {
-            Ok(keys) => last.keys = Arc::new(keys),
+            Ok(keys) => last_load.keys = Arc::new(keys),
             Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to load app.jwks"),
         }
-        *self.last_load.lock() = last;
+        *self.last_load.lock() = last_load;
     }
 
     async fn fetch(&self) -> anyhow::Result<PublicKeys> {

@@ -40,8 +40,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the caller to charge for this device's requests. Device 0 is the cluster acting on
-    /// the user's behalf.
+    /// Returns the caller to charge for this device's requests. Device 0 means that the cluster is
+    /// acting on the user's behalf.
     #[must_use]
     pub fn caller(&self) -> Caller {
         match self.device {
@@ -82,8 +82,8 @@ impl Credential {
 }
 
 impl Accounts {
-    /// Verifies a device's credential. Only failed logins count against the limit of the client's
-    /// network address.
+    /// Verifies a device's credential. Only failed logins count against the rate limit of the
+    /// client's network address.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, or another reason why the device may not log in; `TOO_MANY_REQUESTS` for
@@ -118,7 +118,8 @@ impl Accounts {
             user: credential.user,
             device: credential.device,
             key: credential.key,
-            // Other clients behind the same address may have a valid key.
+            // Flag the login instead of rejecting it, because other clients behind the same address
+            // may have a valid key.
             is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
         });
         let shard_response::Response::Authenticated(authenticated) =
@@ -142,13 +143,13 @@ impl Accounts {
     }
 
     pub(super) async fn record_failed_login(&self, origin: Origin) {
-        // An exhausted budget takes effect at the next login.
+        // Ignore the result. If the budget is now exhausted, the next login detects it.
         let caller = Caller::Network(origin);
         drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
     }
 
-    /// Returns the user's devices that log in with a password, for edges whose clients do not send
-    /// the password itself. Empty for an unknown user.
+    /// Returns the user's devices that log in with a password, for protocols in which the client
+    /// does not send the password itself. Empty for an unknown user.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
@@ -161,7 +162,7 @@ impl Accounts {
             return Ok(Vec::new());
         };
         let mut devices = self
-            .account(self.anonymous_caller(connection), &user)
+            .load_account(self.anonymous_caller(connection), &user)
             .await?
             .devices;
         devices.retain(|device| !device.server_key.is_empty());
@@ -200,7 +201,8 @@ mod tests {
         let key = STANDARD.encode([0xfb; 32]);
         let text = format!("+4915100000001/7:{key}");
         for scheme in ["Basic", "basic"] {
-            let credential = Credential::from_header(&header(scheme, &text)).expect("a credential");
+            let credential =
+                Credential::from_header(&header(scheme, &text)).expect("the header should parse");
             assert_eq!(credential.user, "+4915100000001");
             assert_eq!(
                 (credential.device, &credential.key[..]),

@@ -1,8 +1,8 @@
 //! User accounts: sign-up, login, and the changes that a device may make to its account.
 //!
-//! Every edge calls these functions and only translates its protocol. They validate their input,
-//! generate secrets, and compute PINs and hashes, so that no log entry contains a PIN, code or key.
-//! The state machine of the user's shard makes the final decision.
+//! Each protocol edge only translates requests and calls these functions. The functions validate
+//! their input, generate secrets, and compute PINs and hashes, so that no log entry contains a PIN,
+//! code or key. The state machine of the user's shard makes the final decision.
 //!
 //! The functions take and return `roost.accounts.v1` messages and client-facing errors.
 
@@ -36,7 +36,7 @@ use roost_proto::v1::{Code, Error};
 
 use crate::limiter::{Caller, Limiter, Origin};
 
-/// The account service of one node, for all users.
+/// A node's account service, shared by all users.
 pub struct Accounts {
     pub(crate) router: Arc<Router>,
     sms: Sms,
@@ -45,7 +45,7 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// Creates the service, which reaches shards through `limiter`.
+    /// Creates the service, which accesses shards through `limiter`.
     #[must_use]
     pub fn new(limiter: Arc<Limiter>) -> Self {
         let router = Arc::clone(limiter.router());
@@ -81,7 +81,8 @@ impl Accounts {
         self.limiter.query(&caller, shard, request).await
     }
 
-    /// Proposes a command that returns no result to `user`'s shard, and charges `caller` for it.
+    /// Proposes a command to `user`'s shard and charges `caller` for it. For commands that do not
+    /// return a result.
     async fn propose(
         &self,
         caller: Caller,

@@ -21,7 +21,7 @@ pub(super) fn parse_country(iso_code: &str) -> Result<Option<Country>, Error> {
 /// such as 1, use the same number format.
 pub(super) fn country_of(user: &UserId) -> Option<Country> {
     let digits = user.as_str().strip_prefix('+')?;
-    // Calling codes are prefix-free.
+    // No calling code is a prefix of another, so at most one length matches.
     let mut codes = (1..=3).filter_map(|length| digits.get(..length)?.parse().ok());
     let countries = codes.find_map(|code| DATABASE.by_code(&code))?;
     let main = countries
@@ -32,8 +32,8 @@ pub(super) fn country_of(user: &UserId) -> Option<Country> {
 
 /// Parses a number in international format, or as dialed in `country`, into a user id (E.164).
 /// Returns `None` if the number does not match its country's format. Unassigned numbers are
-/// accepted, because a number may have been assigned after this binary's list was compiled. Parsing
-/// the result again yields the same user.
+/// accepted, because a number may have been assigned after the metadata in this binary was
+/// generated. Parsing the result again yields the same user id.
 #[must_use]
 pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
     let user = parse_once(text, country)?;
@@ -43,8 +43,8 @@ pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
 }
 
 fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
-    // Pasted numbers contain invisible characters, such as text direction marks. These and spaces
-    // are ignored.
+    // Pasted numbers often contain invisible characters, such as text direction marks. Ignore these
+    // characters and spaces.
     let should_keep = |c: &char| c.is_ascii() || c.is_alphanumeric();
     let text: String = text.chars().filter(should_keep).collect();
     let text = text.trim();
@@ -61,7 +61,7 @@ fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
     UserId::parse(&format!("+{code}{national}")).ok()
 }
 
-/// Normalizes the mobile prefix that two countries require, or used to require, only from
+/// Normalizes the mobile prefix that Argentina and Mexico require, or used to require, only from
 /// international callers. Users write their numbers both with and without it.
 fn normalize_mobile_prefix(code: u16, national: String) -> String {
     const MEXICO: u16 = 52;
@@ -101,7 +101,8 @@ mod tests {
                 "\u{2068}+49 151\u{200e} 0000\u{2011}0001\u{2069}",
                 "+4915100000001",
             ),
-            // With the international mobile prefix, with the national one, and with neither.
+            // With the international mobile prefix, with the national mobile prefix, and without a
+            // prefix.
             ("+54 9 11 1234-5678", "+5491112345678"),
             ("+54 11 15 1234-5678", "+5491112345678"),
             ("+54 11 1234-5678", "+5491112345678"),
@@ -155,7 +156,8 @@ mod tests {
         }
     }
 
-    /// Parsing a user id again never changes it. Checked with every country's example number.
+    /// Parsing an already normalized number does not change it. Checked with every country's
+    /// example number.
     #[test]
     fn normalization_is_idempotent_for_every_country() {
         let mut examples = 0;

@@ -11,8 +11,8 @@ use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use super::ephemeral::Audience;
 use super::{Accounts, Identity, invalid, unexpected_response};
 
-/// Topic of the event that announces a change to a user's name or avatar. No stored topic has this
-/// name.
+/// Topic of the event that announces a change to a user's name or avatar. This name is never used
+/// for a stored topic.
 pub const PROFILE_TOPIC: &str = "roost:profile";
 
 /// Maximum length of a topic name or item id, in bytes.
@@ -36,7 +36,8 @@ impl Accounts {
     /// unchanged.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the user has published too much, or a rejection by the shard.
+    /// `INVALID`, `QUEUE_FULL` if the user's published items exceed their quota, or a rejection by
+    /// the shard.
     pub async fn publish(
         &self,
         actor: &Identity,
@@ -118,7 +119,7 @@ impl Accounts {
     ) -> Result<Option<TopicOptions>, Error> {
         let query = ReadPublished {
             topics: vec![topic.to_owned()],
-            // No item has an empty id.
+            // An empty id never matches an item, so only the options are returned.
             items: vec![String::new()],
             ..ReadPublished::default()
         };
@@ -149,7 +150,8 @@ impl Accounts {
         }
     }
 
-    /// Stores a device's private note in one of the note topics. Empty text deletes the note.
+    /// Stores a device's private note in one of the topics reserved for notes. Empty text deletes
+    /// the note.
     ///
     /// # Errors
     /// `INVALID` if the note is too long, or a rejection by the shard.
@@ -186,7 +188,7 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
-    pub async fn device_note(&self, actor: &Identity, topic: &str) -> Result<String, Error> {
+    pub async fn get_device_note(&self, actor: &Identity, topic: &str) -> Result<String, Error> {
         let query = ReadPublished {
             topics: vec![topic.to_owned()],
             items: vec![actor.device.to_string()],
@@ -197,8 +199,8 @@ impl Accounts {
         Ok(items.next().map_or_else(String::new, |item| item.payload))
     }
 
-    /// Sends the event, in the background, to the connected devices of all users who may read it.
-    /// Events are dropped while the user's fan-out budget is overdrawn.
+    /// Sends the event in the background to the connected devices of all users who may read it.
+    /// Events are dropped while the user is over their fan-out budget.
     pub(super) fn broadcast_pubsub_event(
         &self,
         actor: &Identity,

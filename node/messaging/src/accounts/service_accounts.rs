@@ -1,4 +1,4 @@
-//! Service accounts: accounts that backends and bots use with a token, and whose messages are
+//! Service accounts, which backends and bots access with a token. Their incoming messages are
 //! delivered to a webhook.
 
 use futures::future::join_all;
@@ -18,14 +18,14 @@ use crate::limiter::{Caller, too_many_requests};
 const INVALID_TOKEN_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Accounts {
-    /// Verifies a service account's token (`SERVICE.SECRET`) and that it grants `scope`. Invalid
-    /// tokens count as failed logins.
+    /// Verifies a service account's token (`SERVICE.SECRET`) and checks that it grants `scope`.
+    /// Invalid tokens count as failed logins.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`; `FORBIDDEN` if the token lacks the scope; `SUSPENDED`;
     /// `TOO_MANY_REQUESTS` after too many invalid tokens from this network; `UNAVAILABLE` if the
     /// account's shard does not respond.
-    pub async fn log_in_service(
+    pub async fn log_in_service_account(
         &self,
         connection: &Connection,
         token: &str,
@@ -42,8 +42,8 @@ impl Accounts {
         }
         let reject = async || {
             self.record_failed_login(origin).await;
-            let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` with a \
-                 token from `roost account token`";
+            let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` \
+                 with a token from `roost account token`";
             Err(client_errors::permanent(Code::Unauthenticated, reason))
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
@@ -52,7 +52,7 @@ impl Accounts {
             return reject().await;
         };
         let identity = self.deviceless_identity(user);
-        let account = self.account(identity.caller(), &identity.user).await?;
+        let account = self.load_account(identity.caller(), &identity.user).await?;
         let hash = Some(Hash::of(token.as_bytes()));
         let tokens = account
             .service
@@ -72,13 +72,14 @@ impl Accounts {
                 "the service account is suspended",
             ));
         }
-        let reason = "the token lacks the scope for this call; see `roost account token --help`";
+        let reason = "the token does not have the scope required for this call; see `roost account \
+             token --help`";
         has_scope
             .then_some(identity)
             .ok_or_else(|| client_errors::permanent(Code::Forbidden, reason))
     }
 
-    /// Returns the credential of the device that nodes use to act for a service account.
+    /// Returns the credential of the device that nodes use to act on behalf of a service account.
     #[must_use]
     pub fn service_credential(&self, service: &UserId) -> Credential {
         Credential {
@@ -91,7 +92,8 @@ impl Accounts {
     /// Marks a service account's chats as read.
     ///
     /// # Errors
-    /// Same as [`Accounts::log_in`], plus the first rejection of a read mark.
+    /// Same as [`Accounts::log_in`]. If the shard rejects any read marks, returns the first
+    /// rejection.
     pub async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) -> Result<(), Error> {
         let credential = self.service_credential(service);
         let (identity, authenticated) = self.log_in(&Connection::default(), credential).await?;
@@ -113,7 +115,7 @@ impl Accounts {
     ///
     /// # Errors
     /// Fails if the shard rejects the command.
-    pub async fn change_service(
+    pub async fn change_service_account(
         &self,
         service: &UserId,
         change: ServiceChange,
@@ -132,8 +134,8 @@ impl Accounts {
     /// # Errors
     /// `NOT_FOUND` if the account is not a service account; `UNAVAILABLE` if its shard does not
     /// respond.
-    pub async fn service(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
-        let service = self.account(Caller::Trusted, user).await?.service;
+    pub async fn get_service_account(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
+        let service = self.load_account(Caller::Trusted, user).await?.service;
         let service: Service = service
             .ok_or_else(|| client_errors::permanent(Code::NotFound, "service account not found"))?;
         let salt = service.webhook.as_ref().map(|webhook| webhook.salt);

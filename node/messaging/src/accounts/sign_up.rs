@@ -34,7 +34,7 @@ impl Accounts {
         }
         let phone = phone::parse(&request.phone, phone::parse_country(&request.country)?)
             .ok_or_else(|| {
-                invalid("not a phone number with a country code, such as +4915112345678")
+                invalid("expected a phone number with a country code, such as +4915112345678")
             })?;
         if !self.sms.allows(phone.as_str()) {
             let reason = "this server does not send PINs to this country";
@@ -63,7 +63,7 @@ impl Accounts {
         })
     }
 
-    /// Registers a new device that has received the PIN. It replaces all other devices of the
+    /// Verifies the PIN and registers the new device, which replaces all other devices of the
     /// account.
     ///
     /// # Errors
@@ -138,8 +138,8 @@ fn validate_new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<byte
     Ok(key.hash().as_bytes().to_vec().into())
 }
 
-/// Builds the command for a PIN attempt. It is deterministic, so a retried call counts as a single
-/// attempt.
+/// Builds the command for a PIN attempt. The command is deterministic, so a retried call counts as
+/// a single attempt.
 fn register_command(
     secret: &ClusterSecret,
     input: VerifyPinRequest,
@@ -172,7 +172,7 @@ fn register_command(
     }
 }
 
-/// Converts a code as typed by a user to the form in which the server generated it.
+/// Converts a code as typed by a user to the form that the server generated.
 fn normalize_code(code: &str) -> String {
     let chars = code.chars().filter(char::is_ascii_alphanumeric);
     chars.map(|c| c.to_ascii_uppercase()).collect()

@@ -78,7 +78,7 @@ async fn shard_never_sees_pin_or_secret() {
         accounts.verify_pin(&connection, request).await.unwrap();
     }
 
-    let commands = peers.proposed();
+    let commands = peers.proposed_commands();
     let [
         command::Command::ReserveSms(_),
         command::Command::RequestPin(request),
@@ -127,11 +127,15 @@ async fn sign_up_is_limited_to_allowed_countries() {
         request_pin(&accounts, "+43 664 1234567").await,
         Some(Code::SignUpDisabled)
     );
-    assert_eq!(peers.proposed().len(), 2, "one request must send one SMS");
+    assert_eq!(
+        peers.proposed_commands().len(),
+        2,
+        "only the allowed request should propose commands"
+    );
 }
 
-/// The new device's command contains the same hash that the old device's command stored, regardless
-/// of how the user types the code.
+/// The command that links the new device contains the same code hash that the existing device
+/// stored, regardless of how the user types the code.
 #[tokio::test(start_paused = true)]
 async fn link_code_ignores_case_and_separators() {
     let peers = accepting_shard();
@@ -148,7 +152,7 @@ async fn link_code_ignores_case_and_separators() {
     };
     let connection = Connection::default();
     accounts.link_device(&connection, request).await.unwrap();
-    match &peers.proposed()[..] {
+    match &peers.proposed_commands()[..] {
         [
             command::Command::CreateLink(link),
             command::Command::AddDevice(device),
@@ -166,8 +170,8 @@ async fn generated_password_matches_stored_keys() {
     };
     let response = accounts(&peers).add_password_device(&ann(), request).await;
     let keys = PasswordKeys::derive(ANN, &response.unwrap().password);
-    let [command::Command::AddDevice(device)] = &peers.proposed()[..] else {
-        panic!("{:?}", peers.proposed());
+    let [command::Command::AddDevice(device)] = &peers.proposed_commands()[..] else {
+        panic!("{:?}", peers.proposed_commands());
     };
     assert!(device.has_password && device.by_device == 1);
     let stored_hash = Some(&*device.key_hash);
@@ -181,7 +185,8 @@ async fn generated_password_matches_stored_keys() {
 const VALID_KEY: &[u8] = &[1; 32];
 const INVALID_KEY: &[u8] = &[2; 32];
 
-/// Returns a shard that accepts only this key, which belongs to a password device.
+/// Returns a mock shard that accepts only `key`, which belongs to a device that logs in with a
+/// password.
 fn shard_with_key(key: &'static [u8]) -> Arc<MockPeers> {
     Arc::new(MockPeers::new(move |_, request: &Request| {
         let Some(request::Request::Shard(ShardRequest {
@@ -224,12 +229,12 @@ async fn password_device_cannot_manage_account() {
     let connection = Connection::default();
     let login = accounts.log_in(&connection, credential(VALID_KEY)).await;
     assert!(login.unwrap().0.has_password);
-    let manager = accounts.log_in_for_management(&connection, credential(VALID_KEY));
-    assert_eq!(manager.await.unwrap_err().code(), Code::Forbidden);
+    let management_login = accounts.log_in_for_management(&connection, credential(VALID_KEY));
+    assert_eq!(management_login.await.unwrap_err().code(), Code::Forbidden);
 }
 
-/// Users behind one address can log in any number of times, while an attacker who guesses keys is
-/// rate limited.
+/// Users who share an address can log in any number of times, while an attacker who guesses keys
+/// from that address is rate limited.
 #[tokio::test(start_paused = true)]
 async fn only_failed_logins_count_against_address() {
     let accounts = accounts(&shard_with_key(VALID_KEY));
@@ -250,6 +255,6 @@ async fn only_failed_logins_count_against_address() {
     assert_eq!(
         log_in(VALID_KEY).await,
         None,
-        "other users behind the address can still log in"
+        "other users behind the address should still be able to log in"
     );
 }

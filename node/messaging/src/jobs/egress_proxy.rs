@@ -71,7 +71,7 @@ mod tests {
     async fn request_line(egress: &EgressProxy, url: &str, listener: &TcpListener) -> String {
         let client = egress.configure(http_client::builder().tls_certs_only([]));
         let request = client.unwrap().build().unwrap().get(url).send();
-        let arrival = async {
+        let received_line = async {
             let (stream, _) = listener.accept().await.unwrap();
             BufReader::new(stream)
                 .lines()
@@ -81,7 +81,7 @@ mod tests {
                 .unwrap()
         };
         tokio::select! {
-            line = arrival => line,
+            line = received_line => line,
             result = request => panic!("request to {url} did not reach the listener: {result:?}"),
         }
     }

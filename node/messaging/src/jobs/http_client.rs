@@ -17,15 +17,15 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an entire request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An error in setting up an external service from its settings.
+/// An error from setting up the client of an external service.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// A file cannot be read.
     #[error("failed to read {setting} {}: {source}", path.display())]
     File {
-        /// The setting that names the file.
+        /// The setting that specifies the file.
         setting: &'static str,
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
         /// The I/O error.
         source: io::Error,
@@ -33,9 +33,9 @@ pub enum SetupError {
     /// A file's content is invalid for its setting.
     #[error("{setting} {} {reason}", path.display())]
     Content {
-        /// The setting that names the file.
+        /// The setting that specifies the file.
         setting: &'static str,
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
         /// Description of the problem, printed after the file name.
         reason: &'static str,
@@ -46,9 +46,9 @@ pub enum SetupError {
          are installed and that HTTPS_PROXY and HTTP_PROXY are valid"
     )]
     Tls {
-        /// The setting that the connections are for.
+        /// The setting that configures the service.
         setting: &'static str,
-        /// The cause.
+        /// The underlying error.
         source: reqwest::Error,
     },
 }
@@ -68,7 +68,7 @@ pub(crate) fn client(url: &str) -> reqwest::Result<Client> {
     }
 }
 
-/// Returns a builder for a client that connects directly.
+/// Returns a builder for a client that connects directly, without a proxy.
 pub(crate) fn builder() -> ClientBuilder {
     tls::install_provider();
     Client::builder()
@@ -100,7 +100,7 @@ pub(crate) async fn read_body(
     Ok(Some(body))
 }
 
-/// Reads the file that a setting names and trims surrounding whitespace.
+/// Reads the file specified by a setting and trims surrounding whitespace.
 ///
 /// # Errors
 /// Fails if the file is unreadable or empty.
@@ -147,10 +147,13 @@ fn signature(secret: &str, timestamp: u64, body: &str) -> String {
 mod tests {
     use super::signature;
 
-    /// The expected signature is from Python's `hmac`.
+    /// The expected signature was computed with Python's `hmac` module.
     #[test]
     fn signature_covers_timestamp_and_body() {
-        let body = r#"{"id":"0a","text":"12345 is your PIN for Roost. Do not share it.","to":"+4915100000001"}"#;
+        let body = concat!(
+            r#"{"id":"0a","text":"12345 is your PIN for Roost. Do not share it.","#,
+            r#""to":"+4915100000001"}"#,
+        );
         assert_eq!(
             signature("secret", 1_700_000_000, body),
             "5755183dc9f4baaac357b87e3438c877bfe1792fefd6e0413287de5cb70d4e90"

@@ -1,8 +1,9 @@
 //! Runs jobs that call external services, such as SMS and push notifications.
 //!
 //! A [`Worker`] takes due jobs from the shards that this node leads, passes them to its
-//! [`JobHandler`], and proposes `FinishJob`. Until then a job stays in its shard's timers, so if
-//! the node crashes, the next leader runs the job, possibly a second time.
+//! [`JobHandler`], and proposes `FinishJob`. Until that command is applied, the job stays in its
+//! shard's timers. If the node crashes, the next leader therefore runs the job, possibly for the
+//! second time.
 
 pub(crate) mod egress_proxy;
 pub(crate) mod http_client;
@@ -49,7 +50,8 @@ pub enum AttemptOutcome {
 pub struct Worker<S> {
     router: Arc<Router>,
     handler: S,
-    /// Jobs in progress, tracked to skip duplicates: a re-elected leader dispatches its jobs again.
+    /// Jobs in progress. Used to skip duplicates, because a re-elected leader dispatches its jobs
+    /// again.
     in_progress: Mutex<Vec<(ShardId, JobId)>>,
 }
 
@@ -114,7 +116,11 @@ impl<S: JobHandler> Worker<S> {
             match self.router.propose(job.shard, command, timeout).await {
                 Ok(_) => return,
                 Err(error) => {
-                    tracing::warn!(shard = %job.shard, %error, "failed to record a job as finished; it may run again");
+                    tracing::warn!(
+                        shard = %job.shard,
+                        %error,
+                        "failed to record a job as finished; it may run again"
+                    );
                 }
             }
             tokio::time::sleep(FINISH_RETRY_DELAY).await;

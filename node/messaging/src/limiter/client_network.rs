@@ -1,16 +1,16 @@
-//! The network of an unauthenticated client: one IPv4 address or one IPv6 prefix.
+//! Identifies the network of an unauthenticated client: a single IPv4 address or an IPv6 prefix.
 //!
-//! Non-public addresses, such as loopback, are not limited. An external client appears to have a
-//! non-public address only behind a proxy that is missing from the `[proxy]` settings, and in that
-//! case all clients share that address.
+//! Non-public addresses, such as loopback, are not rate limited. An external client appears to have
+//! a non-public address only if it connects through a proxy that is missing from the `[proxy]`
+//! settings, and in that case all clients share that address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use roost_base::auth::ClusterSecret;
 use roost_cluster::listener::{Connection, embedded_ipv4, network_of};
 
-/// Prefix length of an IPv6 network. ISPs assign up to a /48 to one customer, who would have 65,536
-/// budgets if each /64 had its own.
+/// Prefix length of an IPv6 network. ISPs assign up to a /48 to one customer, so limiting per /64
+/// would give that customer 65,536 budgets.
 const IPV6_PREFIX_BITS: u32 = 48;
 
 /// The network of a client.
@@ -18,12 +18,12 @@ const IPV6_PREFIX_BITS: u32 = 48;
 pub struct Origin {
     /// A keyed hash of the network, identical on all nodes.
     pub network: u64,
-    /// False for a non-public address, which all clients may share.
+    /// Whether rate limits apply. False for a non-public address, which all clients may share.
     pub is_limited: bool,
 }
 
 impl Origin {
-    /// Returns the origin of a connection. In-process calls are not limited.
+    /// Returns the origin of a connection. In-process calls are not rate limited.
     #[must_use]
     pub fn from_connection(connection: &Connection, secret: &ClusterSecret) -> Self {
         let Some(address) = connection.address else {
@@ -43,8 +43,9 @@ impl Origin {
         }
     }
 
-    /// Returns one of 65,536 buckets, which cap the memory used by per-node budgets. Networks in
-    /// the same bucket share those budgets; an attacker cannot compute which ones collide.
+    /// Maps the network to one of 65,536 buckets, which caps the memory used by per-node budgets.
+    /// Networks in the same bucket share those budgets, but an attacker cannot predict which
+    /// networks collide.
     pub(super) fn bucket(self) -> Option<u64> {
         self.is_limited.then_some(self.network & 0xffff)
     }
@@ -81,18 +82,21 @@ mod tests {
 
     fn origin(address: &str) -> Origin {
         Origin::from_address(
-            address.parse().expect("an address"),
+            address.parse().expect("the IP address should be valid"),
             &ClusterSecret::default(),
         )
     }
 
     #[test]
-    fn tunnel_counts_as_its_ipv4_address() {
+    fn tunnel_address_counts_as_embedded_ipv4_address() {
         let (six_to_four, teredo) = ("2002:c000:201:7::1", "2001:0:1:2:3:4:3fff:fdfe");
         for address in [six_to_four, teredo, "64:ff9b::c000:201"] {
             assert_eq!(origin(address), origin("192.0.2.1"), "{address}");
         }
-        assert!(origin("2002:a00:1::1").is_limited, "10.0.0.1 in a tunnel");
+        assert!(
+            origin("2002:a00:1::1").is_limited,
+            "a 6to4 address that embeds 10.0.0.1 should be limited"
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Charges users for looking up who has an account. The budget is stored in the user's shard
-//! (`shard/accounts/lookup_budget.rs`).
+//! Charges users for looking up whether other users have an account. The budget is stored in the
+//! user's shard (`shard/accounts/lookup_budget.rs`).
 //!
-//! Service accounts are exempt: otherwise a user could block a bot's replies by messaging it and
-//! then deleting their account.
+//! Service accounts are exempt. Otherwise a user could block a bot's replies by messaging the bot
+//! and then deleting their own account.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::{Caller, Limiter, unexpected_response};
 /// Timeout for reading the budget. Long enough for a new leader to be elected.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The users that a caller may not currently look up.
+/// The users that a caller is currently not allowed to look up.
 #[derive(Default)]
 pub(super) struct Restriction(LookupState);
 
@@ -31,7 +31,7 @@ impl Restriction {
             .0
             .unknown
             .iter()
-            .any(|unknown_peers| unknown_peers == peer)
+            .any(|unknown_peer| unknown_peer == peer)
         {
             return Err(too_many_lookups(self.0.wait_ms));
         }
@@ -40,7 +40,7 @@ impl Restriction {
 }
 
 impl Limiter {
-    /// Charges in advance for each of `peers` that the caller does not already know.
+    /// Charges the caller in advance for each of `peers` that is not already known to them.
     pub(super) async fn charge_lookups(
         &self,
         caller: &Caller,
@@ -81,9 +81,9 @@ impl Limiter {
         restriction.check(to.as_str())
     }
 
-    /// Charges for looking up a peer who has no account, even if that exceeds the budget. Returns
-    /// whether the budget is now exhausted. If this fails, nothing about the peer may be revealed
-    /// to the user.
+    /// Charges for looking up a peer who does not have an account, even if that exceeds the budget.
+    /// Returns whether the budget is now exhausted. If this call fails, the caller must not reveal
+    /// anything about the peer to the user.
     pub(super) async fn charge_miss(&self, user: &UserId, peer: &str) -> Result<bool, Error> {
         if UserId::is_service(user.as_str()) {
             return Ok(false);

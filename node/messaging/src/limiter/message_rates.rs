@@ -1,17 +1,18 @@
 //! Per-user message rate limits, which keep a flood by one user from slowing other users down.
 //!
-//! All of a user's sessions share one rate limit. If the user has several devices, each may use
-//! half of it. A message over the limit gets a retryable `OVERLOADED` with a retry delay. Each
-//! rejected message gets a different delay, so that the retries are staggered.
+//! All of a user's sessions share one rate limit. If the user has several devices, each device may
+//! use at most half of it. A message over the limit is rejected with a retryable `OVERLOADED` error
+//! and a retry delay. Each rejected message gets a different delay, so that the retries are
+//! staggered.
 //!
-//! The entries that a user's group messages fan out to count against a second rate limit of the
-//! same size. Only the group's shard knows the number of entries, so they are charged afterwards,
-//! and the worst-case cost is reserved until then.
+//! The queue entries created by the fan-out of a user's group messages count against a second rate
+//! limit of the same size. Only the group's shard knows the number of entries, so they are charged
+//! afterward, and the worst-case cost is reserved until then.
 //!
-//! The limits apply across all nodes, although messages never wait for another node. Each node
-//! counts locally. Whenever a user has consumed one second's worth of the rate, the node reports
-//! that usage to the leader of the user's shard, which responds with the time that the user must
-//! wait.
+//! The limits apply across all nodes, but admitting a message never waits for another node. Each
+//! node counts locally. Whenever a user has consumed one second's worth of the rate, the node
+//! reports that usage to the leader of the user's shard, which responds with the time that the user
+//! must wait.
 //!
 //! A user's state is retained until both limits have fully replenished, so reconnecting does not
 //! reset them.
@@ -38,20 +39,21 @@ use tokio::time::Instant;
 
 /// Burst size, expressed as time at the configured rate. A user may send this much without waiting.
 const BURST: Duration = Duration::from_secs(10);
-/// Amount of usage that triggers a report to the leader of the user's shard. Few users ever reach
-/// it.
+/// Amount of unreported usage that triggers a report to the leader of the user's shard. Few users
+/// ever reach it.
 const REPORT_THRESHOLD: Duration = Duration::from_secs(1);
-/// Minimum suggested retry delay. A few large retries cost less than many small ones.
+/// Minimum suggested retry delay. Retrying a few large batches costs less than retrying many small
+/// ones.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Maximum suggested retry delay.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Number of fan-out entries that cost as much as one message.
 const ENTRIES_PER_MESSAGE: u64 = 10;
 /// Maximum size of an envelope excluding its body, in bytes.
 const ENVELOPE_BYTES_MAX: u64 = 384;
-/// Maximum number of bursts that one user's commands may reserve on a node. Allowing several keeps
-/// an unresponsive shard from delaying groups on other shards.
+/// Maximum number of bursts that one user's commands may reserve on a node. Allowing several
+/// ensures that an unresponsive shard does not delay messages to groups on other shards.
 const RESERVED_BURSTS_MAX: usize = 4;
 /// Maximum time that a command is delayed to pay off fan-out debt. If the debt is larger, the
 /// command is rejected.
@@ -70,11 +72,12 @@ struct UserRate {
     user_hash: u64,
     shard: ShardId,
     state: Mutex<RateState>,
-    /// Milliseconds of the fan-out rate that commands in flight may still reserve.
+    /// Fan-out capacity that in-flight commands may still reserve, in milliseconds at the
+    /// configured rate.
     reservations: Semaphore,
 }
 
-/// A user's usage, measured as the time that the rate needs to replenish it.
+/// A user's usage, measured as the time that it takes to replenish at the configured rate.
 struct RateState {
     messages: Meter,
     /// Usage from group fan-out. It delays only further group messages, so a user who sends an
@@ -85,7 +88,7 @@ struct RateState {
     next_retry_at: Instant,
 }
 
-/// Usage of one rate.
+/// Usage counted against one rate limit.
 struct Meter {
     gcra: Gcra,
     /// Usage not yet reported to the leader of the user's shard.
@@ -108,7 +111,7 @@ impl SendRates {
         }
     }
 
-    /// Applies new rates, including to open sessions.
+    /// Applies new rate limits. They also take effect for open sessions.
     pub(crate) fn reconfigure(&self, settings: &config::Session) {
         let messages = settings.messages_per_second.into();
         self.messages_per_second.store(messages, Relaxed);
@@ -137,7 +140,7 @@ impl SendRates {
         }
         let mut users = self.users.lock();
         prune(&mut users, |user| {
-            Arc::strong_count(user) > 1 || !user.has_recovered()
+            Arc::strong_count(user) > 1 || !user.is_replenished()
         });
         let new_rate = || Arc::new(UserRate::new(user, self.router.shard_of(user)));
         Some(Arc::clone(
@@ -148,7 +151,7 @@ impl SendRates {
     /// Charges a device for one frame.
     ///
     /// # Errors
-    /// `OVERLOADED` with a retry delay. Nothing is charged.
+    /// `OVERLOADED` with a retry delay, in which case nothing is charged.
     pub(crate) fn try_charge(
         &self,
         rate: &DeviceRate,
@@ -159,9 +162,9 @@ impl SendRates {
             && let wait = rate.user.fan_out_wait()
             && wait > FAN_OUT_DELAY_MAX
         {
-            return Err(overloaded(wait.min(WAIT_MAX)));
+            return Err(overloaded(wait.min(RETRY_DELAY_MAX)));
         }
-        let cost = self.cost(message.bytes);
+        let cost = self.message_cost(message.bytes);
         let unreported = rate.user.try_charge(rate.device, cost, has_other_devices);
         let unreported = unreported.map_err(overloaded)?;
         if !unreported.is_zero() {
@@ -170,13 +173,13 @@ impl SendRates {
         Ok(())
     }
 
-    /// Runs a command that may write to the members of a group, and charges `user` for the
-    /// resulting fan-out. `worst_case` is its highest possible cost, or `None` if that exceeds a
-    /// burst.
+    /// Runs a command that may write to the queues of a group's members, and charges `user` for the
+    /// resulting fan-out. `worst_case` is the command's highest possible cost, or `None` if that
+    /// exceeds a full burst.
     ///
     /// # Errors
-    /// `OVERLOADED` while the user is in debt; otherwise the error from `command`.
-    pub(super) async fn fan_out(
+    /// `OVERLOADED` while the user is over their fan-out limit; otherwise the error from `command`.
+    pub(super) async fn run_with_fan_out(
         &self,
         user: &UserId,
         worst_case: Option<Duration>,
@@ -191,7 +194,7 @@ impl SendRates {
         let _reserved = rate.reservations.acquire_many(reserved_ms).await;
         let wait = rate.fan_out_wait();
         if wait > FAN_OUT_DELAY_MAX {
-            return Err(overloaded(wait.min(WAIT_MAX)));
+            return Err(overloaded(wait.min(RETRY_DELAY_MAX)));
         }
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
@@ -212,19 +215,19 @@ impl SendRates {
         }
     }
 
-    /// Returns the cost of a message of this size in the largest possible group.
-    pub(super) fn fan_out_max(&self, body_bytes: usize) -> Duration {
+    /// Returns the fan-out cost of sending a message of this size to the largest possible group.
+    pub(super) fn worst_case_fan_out_cost(&self, body_bytes: usize) -> Duration {
         let entries = MEMBERS_MAX as u64;
         let bytes = entries * (body_bytes as u64 + ENVELOPE_BYTES_MAX);
         self.fan_out_cost(FanOut { entries, bytes })
     }
 
-    /// Returns how many of these group messages fit in one batch: at least one, and at most one
-    /// burst in the worst case.
+    /// Returns how many of these group messages fit in one batch. The worst-case cost of a batch is
+    /// limited to one burst, but a batch always holds at least one message.
     pub(crate) fn group_batch_max(&self, body_bytes: impl Iterator<Item = usize>) -> usize {
         let mut worst_case = Duration::ZERO;
         let batch = body_bytes.take_while(|&bytes| {
-            worst_case += self.fan_out_max(bytes);
+            worst_case += self.worst_case_fan_out_cost(bytes);
             worst_case <= BURST
         });
         batch.count().max(1)
@@ -236,8 +239,8 @@ impl SendRates {
             .max(refill_time(bytes, bytes_rate))
     }
 
-    /// Returns the time that the rate needs to replenish one message of this size.
-    fn cost(&self, body_bytes: usize) -> Duration {
+    /// Returns the cost of one message of this size, as the time that it takes to replenish.
+    fn message_cost(&self, body_bytes: usize) -> Duration {
         let (messages, bytes) = self.per_second();
         refill_time(1, messages).max(refill_time(body_bytes as u64, bytes))
     }
@@ -250,7 +253,7 @@ impl SendRates {
             payer: user.user_hash,
             budget: budget as u32,
             cost_us: usage.as_micros() as u64,
-            // Each node reports its usage in chunks.
+            // Allow some slack, because each node reports its usage in chunks.
             burst_us: (BURST + REPORT_THRESHOLD).as_micros() as u64,
             mode: Mode::Force.into(),
         };
@@ -265,7 +268,7 @@ impl SendRates {
                 } else {
                     &mut usage.messages
                 };
-                meter.gcra.raise(Instant::now(), BURST + wait);
+                meter.gcra.raise_outstanding(Instant::now(), BURST + wait);
             }
         };
         tokio::spawn(async move { shutdown.run_until_cancelled(report).await });
@@ -299,22 +302,22 @@ impl UserRate {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let state = &mut *state;
         let device_gcra = state.devices.entry(device).or_insert(Gcra(now));
-        // A device may use half of its user's rate, so each message costs it twice as much.
-        let (share, wait) = if has_other_devices {
-            (2 * cost, device_gcra.wait(now, 2 * cost, BURST))
+        // A device may use only half of its user's rate, so it is charged double for each message.
+        let (device_cost, wait) = if has_other_devices {
+            (2 * cost, device_gcra.wait_time(now, 2 * cost, BURST))
         } else {
             Default::default()
         };
-        let wait = wait.max(state.messages.gcra.wait(now, cost, BURST));
+        let wait = wait.max(state.messages.gcra.wait_time(now, cost, BURST));
         if !wait.is_zero() {
             return Err(state.schedule_retry(now, wait, cost));
         }
-        device_gcra.charge(now, share);
+        device_gcra.charge(now, device_cost);
         Ok(state.messages.add(now, cost))
     }
 
     /// Whether a full burst is available, as if the user had never sent anything.
-    fn has_recovered(&self) -> bool {
+    fn is_replenished(&self) -> bool {
         let (state, now) = (self.state.lock(), Instant::now());
         let meters = [&state.messages, &state.fan_out];
         meters
@@ -322,10 +325,10 @@ impl UserRate {
             .all(|meter| meter.gcra.outstanding(now).is_zero())
     }
 
-    /// Returns the time until the fan-out rate is out of debt.
+    /// Returns the time until the user's fan-out debt is paid off.
     fn fan_out_wait(&self) -> Duration {
         let gcra = self.state.lock().fan_out.gcra;
-        gcra.wait(Instant::now(), Duration::ZERO, BURST)
+        gcra.wait_time(Instant::now(), Duration::ZERO, BURST)
     }
 }
 
@@ -364,11 +367,11 @@ impl Meter {
 }
 
 impl RateState {
-    /// Assigns a retry delay to a rejected message. `wait` is the time until the rate allows any
-    /// message.
+    /// Assigns a retry delay to a rejected message. `wait` is the time until the rate limit admits
+    /// the next message.
     fn schedule_retry(&mut self, now: Instant, wait: Duration, cost: Duration) -> Duration {
-        let next_slot = self.next_retry_at + cost;
-        self.next_retry_at = next_slot.max(now + wait).min(now + WAIT_MAX);
+        let staggered_at = self.next_retry_at + cost;
+        self.next_retry_at = staggered_at.max(now + wait).min(now + RETRY_DELAY_MAX);
         (self.next_retry_at - now).max(RETRY_DELAY_MIN)
     }
 }
@@ -399,7 +402,7 @@ mod tests {
     }
 
     fn user(name: &str) -> UserId {
-        UserId::parse(name).expect("a name")
+        UserId::parse(name).expect("the user id should be valid")
     }
 
     /// Charges one message. The error is the suggested retry delay.
@@ -415,7 +418,9 @@ mod tests {
         body_bytes: usize,
         has_other_devices: bool,
     ) -> usize {
-        let rate = rates.for_device(&user("alice"), device).expect("limited");
+        let rate = rates
+            .for_device(&user("alice"), device)
+            .expect("the user should have a rate limit");
         let message = MessageCost {
             bytes: body_bytes,
             fans_out: false,
@@ -424,11 +429,14 @@ mod tests {
         (0..100_000).take_while(is_admitted).count()
     }
 
-    /// Regression: after two images to a large group, direct messages were rejected for seconds.
+    /// Regression test: after a user sent two images to a large group, their direct messages were
+    /// rejected for several seconds.
     #[tokio::test(start_paused = true)]
     async fn fan_out_debt_delays_only_group_messages() {
         let rates = rates(100, 0);
-        let rate = rates.for_device(&user("alice"), 1).expect("limited");
+        let rate = rates
+            .for_device(&user("alice"), 1)
+            .expect("the user should have a rate limit");
         assert_eq!(charge_one(&rates, &rate, true), Ok(()));
         rates.charge_fan_out(&user("alice"), Some(entries(30_000)));
         assert_eq!(
@@ -444,7 +452,8 @@ mod tests {
         FanOut { entries, bytes: 0 }
     }
 
-    /// Concurrent commands cannot all be admitted before the first one is charged.
+    /// Reservations prevent concurrent commands from all being admitted before the first one is
+    /// charged.
     #[tokio::test(start_paused = true)]
     async fn concurrent_commands_overshoot_fan_out_rate_by_bounded_amount() {
         let (rates, alice) = (rates(100, 0), user("alice"));
@@ -455,7 +464,7 @@ mod tests {
                 fan_out: Some(entries(10_000)),
             })
         };
-        let commands = (0..100).map(|_| rates.fan_out(&alice, None, command()));
+        let commands = (0..100).map(|_| rates.run_with_fan_out(&alice, None, command()));
         let outcomes = futures::future::join_all(commands).await;
         let admitted_count = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
         assert!(
@@ -481,14 +490,17 @@ mod tests {
         );
     }
 
-    /// Rejected messages are not all retried at the same time: if each waits for its suggested
+    /// Rejected messages are not all retried at the same time. If each one waits for its suggested
     /// delay, none is rejected twice.
     #[tokio::test(start_paused = true)]
     async fn retries_of_rejected_messages_are_staggered() {
         let rates = rates(10, 0);
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 100);
-        let rate = rates.for_device(&user("alice"), 1).expect("limited");
-        let retry_delay = |_| charge_one(&rates, &rate, false).expect_err("over the rate");
+        let rate = rates
+            .for_device(&user("alice"), 1)
+            .expect("the user should have a rate limit");
+        let retry_delay =
+            |_| charge_one(&rates, &rate, false).expect_err("the rate limit should be exceeded");
         let waits: Vec<Duration> = (0..50).map(retry_delay).collect();
         assert!(waits.is_sorted() && waits[49] >= Duration::from_secs(4));
         let start = Instant::now();
@@ -510,15 +522,23 @@ mod tests {
         assert_eq!(send_until_rejected(&rates, 2, 0, true), 5);
     }
 
-    /// A new session does not reset the rate, and users without sessions use no memory.
+    /// A new session does not reset the rate limit, and the state of idle users is eventually
+    /// freed.
     #[tokio::test(start_paused = true)]
-    async fn user_state_is_evicted_only_after_rate_recovers() {
+    async fn user_state_is_evicted_only_after_limit_replenishes() {
         let rates = rates(1, 0);
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 10);
         let send_from_others = |round: u32| {
             for number in 0..1_000 {
                 let rate = rates.for_device(&user(&format!("bob-{round}-{number}")), 1);
-                assert!(charge_one(&rates, &rate.expect("limited"), false).is_ok());
+                assert!(
+                    charge_one(
+                        &rates,
+                        &rate.expect("the user should have a rate limit"),
+                        false
+                    )
+                    .is_ok()
+                );
             }
         };
         send_from_others(1);
@@ -532,8 +552,8 @@ mod tests {
         assert_eq!(send_until_rejected(&rates, 1, 0, false), 10);
     }
 
-    /// Regression: with three nodes, a user could send three times the limit. Here a user floods
-    /// three nodes for a minute, and a leader counts their reports.
+    /// Regression test: with three nodes, a user could send at three times the limit. In this test
+    /// a user floods three nodes for a minute, and a mock leader adds up the nodes' usage reports.
     #[tokio::test(start_paused = true)]
     async fn rate_is_enforced_across_nodes() {
         const NODES: usize = 3;
@@ -553,10 +573,10 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let limit = 10 * (SECONDS + BURST.as_secs() as usize);
-        // Until the first response, each node admits its own burst.
+        // Each node admits a full burst before it gets the leader's first response.
         assert!(
             (limit..limit + 10 * 10 * NODES).contains(&sent),
-            "{sent} of {limit}"
+            "sent {sent} messages with a limit of {limit}"
         );
     }
 }

@@ -1,8 +1,9 @@
-//! Enforces the [admission table](roost_base::admission_policy). Every query and command that a client
-//! causes passes through the [`Limiter`], which charges the caller first and then calls the router.
+//! Enforces the [admission table](roost_base::admission_policy). Every query and command issued on
+//! behalf of a client passes through the [`Limiter`], which first charges the caller and then calls
+//! the router.
 //!
-//! Sessions charge their frames to [`message_rates`] instead, because a message must not wait for
-//! another node. A test checks that no other code that serves clients calls the router.
+//! Session frames are charged to [`message_rates`] instead, because admitting a message must not
+//! wait for another node. A test checks that no other client-facing code calls the router.
 
 mod client_network;
 mod lookup_budget;
@@ -18,7 +19,7 @@ use std::time::Duration;
 pub use client_network::Origin;
 pub(crate) use client_network::is_public;
 pub(crate) use message_rates::{DeviceRate, SendRates};
-use roost_base::admission_policy::{Budget, BudgetScope, Effect, Reveals};
+use roost_base::admission_policy::{Budget, BudgetScope, ExtraWork, Reveals};
 use roost_base::ids::{ShardId, UserId, user_hash};
 use roost_base::rate_limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
 use roost_base::{admission_policy, config, metrics};
@@ -30,7 +31,7 @@ use roost_proto::storage::{FanOut, Outcome, Send, outcome};
 use roost_proto::v1::{Code, Error};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of calls with large responses that a node runs concurrently for one user.
+/// Maximum number of concurrent calls with large responses, per user and node.
 const LARGE_CALLS_MAX: usize = 4;
 
 /// The party that is charged for a request.
@@ -50,7 +51,7 @@ pub struct Limiter {
     /// Per-user message rate limits.
     pub(crate) rates: SendRates,
     /// Budgets that each node tracks separately.
-    local: KeyedRateLimiter<(u64, u32)>,
+    local_budgets: KeyedRateLimiter<(u64, u32)>,
     large_calls: KeyedSemaphore<LARGE_CALLS_MAX>,
 }
 
@@ -60,7 +61,7 @@ pub struct AdmittedQuery<'a> {
     caller: &'a Caller,
     shard: ShardId,
     query: shard_request::Request,
-    /// An error if the caller may not currently look up the queried user.
+    /// An error if the caller is currently not allowed to look up the queried user.
     lookup_check: Result<(), Error>,
     _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
@@ -72,12 +73,12 @@ impl Limiter {
         Arc::new(Self {
             rates: SendRates::new(settings, Arc::clone(&router)),
             router,
-            local: KeyedRateLimiter::default(),
+            local_budgets: KeyedRateLimiter::default(),
             large_calls: KeyedSemaphore::default(),
         })
     }
 
-    /// Returns the router behind this limiter.
+    /// Returns the underlying router.
     #[must_use]
     pub fn router(&self) -> &Arc<Router> {
         &self.router
@@ -97,7 +98,8 @@ impl Limiter {
         admitted.expect("one query was admitted").send().await
     }
 
-    /// Charges the caller for a batch of queries. Each is then sent with [`AdmittedQuery::send`].
+    /// Charges the caller for a batch of queries. Send each returned query with
+    /// [`AdmittedQuery::send`].
     ///
     /// # Errors
     /// Same as [`Limiter::query`].
@@ -108,7 +110,7 @@ impl Limiter {
     ) -> Result<Vec<AdmittedQuery<'a>>, Error> {
         let costs = queries
             .iter()
-            .map(|(_, query)| admission_policy::query(query));
+            .map(|(_, query)| admission_policy::query_cost(query));
         let (mut budgets, mut users_to_charge, mut users_to_check) =
             (Vec::new(), Vec::new(), Vec::new());
         let mut is_large = false;
@@ -136,7 +138,7 @@ impl Limiter {
             limiter: self,
             caller,
             shard,
-            lookup_check: match admission_policy::query(&query).reveals {
+            lookup_check: match admission_policy::query_cost(&query).reveals {
                 Reveals::Account(user) => restriction.check(user),
                 Reveals::Nothing | Reveals::Accounts(_) => Ok(()),
             },
@@ -145,11 +147,11 @@ impl Limiter {
         Ok(admitted.collect())
     }
 
-    /// Runs `send_events`, which sends ephemeral events to the contacts of `user`, and charges the
-    /// fan-out.
+    /// Runs `send_events`, which sends ephemeral events to the contacts of `user`, and charges
+    /// `user` for the fan-out.
     ///
     /// # Errors
-    /// `OVERLOADED` while the user's budget is overdrawn. Nothing is sent.
+    /// `OVERLOADED` while the user is over budget, in which case nothing is sent.
     pub(crate) async fn broadcast(
         &self,
         user: &UserId,
@@ -161,10 +163,10 @@ impl Limiter {
                 fan_out: Some(send_events.await),
             })
         };
-        // A contact list can be twice as large as a group.
-        let worst_case = 2 * self.rates.fan_out_max(0);
+        // A contact list can be twice as large as the largest group.
+        let worst_case = 2 * self.rates.worst_case_fan_out_cost(0);
         self.rates
-            .fan_out(user, Some(worst_case), send)
+            .run_with_fan_out(user, Some(worst_case), send)
             .await
             .map(drop)
     }
@@ -180,7 +182,7 @@ impl Limiter {
         shard: ShardId,
         command: Command,
     ) -> Result<outcome::Outcome, Error> {
-        let cost = admission_policy::command(&command).cost;
+        let cost = admission_policy::command_policy(&command).cost;
         if let Some(budget) = cost.budget {
             self.charge(&caller, budget, 1).await?;
         }
@@ -190,12 +192,12 @@ impl Limiter {
             Reveals::Accounts(users) => users.to_vec(),
         };
         self.charge_lookups(&caller, looked_up_users).await?;
-        let (limiter, effect) = (Arc::clone(self), cost.effect);
-        // Runs in its own task, so that a client cannot avoid the charge for an effect by
-        // disconnecting.
+        let (limiter, extra_work) = (Arc::clone(self), cost.extra_work);
+        // Run the proposal in its own task, so that a client cannot avoid being charged for its
+        // side effect by disconnecting.
         let task = tokio::spawn(async move {
             limiter
-                .propose_and_settle(&caller, effect, shard, command)
+                .propose_and_settle(&caller, extra_work, shard, command)
                 .await
         });
         let on_shutdown = |_| {
@@ -212,32 +214,33 @@ impl Limiter {
     async fn propose_and_settle(
         self: &Arc<Self>,
         caller: &Caller,
-        effect: Effect,
+        extra_work: ExtraWork,
         shard: ShardId,
         command: Command,
     ) -> Result<outcome::Outcome, Error> {
         let timeout = self.router.context.request_timeout;
-        let outcome = match (effect, caller) {
-            (Effect::FanOut, Caller::User(user)) => {
+        let outcome = match (extra_work, caller) {
+            (ExtraWork::FanOut, Caller::User(user)) => {
                 let submit = self.submit(shard, command, timeout);
-                self.rates.fan_out(user, None, submit).await
+                self.rates.run_with_fan_out(user, None, submit).await
             }
-            (Effect::Sms, _) => self.send_sms(caller, shard, command).await,
-            (Effect::None, _) | (Effect::FanOut, Caller::Network(_) | Caller::Trusted) => {
+            (ExtraWork::Sms, _) => self.send_sms(caller, shard, command).await,
+            (ExtraWork::None, _) | (ExtraWork::FanOut, Caller::Network(_) | Caller::Trusted) => {
                 self.submit(shard, command, timeout).await
             }
         };
         let outcome = outcome?.outcome.ok_or_else(unexpected_response)?;
         if matches!(outcome, outcome::Outcome::Device(device) if device.is_pin_verified) {
-            self.reward_sign_up(caller).await;
+            self.credit_verified_pin(caller).await;
         }
         Ok(outcome)
     }
 
-    /// Proposes a session's batch of messages from `user` to `to`. Its frames have already been
-    /// charged. `is_restricted` is set while the user's lookup budget may be exhausted.
+    /// Proposes a session's batch of messages from `user` to `to`. The session has already charged
+    /// for the frames. `is_restricted` is set while the user's lookup budget may be exhausted.
     ///
-    /// The caller must await the result, because fan-out and lookups are charged afterwards.
+    /// The caller must await the result, because fan-out and lookups are charged after the proposal
+    /// completes.
     ///
     /// # Errors
     /// Same as [`Limiter::propose`].
@@ -248,12 +251,15 @@ impl Limiter {
         mut batch: Send,
         timeout: Duration,
     ) -> Result<Outcome, Error> {
-        // The rare paths are boxed, because every batch in flight allocates a future of this size.
+        // Box the rare paths to keep this future small, because one is allocated for every batch in
+        // flight.
         if UserId::is_group(to.as_str()) {
             let bodies = batch.items.iter().map(|item| item.body.len());
-            let worst_case = bodies.map(|bytes| self.rates.fan_out_max(bytes)).sum();
+            let worst_case = bodies
+                .map(|bytes| self.rates.worst_case_fan_out_cost(bytes))
+                .sum();
             let submit = self.submit(shard, Command::Send(batch), timeout);
-            return Box::pin(self.rates.fan_out(user, Some(worst_case), submit)).await;
+            return Box::pin(self.rates.run_with_fan_out(user, Some(worst_case), submit)).await;
         }
         let mut lookup_check = Ok(());
         if is_restricted.load(Ordering::Relaxed) {
@@ -270,14 +276,15 @@ impl Limiter {
                     is_restricted.store(true, Ordering::Relaxed);
                 }
             }
-            // Only the sender's shard knows how long to wait.
+            // Prefer the error from the lookup check, because only the sender's shard knows the
+            // retry delay.
             Err(error) if error.code() == Code::TooManyRequests => lookup_check?,
             Ok(_) | Err(_) => {}
         }
         outcome
     }
 
-    /// Proposes a command. A rejection by the shard is an error.
+    /// Proposes a command, and converts a rejection by the shard into an error.
     async fn submit(
         &self,
         shard: ShardId,
@@ -316,7 +323,7 @@ impl Limiter {
                 wait.map_err(|error| client_errors::from_router(&error))?
             }
             (BudgetScope::PerNode(quota) | BudgetScope::PerCluster(quota), _) => {
-                Duration::from_micros(self.local.handle_charge(&request(quota)).wait_us)
+                Duration::from_micros(self.local_budgets.handle_charge(&request(quota)).wait_us)
             }
             (BudgetScope::Configured, _) => {
                 unreachable!("no admission table entry uses a configured budget")
@@ -328,7 +335,7 @@ impl Limiter {
         }
     }
 
-    /// Checks that a per-node budget has a unit left, without charging it.
+    /// Checks that a per-node budget has at least one unit left, without charging it.
     ///
     /// # Errors
     /// Returns the time until a unit is available.
@@ -336,9 +343,11 @@ impl Limiter {
         let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) else {
             return Ok(());
         };
-        let wait = self.local.with((payer, budget as u32), |gcra, now| {
-            gcra.wait(now, quota.unit_cost, quota.burst)
-        });
+        let wait = self
+            .local_budgets
+            .with((payer, budget as u32), |gcra, now| {
+                gcra.wait_time(now, quota.unit_cost, quota.burst)
+            });
         wait.is_zero().then_some(()).ok_or(wait)
     }
 
@@ -346,7 +355,7 @@ impl Limiter {
     fn refund(&self, caller: &Caller, budget: Budget) {
         if let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) {
             let refund = charge_request(payer, budget, quota, 1, Mode::Refund);
-            self.local.handle_charge(&refund);
+            self.local_budgets.handle_charge(&refund);
         }
     }
 }
@@ -358,7 +367,7 @@ impl AdmittedQuery<'_> {
     /// Same as [`Limiter::query`].
     pub async fn send(self) -> Result<shard_response::Response, Error> {
         self.lookup_check?;
-        let looked_up_users = match admission_policy::query(&self.query).reveals {
+        let looked_up_user = match admission_policy::query_cost(&self.query).reveals {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
@@ -367,7 +376,7 @@ impl AdmittedQuery<'_> {
         let response = router.request(self.shard, self.query, timeout).await;
         let response = response.map_err(|error| client_errors::from_router(&error))?;
         if let (shard_response::Response::NoAccount(_), Some(peer), Caller::User(user)) =
-            (&response, looked_up_users, self.caller)
+            (&response, looked_up_user, self.caller)
         {
             self.limiter.charge_miss(user, &peer).await?;
         }

@@ -1,11 +1,12 @@
 //! SMS budgets. An SMS is reserved before its command is proposed, and refunded if it is not sent.
 //!
-//! The cluster's budget is `sms.per_day_max`. Each network may use a tenth of that for unverified
-//! PINs, and every verified PIN raises its allowance. No network may use more than half of the
-//! budget in total, because SMS fraudsters also verify their PINs.
+//! The cluster's budget is `sms.per_day_max`. Each client network may use a tenth of that for
+//! unverified PINs, and every verified PIN raises the network's allowance. No network may use more
+//! than half of the budget in total, because SMS fraudsters also verify their PINs.
 //!
-//! The first shard keeps the ledger. While it has no leader, the second shard takes over with a
-//! budget of its own, so a shard failure does not block sign-ups and at most doubles the budget.
+//! The first shard keeps the ledger of sent SMS. While that shard has no leader, the second shard
+//! takes over with a budget of its own, so a shard failure does not block sign-ups and at most
+//! doubles the budget.
 
 use std::time::Duration;
 
@@ -31,10 +32,11 @@ const VERIFIED_PIN_CREDIT: usize = 2;
 /// another user on the network may verify a PIN at any time.
 const UNVERIFIED_RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Timeout for the ledger shard. Long enough for a new leader to be elected.
+/// Timeout for a request to the shard that keeps the ledger. Long enough for a new leader to be
+/// elected.
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The per-network budgets, in the order in which they are charged.
+/// The per-network budgets, in the order they are charged.
 const NETWORK_BUDGETS: [Budget; 2] = [Budget::Sms, Budget::UnverifiedSms];
 
 impl Limiter {
@@ -58,15 +60,15 @@ impl Limiter {
         if outcome.is_err() {
             self.refund_network(caller, ledger, &NETWORK_BUDGETS, 1)
                 .await;
-            if let Err(error) = self.count_sms(ledger, true).await {
-                tracing::debug!(why = error.message, "failed to refund an unsent SMS");
+            if let Err(error) = self.update_sms_ledger(ledger, true).await {
+                tracing::debug!(reason = error.message, "failed to refund an unsent SMS");
             }
         }
         outcome
     }
 
     /// Raises the allowance of a network from which a PIN was verified.
-    pub(super) async fn reward_sign_up(&self, caller: &Caller) {
+    pub(super) async fn credit_verified_pin(&self, caller: &Caller) {
         self.refund(caller, Budget::PinRequests);
         self.refund(caller, Budget::PinAttempts);
         let ledger = ShardId(u32::from(self.router.is_unresponsive(ShardId(0))));
@@ -75,7 +77,7 @@ impl Limiter {
             .await;
     }
 
-    /// Charges either all budgets or none.
+    /// Reserves one SMS, charging either all budgets or none.
     async fn reserve_sms(&self, caller: &Caller, ledger: ShardId) -> Result<(), Error> {
         for (charged, budget) in NETWORK_BUDGETS.into_iter().enumerate() {
             let charge = self.charge_network(caller, ledger, budget, 1, Mode::Try);
@@ -84,13 +86,14 @@ impl Limiter {
                 (wait, Budget::UnverifiedSms) => wait.min(UNVERIFIED_RETRY_MAX),
                 (wait, _) => wait,
             };
-            // Nothing was written to a Raft log, so a rate-limited request is not charged.
+            // Refund the PIN request: it was rate limited before anything was written to a Raft
+            // log.
             self.refund(caller, Budget::PinRequests);
             let charged = &NETWORK_BUDGETS[..charged];
             self.refund_network(caller, ledger, charged, 1).await;
             return Err(too_many_requests(caller, budget, wait));
         }
-        let result = self.count_sms(ledger, false).await;
+        let result = self.update_sms_ledger(ledger, false).await;
         if matches!(&result, Err(error) if error.code() != Code::Unavailable) {
             self.refund_network(caller, ledger, &NETWORK_BUDGETS, 1)
                 .await;
@@ -98,7 +101,7 @@ impl Limiter {
         result
     }
 
-    async fn count_sms(&self, ledger: ShardId, is_refund: bool) -> Result<(), Error> {
+    async fn update_sms_ledger(&self, ledger: ShardId, is_refund: bool) -> Result<(), Error> {
         let request = rand::random();
         let command = Command::ReserveSms(ReserveSms { request, is_refund });
         self.submit(ledger, command, LEDGER_TIMEOUT).await.map(drop)
@@ -113,7 +116,8 @@ impl Limiter {
     ) {
         for &budget in budgets {
             let refund = self.charge_network(caller, ledger, budget, units, Mode::Refund);
-            // After an error the ledger gets a new leader, which starts with full budgets.
+            // Ignore errors. After a failure the ledger shard gets a new leader, which starts with
+            // full budgets.
             drop(refund.await);
         }
     }
@@ -137,8 +141,9 @@ impl Limiter {
     }
 }
 
-/// Both budgets refill at a tenth of the cluster's daily budget per day. With a burst of four
-/// tenths, a network never gets more than half in one day.
+/// Returns the quota of a per-network budget. Both budgets refill at a tenth of the cluster's daily
+/// budget per day. With a burst of at most four tenths, a network never gets more than half of the
+/// daily budget in one day.
 fn quota(budget: Budget, per_day_max: u64) -> Quota {
     const DAY_US: u64 = 86_400_000_000;
     let tenth = (per_day_max / 10).max(1);

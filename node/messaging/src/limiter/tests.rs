@@ -17,13 +17,15 @@ fn network(address: &str) -> Caller {
     Caller::Network(origin)
 }
 
-/// Returns the limiter of a two-shard cluster that accepts every PIN. The shard `leaderless` has no
-/// leader.
-fn limiter(leaderless: Option<u32>) -> Arc<Limiter> {
+/// Returns the limiter of a two-shard cluster that accepts every PIN. `leaderless_shard`, if given,
+/// does not respond.
+fn limiter(leaderless_shard: Option<u32>) -> Arc<Limiter> {
     let budgets = KeyedRateLimiter::default();
     let peers = MockPeers::new(move |_, request| {
-        if matches!(&request.request, Some(request::Request::Shard(to)) if Some(to.shard) == leaderless)
-        {
+        if matches!(
+            &request.request,
+            Some(request::Request::Shard(to)) if Some(to.shard) == leaderless_shard
+        ) {
             return None;
         }
         charge_response(&budgets, request).or_else(|| match proposed_command(request)? {
@@ -47,12 +49,12 @@ async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
 }
 
 /// Returns how many of the default 1,000 daily SMS one address can use.
-async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
+async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies_pins: bool) -> usize {
     let mut sent = 0;
     for _ in 0..24 * 60 {
         while sent < 1_000 && request_pin(limiter, "192.0.2.1").await {
             sent += 1;
-            if verifies {
+            if verifies_pins {
                 let command = Command::Register(Register::default());
                 let proposal = limiter.propose(network("192.0.2.1"), ShardId(1), command);
                 proposal.await.unwrap();
@@ -65,10 +67,10 @@ async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn network_without_verified_pins_gets_tenth_of_sms_budget() {
-    for leaderless in [None, Some(0)] {
-        let limiter = limiter(leaderless);
+    for leaderless_shard in [None, Some(0)] {
+        let limiter = limiter(leaderless_shard);
         let sent = sms_sent_per_day(&limiter, false).await;
-        assert!((100..=145).contains(&sent), "{sent} of 1,000");
+        assert!((100..=145).contains(&sent), "sent {sent} of 1,000");
         assert!(request_pin(&limiter, "192.0.2.2").await);
     }
 }
@@ -76,7 +78,7 @@ async fn network_without_verified_pins_gets_tenth_of_sms_budget() {
 #[tokio::test(start_paused = true)]
 async fn verified_pins_raise_allowance_to_half_of_sms_budget() {
     let sent = sms_sent_per_day(&limiter(None), true).await;
-    assert!((450..=500).contains(&sent), "{sent} of 1,000");
+    assert!((450..=500).contains(&sent), "sent {sent} of 1,000");
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,8 +113,8 @@ async fn ephemeral_events_count_against_fan_out_rate() {
     assert_eq!(broadcast().await, Ok(()));
 }
 
-/// Client-facing code cannot bypass the admission table. The test searches its sources for router
-/// methods that reach a shard.
+/// Client-facing code cannot bypass the admission table. The test searches the source code for
+/// calls to router methods that reach a shard.
 #[test]
 fn clients_reach_shards_only_through_limiter() {
     const CLIENT_FACING: [&str; 5] = [
@@ -144,7 +146,10 @@ fn clients_reach_shards_only_through_limiter() {
             .any(|prefix| path.starts_with(source.join(prefix)))
     };
     let (exempt, violations): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
-    assert!(!exempt.is_empty(), "the search must find the exempt calls");
+    assert!(
+        !exempt.is_empty(),
+        "the search should at least find the exempt calls"
+    );
     assert_eq!(violations, Vec::<PathBuf>::new());
 }
 

@@ -1,7 +1,7 @@
 //! S3 storage for a cluster whose files have outgrown its disks. A file's object is named
-//! `CLUSTER/SHARD/ID` under the path in `media.bucket`, because several clusters may share one
-//! bucket. A running cluster also rewrites the empty object `CLUSTER/heartbeat`, so that
-//! `roost bucket delete` can reject a request to delete its files.
+//! `CLUSTER/SHARD/APP_USER_ID` under the path in `media.bucket`, because several clusters may share
+//! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
+//! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -29,8 +29,8 @@ const PART_BYTES: usize = 8 << 20;
 const PARTS_MAX: usize = 2;
 /// Maximum number of concurrent requests when deleting a stopped cluster's files.
 const CONCURRENT_DELETES_MAX: usize = 16;
-/// Timeout for one request, unless `AWS_TIMEOUT` overrides it. A slow link needs this long for
-/// several concurrent parts.
+/// Timeout for one request, unless `AWS_TIMEOUT` overrides it. Uploading several parts concurrently
+/// can take this long on a slow connection.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
 
 /// Interval between a cluster's heartbeats.
@@ -38,14 +38,14 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// Time without a heartbeat after which a cluster is considered stopped.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
-const HEARTBEAT: &str = "heartbeat";
+const HEARTBEAT_OBJECT: &str = "heartbeat";
 
 /// One cluster's usage of a bucket.
 #[derive(Debug, Default)]
 pub struct Usage {
     /// Number of user files.
     pub files: u64,
-    /// Their total size in bytes.
+    /// Total size of the files, in bytes.
     pub bytes: u64,
     /// Time of the last heartbeat by the bucket's clock, in milliseconds since the Unix epoch; 0 if
     /// there is none.
@@ -60,7 +60,7 @@ impl Usage {
     }
 }
 
-/// An object store that other processes also read and write.
+/// An object store, which other processes may also read and write.
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
@@ -127,7 +127,7 @@ impl Bucket {
                 continue;
             }
             let usage = clusters.entry(cluster.clone()).or_default();
-            if rest == [HEARTBEAT] {
+            if rest == [HEARTBEAT_OBJECT] {
                 usage.heartbeat_ms = object.last_modified.timestamp_millis().unsigned_abs();
             } else {
                 usage.files += 1;
@@ -153,7 +153,7 @@ impl Bucket {
     }
 
     pub(super) async fn write_heartbeat(&self) -> Result<(), Error> {
-        let path = self.prefix.clone().join(HEARTBEAT);
+        let path = self.prefix.clone().join(HEARTBEAT_OBJECT);
         self.store.put(&path, Bytes::new().into()).await.map(drop)
     }
 
@@ -171,7 +171,7 @@ impl Bucket {
     }
 
     /// Reads a block. Returns `None` if the bucket does not respond or does not have the file.
-    pub(super) async fn read(&self, key: BlobKey, number: u64) -> Option<Bytes> {
+    pub(super) async fn read_block(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let start = number * BLOCK_BYTES as u64;
         let (path, range) = (self.path(key), start..start + BLOCK_BYTES as u64);
         let read = timeout(BLOCK_TIMEOUT, self.store.get_range(&path, range)).await;
@@ -180,11 +180,11 @@ impl Bucket {
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };
-        tracing::warn!(reason, "failed to read a user file from the bucket");
+        tracing::warn!(reason, "failed to read a media file from the bucket");
         None
     }
 
-    /// Starts writing a file. The object exists once [`Writer::finish`] returns.
+    /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
     pub fn write(&self, key: BlobKey) -> Writer {
         let store = Arc::clone(&self.store);
         let writer = BufWriter::with_capacity(store, self.path(key), PART_BYTES);
@@ -198,7 +198,7 @@ impl Bucket {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
             failed => tracing::debug!(
                 ?failed,
-                "failed to delete a user file from the bucket; will retry later"
+                "failed to delete a media file from the bucket; will retry later"
             ),
         }
     }
@@ -221,7 +221,7 @@ impl Bucket {
 /// have written.
 fn is_cluster_object(path: &[String]) -> bool {
     match path {
-        [name] => name == HEARTBEAT,
+        [name] => name == HEARTBEAT_OBJECT,
         [shard, id] => shard.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
         _ => false,
     }

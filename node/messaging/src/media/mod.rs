@@ -1,10 +1,10 @@
 //! Media storage: uploads, downloads and replication of the files that users send.
 //!
-//! A file's row is in its owner's shard, and its bytes are on the nodes that host that shard's
-//! replicas ([`roost_cluster::blobs`]). A file counts as stored once a majority of those nodes have
-//! synced all of it; only then is its row marked *complete*. [`reconciler`] creates the remaining
-//! copies and deletes blobs that no row references. If the cluster has a [`bucket`], [`tiering`]
-//! moves complete files there.
+//! A file's metadata row is stored in its owner's shard, and its content is stored on the nodes
+//! that host that shard's replicas ([`roost_cluster::blobs`]). A file counts as stored once a
+//! majority of those nodes have synced all of it; only then is its row marked *complete*.
+//! [`reconciler`] creates the remaining copies and deletes blobs that are not referenced by any
+//! row. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
 
 mod bucket;
 mod reconciler;
@@ -47,19 +47,19 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const TYPE_BYTES_MAX: usize = 128;
 const DIGEST_BYTES: usize = 32;
 
-/// Serves all users' files on one node.
+/// A node's media service, shared by all users.
 pub struct Media {
     router: Arc<Router>,
     limiter: Arc<Limiter>,
     bucket: Option<Bucket>,
     upload_throttle: ByteThrottle,
-    /// Limits each user to one block at a time waiting on `upload_throttle`, so that users get
-    /// equal shares.
-    upload_slots: KeyedSemaphore<1>,
+    /// Allows only one block per user to wait on `upload_throttle` at a time, so that users get
+    /// equal shares of the bandwidth.
+    upload_permits: KeyedSemaphore<1>,
     transfers: Transfers,
 }
 
-/// Identifies a file's bytes by its owner's shard and its id.
+/// Identifies a file's content by its owner's shard and its id.
 type BlobKey = (ShardId, BlobId);
 
 /// A file and its owner's shard.
@@ -67,7 +67,7 @@ type BlobKey = (ShardId, BlobId);
 pub struct File {
     shard: ShardId,
     id: BlobId,
-    /// The row in the owner's shard.
+    /// The file's metadata row in the owner's shard.
     pub row: storage::Media,
 }
 
@@ -78,7 +78,7 @@ pub struct NewFile {
     pub size: u64,
     /// The media type.
     pub media_type: String,
-    /// The user or group that may read it.
+    /// The user or group that may read the file.
     pub reader: String,
     /// SHA-256 of the content; empty if the client does not know it.
     pub digest: Bytes,
@@ -106,8 +106,9 @@ impl NewFile {
 }
 
 impl Media {
-    /// Creates the media service behind this limiter, using the cluster's bucket if it has one.
-    /// Spawns tasks that maintain the files' copies until the node stops.
+    /// Creates the media service, which accesses shards through `limiter` and uses the cluster's
+    /// bucket if it has one. Spawns background tasks that maintain the files' copies until the node
+    /// stops.
     #[must_use]
     pub fn new(limiter: Arc<Limiter>, bucket: Option<Bucket>) -> Arc<Self> {
         let router = Arc::clone(limiter.router());
@@ -118,13 +119,14 @@ impl Media {
             limiter,
             bucket: bucket.map(|bucket| bucket.for_cluster(&cluster_id)),
             upload_throttle: ByteThrottle::new(rate),
-            upload_slots: KeyedSemaphore::default(),
+            upload_permits: KeyedSemaphore::default(),
             transfers: Transfers::default(),
         });
         let context = media.context();
-        let this = Arc::clone(&media);
+        let service = Arc::clone(&media);
         context.watch_settings(move |config| {
-            this.upload_throttle
+            service
+                .upload_throttle
                 .set_rate(config.media.upload_bytes_per_second)
         });
         context.spawn(reconciler::run(Arc::clone(&media)));
@@ -144,10 +146,12 @@ impl Media {
         self.context().settings().media.file_bytes_max
     }
 
-    /// Registers an upload or download for its duration, and pins its connection.
+    /// Registers an upload or download for as long as the returned guard lives, and pins its
+    /// connection.
     ///
     /// # Errors
-    /// `TOO_MANY_REQUESTS` if the client has too many transfers; `OVERLOADED` if the node does.
+    /// `TOO_MANY_REQUESTS` if the client has too many transfers; `OVERLOADED` if the node has too
+    /// many.
     pub fn start_transfer(
         &self,
         client: String,
@@ -156,22 +160,22 @@ impl Media {
         self.transfers.begin(client, connection)
     }
 
-    /// Like [`Media::start_transfer`], for anyone who has a link to one of `owner`'s files. The
-    /// transfer is attributed to the client's network, or to the owner if the client's address is
-    /// not public.
+    /// Like [`Media::start_transfer`], for a client that has a signed URL for one of `owner`'s
+    /// files. The transfer is attributed to the client's network, or to the owner if the client's
+    /// address is not public.
     ///
     /// # Errors
     /// Same as [`Media::start_transfer`].
-    pub fn start_link_transfer(
+    pub fn start_signed_url_transfer(
         &self,
         owner: &str,
         connection: &Connection,
     ) -> Result<Transfer, Error> {
         let origin = Origin::from_connection(connection, &self.router.placement().secret);
         let client = if origin.is_limited {
-            format!("links at {}", origin.network)
+            format!("signed URLs from network {}", origin.network)
         } else {
-            format!("links of {owner}")
+            format!("signed URLs of {owner}")
         };
         self.start_transfer(client, connection)
     }
@@ -185,12 +189,12 @@ impl Media {
         self.begin_upload_as(actor.caller(), actor, new_file).await
     }
 
-    /// Like [`Media::begin_upload`], for a device that keeps no local copy and reads the file
-    /// through its link.
+    /// Like [`Media::begin_upload`], for a device that does not keep a local copy and reads the
+    /// file through its signed URL.
     ///
     /// # Errors
     /// Same as [`Media::begin_upload`].
-    pub async fn begin_link_upload(
+    pub async fn begin_signed_url_upload(
         &self,
         actor: &Identity,
         new_file: NewFile,
@@ -221,7 +225,7 @@ impl Media {
             ttl_ms: self.context().config.media.ttl_ms,
             ..storage::Media::default()
         };
-        self.change_as(caller, actor, &id, change_media::Step::Begin(media))
+        self.propose_change_as(caller, actor, &id, change_media::Step::Begin(media))
             .await?;
         Ok(id)
     }
@@ -231,7 +235,7 @@ impl Media {
     /// # Errors
     /// Fails if the shard rejects the command.
     pub async fn delete_file(&self, actor: &Identity, id: &str) -> Result<(), Error> {
-        self.change(actor, id, change_media::Step::Delete(true))
+        self.propose_change(actor, id, change_media::Step::Delete(true))
             .await?;
         if let Some(blob) = BlobId::parse(id) {
             self.delete_blob((actor.shard, blob)).await;
@@ -239,10 +243,10 @@ impl Media {
         Ok(())
     }
 
-    /// Deletes the bytes of a file that has no row. Copies that cannot be deleted now are cleaned
-    /// up later.
+    /// Deletes the content of a file whose row no longer exists. Copies that cannot be deleted now
+    /// are cleaned up later.
     async fn delete_blob(&self, key: BlobKey) {
-        let nodes = self.holders(key.0);
+        let nodes = self.replica_nodes(key.0);
         let calls = nodes
             .iter()
             .map(|node| self.call(*node, key, Step::Delete(true), BLOCK_TIMEOUT));
@@ -258,11 +262,11 @@ impl Media {
     /// `FORBIDDEN` if the file already has a different reader, or another rejection by the shard.
     pub async fn share(&self, actor: &Identity, id: &str, reader: &UserId) -> Result<(), Error> {
         let share = change_media::Step::Share(reader.to_string());
-        self.change(actor, id, share).await
+        self.propose_change(actor, id, share).await
     }
 
     /// Records that this device has downloaded a file or does not want it. The file is deleted once
-    /// it has been released by every device that can receive the message with the file: the
+    /// it has been released by every device that can receive the message it is attached to: the
     /// readers' devices and the owner's other devices.
     ///
     /// # Errors
@@ -276,8 +280,9 @@ impl Media {
         };
         if !file.row.released.contains(&device) {
             let release = change_media::Step::Release(device);
-            self.change(&owner, id, release).await?;
-            // If two devices release the file concurrently, the later one sees both releases.
+            self.propose_change(&owner, id, release).await?;
+            // Reread the row, so that if two devices release the file concurrently, the later one
+            // sees both releases.
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
         match self.is_released(actor, &owner.user, &file.row).await {
@@ -285,7 +290,7 @@ impl Media {
             Ok(false) => Ok(()),
             Err(error) => {
                 tracing::debug!(
-                    why = error.message,
+                    reason = error.message,
                     "failed to check whether a released file can be deleted; it may remain until \
                      it expires"
                 );
@@ -312,7 +317,8 @@ impl Media {
                 release.user == user_id && device.is_none_or(|device| release.device == device)
             })
         };
-        // Usually some reader has not released the file yet, so no account needs to be read.
+        // Fast path: usually at least one reader has not released the file yet, so there is no need
+        // to read any accounts.
         if !users.iter().all(|user_id| has_released(user_id, None)) {
             return Ok(false);
         }
@@ -336,7 +342,7 @@ impl Media {
         Ok(true)
     }
 
-    /// Finds any user's file, for a backup.
+    /// Finds any user's file without an access check. Used for backups.
     ///
     /// # Errors
     /// Same as [`Media::find`].
@@ -355,16 +361,17 @@ impl Media {
         }
     }
 
-    async fn change(
+    async fn propose_change(
         &self,
         actor: &Identity,
         id: &str,
         step: change_media::Step,
     ) -> Result<(), Error> {
-        self.change_as(actor.caller(), actor, id, step).await
+        self.propose_change_as(actor.caller(), actor, id, step)
+            .await
     }
 
-    async fn change_as(
+    async fn propose_change_as(
         &self,
         caller: Caller,
         actor: &Identity,
@@ -384,8 +391,8 @@ impl Media {
     /// Finds a file that this user may read.
     ///
     /// # Errors
-    /// `NOT_FOUND`, also if the user may not read the file; `UNAVAILABLE` if a shard does not
-    /// respond.
+    /// `NOT_FOUND` if the file does not exist or the user may not read it; `UNAVAILABLE` if a shard
+    /// does not respond.
     pub async fn find(&self, actor: &Identity, owner: &str, id: &str) -> Result<File, Error> {
         let (Ok(owner), Some(blob)) = (UserId::parse(owner), BlobId::parse(id)) else {
             return Err(file_not_found());
@@ -445,12 +452,12 @@ impl Media {
     }
 
     /// Returns the nodes that hold copies of a shard's files, this node first.
-    fn holders(&self, shard: ShardId) -> Vec<NodeId> {
-        let me = self.context().node_id;
+    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+        let local_node = self.context().node_id;
         let placement = self.router.placement();
         let replicas = placement.replicas(shard).iter();
         let mut nodes: Vec<NodeId> = replicas.map(|(_, node)| *node).collect();
-        nodes.sort_by_key(|node| *node != me);
+        nodes.sort_by_key(|node| *node != local_node);
         nodes
     }
 
@@ -488,13 +495,13 @@ impl Media {
     /// Reads one block of a file from the bucket or from any node that has it.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if neither responds.
+    /// `UNAVAILABLE` if neither the bucket nor any node returns the block.
     pub async fn read_block(&self, file: &File, number: u64) -> Result<Bytes, Error> {
         let key = (file.shard, file.id);
         // The file may have moved since its row was read, so try the other tier too.
         for in_bucket in [file.row.is_in_bucket, !file.row.is_in_bucket] {
             let block = match &self.bucket {
-                Some(bucket) if in_bucket => bucket.read(key, number).await,
+                Some(bucket) if in_bucket => bucket.read_block(key, number).await,
                 None if in_bucket => None,
                 _ => self.read_from_nodes(key, number).await,
             };
@@ -502,12 +509,13 @@ impl Media {
                 return Ok(block);
             }
         }
-        let reason = "no storage location that has this file is responding";
+        let reason =
+            "the file is temporarily unavailable; none of its storage locations is responding";
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
     async fn read_from_nodes(&self, key: BlobKey, number: u64) -> Option<Bytes> {
-        let holders = self.holders(key.0);
+        let holders = self.replica_nodes(key.0);
         // While replicas are being moved, other nodes may have the file.
         let placement = self.router.placement();
         let others = placement.nodes().keys();
@@ -523,5 +531,8 @@ impl Media {
 }
 
 fn file_not_found() -> Error {
-    client_errors::permanent(Code::NotFound, "no such file, or you may not read it")
+    client_errors::permanent(
+        Code::NotFound,
+        "no such file, or you do not have access to it",
+    )
 }

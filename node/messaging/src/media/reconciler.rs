@@ -1,7 +1,8 @@
-//! Reconciles the files on this node's disk with the shards' rows: deletes unreferenced files and
-//! fetches missing copies.
+//! Reconciles the files on this node's disk with the shards' metadata rows: deletes unreferenced
+//! files and fetches missing copies.
 //!
-//! All intervals derive from `storage.purge_deadline_ms`, the deadline for removing deleted files.
+//! All intervals are derived from `storage.purge_deadline_ms`, the deadline for removing deleted
+//! files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,14 +35,15 @@ pub(super) fn interval(media: &Media) -> Duration {
     purge_deadline(media) / 60
 }
 
-/// Returns the minimum age at which a file may be deleted: ten minutes by default. A newer file's
-/// upload may have begun after the shard was queried.
+/// Returns the minimum age at which a file may be deleted: ten minutes by default. The upload of a
+/// newer file may have begun after the shard was queried, so the file could wrongly appear
+/// unreferenced.
 pub(super) fn grace_period(media: &Media) -> Duration {
     purge_deadline(media) / 6
 }
 
-/// Returns the time limit for fetching copies in one round, so that the next round can delete
-/// files: five minutes by default.
+/// Returns the time limit for fetching copies in one round: five minutes by default. The limit
+/// ensures that the next round's deletions are not delayed.
 fn fetch_time_limit(media: &Media) -> Duration {
     purge_deadline(media) / 12
 }
@@ -62,21 +64,26 @@ pub(super) async fn run(media: Arc<Media>) {
         sleep((last_duration * IDLE_FACTOR).clamp(interval, interval * IDLE_INTERVALS_MAX)).await;
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
-            tracing::warn!(%error, "failed to delete unreferenced user files");
+            tracing::warn!(%error, "failed to delete unreferenced media files");
         }
         fetch_missing(&media).await;
         last_duration = started.elapsed();
     }
 }
 
-/// Deletes files that no row references, and files whose shard has moved to other nodes. Only the
-/// shard leaders can identify these files, because a local replica may lag.
+/// Deletes files that are not referenced by any row, and files whose shard has moved to other
+/// nodes. Only a shard's leader can confirm that a file is unreferenced, because the local replica
+/// may lag.
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
-    let hosts_shard = |shard| media.holders(shard).contains(&media.context().node_id);
+    let hosts_shard = |shard| {
+        media
+            .replica_nodes(shard)
+            .contains(&media.context().node_id)
+    };
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     for blob in run_blocking(blobs, Blobs::list).await? {
-        // No grace period is needed once this node has left the shard.
+        // No grace period is needed once this node no longer hosts the shard.
         if blob.age > grace_period(media) || !hosts_shard(blob.shard) {
             candidates.entry(blob.shard).or_default().push(blob.id);
         }
@@ -89,18 +96,21 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
         };
         for ids in ids.chunks(QUERY_FILES_MAX) {
             let Some(referenced_ids) = query_referenced(media, shard, ids).await else {
-                tracing::warn!(%shard, "shard is not responding; deferring the cleanup of its files");
+                tracing::warn!(
+                    %shard,
+                    "shard is not responding; deferring the cleanup of its files"
+                );
                 break;
             };
             for id in ids.iter().copied() {
                 let is_needed = referenced_ids.contains(&id)
-                    && (hosts_shard(shard) || !has_moved(media, (shard, id)).await);
+                    && (hosts_shard(shard) || !is_fully_replicated(media, (shard, id)).await);
                 if is_needed {
                     continue;
                 }
                 if let Err(error) = run_blocking(blobs, move |blobs| blobs.delete(shard, id)).await
                 {
-                    tracing::warn!(%error, "failed to delete a user file; will retry later");
+                    tracing::warn!(%error, "failed to delete a media file; will retry later");
                 }
             }
         }
@@ -108,9 +118,9 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
     run_blocking(blobs, Blobs::refresh_has_files).await
 }
 
-/// Returns the files in `ids` that the local replica of the shard does not reference. Referenced
-/// files need no query to the leader: if the replica merely lags, they are deleted in a later
-/// round.
+/// Returns the files in `ids` that the local replica of the shard does not reference. There is no
+/// need to query the leader about the other files: if the replica is merely lagging, they are
+/// deleted in a later round.
 async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
     let replicas = media.router.replicas.all();
     let Some(replica) = replicas.iter().find(|replica| replica.shard() == shard) else {
@@ -159,9 +169,9 @@ async fn query_referenced(
     }
 }
 
-/// Whether every node that should hold this file has it.
-async fn has_moved(media: &Media, key: BlobKey) -> bool {
-    let nodes = media.holders(key.0);
+/// Whether every node that should hold this file has a complete copy.
+async fn is_fully_replicated(media: &Media, key: BlobKey) -> bool {
+    let nodes = media.replica_nodes(key.0);
     let stat_calls = nodes
         .iter()
         .map(|node| media.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
@@ -175,7 +185,7 @@ async fn fetch_missing(media: &Media) {
     let (started, mut missing_count) = (Instant::now(), 0);
     for replica in media.router.replicas.all() {
         let mut after = None;
-        // A replica that cannot be read is replaced.
+        // Skip a replica that cannot be read; it will be replaced.
         while let Ok(page) = next_page(&replica, &mut after) {
             if page.is_empty() {
                 break;
@@ -186,14 +196,14 @@ async fn fetch_missing(media: &Media) {
                 else {
                     continue;
                 };
-                let has_time = started.elapsed() < fetch_time_limit(media)
+                let may_fetch = started.elapsed() < fetch_time_limit(media)
                     && !media.context().health.file_space_low();
-                match ensure_local_copy(media, (replica.shard(), blob), &row, has_time).await {
+                match ensure_local_copy(media, (replica.shard(), blob), &row, may_fetch).await {
                     Ok(true) => {}
                     Ok(false) => missing_count += 1,
                     Err(error) => {
                         missing_count += 1;
-                        tracing::warn!(%error, "failed to store a copy of a user file");
+                        tracing::warn!(%error, "failed to store a copy of a media file");
                     }
                 }
             }

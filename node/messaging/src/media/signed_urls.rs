@@ -11,17 +11,17 @@ use subtle::ConstantTimeEq as _;
 use super::{File, Media};
 use crate::accounts::Identity;
 
-/// Lifetime of an upload link.
-const UPLOAD_LINK_TTL_MS: u64 = 3_600_000;
-/// Length of a link's signature, in bytes.
+/// Lifetime of a signed upload URL.
+const UPLOAD_URL_TTL_MS: u64 = 3_600_000;
+/// Length of a URL signature, in bytes.
 const SIGNATURE_BYTES: usize = 18;
-/// Maximum number of characters of a file name in a link.
+/// Maximum length of the file name in a signed URL, in characters.
 const NAME_CHARS_MAX: usize = 64;
 
 /// Bytes that are percent-encoded in a file name.
 const ESCAPED_BYTES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// The operation that a link grants to its holder.
+/// The operation that a signed URL authorizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Upload the content, once.
@@ -31,39 +31,39 @@ pub enum Purpose {
 }
 
 impl Media {
-    /// Returns a signed path to a file, for unauthenticated clients. It ends with the sanitized
-    /// file name, because apps rely on the extension.
+    /// Returns the path of a signed URL for a file, for use by unauthenticated clients. The path
+    /// ends with the sanitized file name, because apps rely on the extension.
     #[must_use]
-    pub fn link(&self, owner: &str, id: &str, purpose: Purpose, name: &str) -> String {
+    pub fn signed_url(&self, owner: &str, id: &str, purpose: Purpose, name: &str) -> String {
         let valid_ms = match purpose {
-            Purpose::Upload => UPLOAD_LINK_TTL_MS,
+            Purpose::Upload => UPLOAD_URL_TTL_MS,
             Purpose::Download => self.context().config.media.ttl_ms,
         };
         let expires_ms = (self.context().wall_clock)().saturating_add(valid_ms);
-        let signature = self.link_signature(owner, id, purpose, expires_ms);
+        let signature = self.url_signature(owner, id, purpose, expires_ms);
         let name = path_segment(name);
         format!("/files/{owner}/{id}/{expires_ms}/{signature}/{name}")
     }
 
-    fn link_signature(&self, owner: &str, id: &str, purpose: Purpose, expires_ms: u64) -> String {
+    fn url_signature(&self, owner: &str, id: &str, purpose: Purpose, expires_ms: u64) -> String {
         let purpose = [u8::from(purpose == Purpose::Upload)];
         let expires = expires_ms.to_be_bytes();
         let parts = [owner.as_bytes(), id.as_bytes(), &purpose, &expires];
-        let signature = self.router.placement().secret.link_hash(&parts);
+        let signature = self.router.placement().secret.url_signature(&parts);
         URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES])
     }
 
-    /// Verifies a link and returns its file.
+    /// Verifies a signed URL and returns the file that it points to.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the link was not issued for this purpose or has expired; `UNAVAILABLE` if the
+    /// `NOT_FOUND` if the URL was not issued for this purpose or has expired; `UNAVAILABLE` if the
     /// shard does not respond.
-    pub async fn resolve_link(
+    pub async fn resolve_signed_url(
         &self,
         purpose: Purpose,
         (owner, id, expires_ms, signature): (&str, &str, u64, &str),
     ) -> Result<(File, Identity), Error> {
-        let expected = self.link_signature(owner, id, purpose, expires_ms);
+        let expected = self.url_signature(owner, id, purpose, expires_ms);
         let is_valid: bool = expected.as_bytes().ct_eq(signature.as_bytes()).into();
         let owner = UserId::parse(owner).ok().filter(|_| is_valid);
         let owner = owner.filter(|_| (self.context().wall_clock)() < expires_ms);
@@ -76,12 +76,15 @@ impl Media {
     }
 }
 
-/// Returns the tail of a file name as a URL path segment. Characters that could change the path or
-/// reorder the displayed name become `_`.
+/// Converts a file name to a URL path segment, keeping only the end of a long name. Characters that
+/// could change the path or reorder the displayed name are replaced with `_`.
 fn path_segment(name: &str) -> String {
     let is_safe = |c: char| {
-        let is_format = matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}');
-        !(is_format || c.is_control() || "/\\%".contains(c))
+        let is_format_char = matches!(
+            c,
+            '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}'
+        );
+        !(is_format_char || c.is_control() || "/\\%".contains(c))
     };
     let tail = name
         .chars()

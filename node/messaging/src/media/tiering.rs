@@ -1,6 +1,6 @@
-//! Moves complete files from the nodes' disks to the cluster's bucket, and deletes objects that no
-//! row references. The shard's leader does both. While the bucket is unavailable, files stay on a
-//! majority of disks and clients are unaffected.
+//! Moves complete files from the nodes' disks to the cluster's bucket, and deletes objects that are
+//! not referenced by any row. The shard's leader does both. While the bucket is unavailable, files
+//! stay on a majority of disks and clients are unaffected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::bucket::{Bucket, HEARTBEAT_INTERVAL};
 use super::{BlobKey, Media, reconciler};
 
 /// Maximum number of files that are moved to the bucket concurrently.
-const MOVES_MAX: usize = 4;
+const CONCURRENT_MOVES_MAX: usize = 4;
 
 /// Runs until the node stops.
 pub(super) async fn run(media: Arc<Media>) {
@@ -49,8 +49,8 @@ pub(super) async fn run(media: Arc<Media>) {
     }
 }
 
-/// Runs one tiering round. Stops at the first failure, because the bucket is then likely to fail
-/// again.
+/// Runs one tiering round. Stops at the first failure, because further requests to the bucket would
+/// probably fail too.
 async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
     for replica in media.router.replicas.all() {
         if !replica.is_serving() {
@@ -58,13 +58,13 @@ async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result
         }
         move_files(media, bucket, &replica).await?;
         if should_sweep {
-            sweep(media, bucket, &replica).await?;
+            delete_orphan_objects(media, bucket, &replica).await?;
         }
     }
     Ok(())
 }
 
-/// Moves the complete files of a shard that this replica leads.
+/// Moves the complete files of the shard that this replica leads to the bucket.
 async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let mut after = None;
     loop {
@@ -98,17 +98,20 @@ async fn move_page(
             step: Some(change_media::Step::Move(true)),
         });
         if let Err(error) = replica.propose(change).await {
-            tracing::debug!(%error, "failed to record the move of a user file; will retry later");
+            tracing::debug!(
+                %error,
+                "failed to record that a media file was moved to the bucket; will retry later"
+            );
         }
         anyhow::Ok(())
     });
     stream::iter(moves)
-        .buffer_unordered(MOVES_MAX)
+        .buffer_unordered(CONCURRENT_MOVES_MAX)
         .try_collect()
         .await
 }
 
-/// Copies a file to the bucket. Returns false if no node that has the file responds.
+/// Copies a file to the bucket. Returns false if none of the nodes that have the file responds.
 async fn copy_to_bucket(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
     let mut writer = bucket.write(key);
     for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
@@ -124,8 +127,8 @@ async fn copy_to_bucket(media: &Media, bucket: &Bucket, key: BlobKey, size: u64)
     Ok(true)
 }
 
-/// Deletes a shard's objects that no longer have a row.
-async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+/// Deletes a shard's objects whose rows no longer exist.
+async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let shard = replica.shard();
     let now_ms = (media.context().wall_clock)();
     let grace_ms = reconciler::grace_period(media).as_millis() as u64;
@@ -140,7 +143,8 @@ async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> 
         referenced.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
         tokio::task::yield_now().await;
     }
-    // A replica that was removed from this node in the meantime has no rows.
+    // If the replica was removed from this node in the meantime, its rows are gone and every object
+    // would appear unreferenced.
     if !replica.is_serving() {
         return Ok(());
     }

@@ -1,10 +1,11 @@
-//! Limits a node's concurrent uploads and downloads, and the blocks that downloads hold in memory.
+//! Limits a node's concurrent uploads and downloads, and the number of blocks that downloads hold
+//! in memory.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use roost_cluster::listener::{Connection, PinGuard};
+use roost_cluster::listener::{Connection, EvictionGuard};
 use roost_cluster::router::client_errors;
 use roost_proto::v1::{Code, Error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -21,9 +22,9 @@ const RETRY_AFTER_MS: u64 = 1_000;
 /// time.
 const READ_AHEAD_TRANSFERS_MAX: usize = 4;
 /// Maximum number of blocks that a download holds in memory when it reads ahead.
-const BLOCKS_MAX: usize = 4;
+const READ_AHEAD_BLOCKS_MAX: usize = 4;
 
-/// The active transfers, as one client name per transfer.
+/// The active transfers. The list holds the client's name once for each transfer.
 #[derive(Clone, Default)]
 pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
 
@@ -32,10 +33,10 @@ pub struct Transfer {
     transfers: Transfers,
     client: String,
     blocks: Arc<Semaphore>,
-    _connection: PinGuard,
+    _eviction_guard: EvictionGuard,
 }
 
-/// Memory for one block of a download.
+/// Permit to hold one block of a download in memory.
 pub struct BlockPermit {
     _permit: OwnedSemaphorePermit,
     /// A download counts as active while any of its blocks is in memory.
@@ -50,7 +51,7 @@ struct Block {
 
 impl Transfers {
     /// Begins a transfer. `client` identifies a user, or a network that accesses files through
-    /// links.
+    /// signed URLs.
     pub(super) fn begin(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
         let mut active = self.0.lock();
         let client_count = active.iter().filter(|other| **other == client).count();
@@ -66,12 +67,16 @@ impl Transfers {
             _ => {
                 active.push(client.clone());
                 let reads_ahead = client_count < READ_AHEAD_TRANSFERS_MAX;
-                let blocks = if reads_ahead { BLOCKS_MAX } else { 1 };
+                let blocks = if reads_ahead {
+                    READ_AHEAD_BLOCKS_MAX
+                } else {
+                    1
+                };
                 return Ok(Transfer {
                     transfers: self.clone(),
                     client,
                     blocks: Arc::new(Semaphore::new(blocks)),
-                    _connection: connection.pin(),
+                    _eviction_guard: connection.pin(),
                 });
             }
         };
@@ -94,7 +99,8 @@ impl Transfer {
 }
 
 impl BlockPermit {
-    /// Wraps `bytes` so that this permit is released when their last clone is dropped.
+    /// Wraps `bytes` so that this permit is released when the last clone of the returned buffer is
+    /// dropped.
     #[must_use]
     pub fn hold(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Block {
@@ -124,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_cannot_exhaust_transfer_slots() {
+    fn one_client_cannot_exhaust_transfer_limit() {
         let transfers = Transfers::default();
         let begin = |client: &str| transfers.begin(client.to_owned(), &Connection::default());
         let code = |result: Result<Transfer, Error>| result.err().map(|error| error.code());

@@ -1,4 +1,4 @@
-//! Uploads: writes a new file's bytes to a majority of its nodes.
+//! Uploads: writes a new file's content to a majority of the nodes that host its shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,17 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(60);
 const EXISTENCE_CHECK_BYTES: u64 = 1 << 20;
 
 impl Media {
-    /// Returns how many bytes of an upload a majority of its nodes have stored. The last byte
-    /// counts only once the file is complete, so a client that resends it also retries a failed
-    /// finalization.
+    /// Returns the number of bytes of an upload that a majority of its nodes have stored. The last
+    /// byte is not counted until the file is complete, so that after a failed finalization the
+    /// client resends that byte and thereby retries the finalization.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if no majority responds.
+    /// `UNAVAILABLE` if fewer than a majority of the nodes respond.
     pub async fn stored_bytes(&self, file: &File) -> Result<u64, Error> {
         if file.row.is_complete {
             return Ok(file.row.size);
         }
-        let nodes = self.holders(file.shard);
+        let nodes = self.replica_nodes(file.shard);
         let key = (file.shard, file.id);
         let stat_calls = nodes
             .iter()
@@ -44,17 +44,17 @@ impl Media {
             .map(|response| response.stored.min(file.row.size - 1))
             .collect();
         stored_sizes.sort_unstable_by(|a, b| b.cmp(a));
-        let majority = nodes.len() / 2;
+        let majority_index = nodes.len() / 2;
         stored_sizes
-            .get(majority)
+            .get(majority_index)
             .copied()
             .ok_or_else(no_quorum_error)
     }
 
     /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].
     #[must_use]
-    pub fn write(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
-        let nodes = self.holders(file.shard);
+    pub fn open_writer(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
+        let nodes = self.replica_nodes(file.shard);
         Writer {
             media: Arc::clone(self),
             owner,
@@ -88,8 +88,8 @@ impl Writer {
     /// Writes the next bytes, at most [`BLOCK_BYTES`], once the upload throttle allows it.
     ///
     /// # Errors
-    /// `TOO_LARGE` beyond the declared size; `NOT_FOUND` if the file has been deleted;
-    /// `UNAVAILABLE` without a majority.
+    /// `TOO_LARGE` if the upload exceeds its declared size; `NOT_FOUND` if the file has been
+    /// deleted; `UNAVAILABLE` if fewer than a majority of the nodes store the bytes.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         debug_assert!(bytes.len() <= BLOCK_BYTES);
         let end = self.offset + bytes.len() as u64;
@@ -98,7 +98,7 @@ impl Writer {
             return Err(client_errors::permanent(Code::TooLarge, reason));
         }
         let user = user_hash(self.owner.user.as_str());
-        let permit = self.media.upload_slots.acquire(user).await;
+        let permit = self.media.upload_permits.acquire(user).await;
         self.media.upload_throttle.wait(bytes.len()).await;
         drop(permit);
         if end / EXISTENCE_CHECK_BYTES > self.offset / EXISTENCE_CHECK_BYTES {
@@ -122,8 +122,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Checks that the file still exists. If it has been deleted in the meantime, deletes the
-    /// uploaded bytes too, because they would not count against the user's quota.
+    /// Checks that the file still exists. If it has been deleted in the meantime, also deletes the
+    /// uploaded bytes, which would otherwise take up space without counting against the user's
+    /// quota.
     async fn check_file_exists(&self) -> Result<(), Error> {
         let id = self.file.id.to_string();
         let result = self
@@ -147,13 +148,13 @@ impl Writer {
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Finalizes the upload, after which the file is on a majority of disks and readable. This
-    /// continues even if the caller is canceled; otherwise a client could make the nodes verify the
-    /// same file repeatedly.
+    /// Finalizes the upload, after which the file is on a majority of disks and readable.
+    /// Finalization continues even if the caller is canceled; otherwise a client could make the
+    /// nodes verify the same file repeatedly.
     ///
     /// # Errors
     /// `INVALID` if the content does not match the declared digest, in which case the file is
-    /// deleted; `UNAVAILABLE` without a majority.
+    /// deleted; `UNAVAILABLE` if fewer than a majority of the nodes confirm the file.
     pub async fn finish(self) -> Result<(), Error> {
         let task = tokio::spawn(self.seal());
         task.await.unwrap_or_else(|_| Err(no_quorum_error()))
@@ -178,12 +179,12 @@ impl Writer {
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         let complete = change_media::Step::Complete(digest);
-        self.media.change(&self.owner, &id, complete).await
+        self.media.propose_change(&self.owner, &id, complete).await
     }
 }
 
 fn no_quorum_error() -> Error {
-    let reason =
-        "too few of this file's nodes are reachable and have free space; resume the upload later";
+    let reason = "not enough storage nodes for this file are reachable and have free space; resume \
+         the upload later";
     client_errors::retryable(Code::Unavailable, reason, 0)
 }

@@ -1,7 +1,7 @@
 //! Apple Push Notification service, over HTTP/2 with token-based authentication.
 //!
-//! iOS shows an alert for every notification. The text comes from the app, under the key
-//! `ROOST_MESSAGE` or `ROOST_CALL`, and the app's notification service extension may replace it
+//! iOS shows an alert for every notification. The alert text is the app's localized string for the
+//! key `ROOST_MESSAGE` or `ROOST_CALL`. The app's notification service extension may replace it
 //! with the message that it fetches.
 
 use parking_lot::Mutex;
@@ -13,8 +13,8 @@ use super::jwt::SigningKey;
 use super::{Error, Notification};
 use crate::jobs::http_client::{SetupError, builder};
 
-/// Apple rejects tokens that are older than one hour or are refreshed more often than every 20
-/// minutes.
+/// Interval at which the provider token is refreshed. Apple rejects tokens that are older than one
+/// hour or are refreshed more often than every 20 minutes.
 const TOKEN_REFRESH_MS: u64 = 40 * 60 * 1000;
 
 pub(super) struct Apns {

@@ -1,5 +1,5 @@
-//! Firebase Cloud Messaging, HTTP v1 API. Google exchanges a signed JWT for an access token (RFC
-//! 7523, section 2.1).
+//! Firebase Cloud Messaging, HTTP v1 API. The node authenticates by exchanging a signed JWT for an
+//! access token (RFC 7523, section 2.1).
 
 use reqwest::{Client, StatusCode, header};
 use roost_base::config::Push;
@@ -13,7 +13,7 @@ use crate::jobs::http_client::{SetupError, client, read_secret};
 const SCOPE: &str = "https://www.googleapis.com/auth/firebase.messaging";
 /// Lifetime of the signed JWT. At most one hour.
 const TOKEN_TTL_SECONDS: u64 = 60 * 60;
-/// Time before its expiry at which an access token is refreshed.
+/// An access token is refreshed this long before it expires.
 const REFRESH_MARGIN_MS: u64 = 5 * 60 * 1000;
 
 pub(super) struct Fcm {
@@ -61,7 +61,7 @@ impl Fcm {
             "token": notification.target.token,
             "data": { "wake": if notification.urgent { "call" } else { "message" } },
             "android": {
-                // Android delays lower priorities while the phone is asleep.
+                // Android delays lower-priority messages while the phone is asleep.
                 "priority": "HIGH",
                 "ttl": format!("{}s", notification.ttl.as_secs()),
                 "collapse_key": "messages",
@@ -79,7 +79,8 @@ impl Fcm {
                 }
                 // The status alone is ambiguous, because a wrong project also yields "not found".
                 let reason = response.text().await.unwrap_or_default();
-                // The token is the only part of the request that comes from a client.
+                // A bad request also implies an invalid token, because the token is the only part
+                // of the request that comes from a client.
                 if reason.contains("UNREGISTERED") || status == StatusCode::BAD_REQUEST {
                     Err(Error::InvalidToken)
                 } else {
@@ -112,13 +113,15 @@ impl Fcm {
         let response = send_request(self.http.post(&self.token_url).form(&form)).await;
         let response = response.map_err(|error| match error {
             Error::NoResponse(_) => error,
-            _ => Error::Login("the service account key was rejected"),
+            _ => Error::Authentication("the service account key was rejected"),
         })?;
         let text = response.text().await;
         let text = text.map_err(|error| Error::NoResponse(error.without_url()))?;
         let text: Value = serde_json::from_str(&text).unwrap_or_default();
         let token = text["access_token"].as_str();
-        let token = token.ok_or(Error::Login("the response contains no access token"))?;
+        let token = token.ok_or(Error::Authentication(
+            "the response does not contain an access token",
+        ))?;
         let valid_ms = text["expires_in"].as_u64().unwrap_or_default() * 1000;
         let refresh_at_ms = now_ms.saturating_add(valid_ms.saturating_sub(REFRESH_MARGIN_MS));
         *cached = Some((token.to_owned(), refresh_at_ms));

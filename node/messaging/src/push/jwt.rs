@@ -24,7 +24,7 @@ pub(super) enum SigningKey {
 }
 
 impl SigningKey {
-    /// Reads a P-256 key from the file that a setting names.
+    /// Reads a P-256 key from the file specified by a setting.
     pub(super) fn read_ec(setting: &'static str, path: &Path) -> Result<Self, SetupError> {
         let pem = read_secret(setting, path)?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();

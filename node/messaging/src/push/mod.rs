@@ -1,7 +1,7 @@
 //! Wakes devices with push notifications. See `docs/OPERATIONS.md#push-notifications` for setup.
 //!
-//! A notification has no content: the device connects and fetches its messages from the cluster.
-//! This module never logs a user or a token.
+//! A notification carries no message content: the device connects and fetches its messages from the
+//! cluster. This module never logs user ids or tokens.
 
 mod apns;
 mod fcm;
@@ -26,8 +26,8 @@ use crate::jobs::http_client::SetupError;
 use crate::jobs::{AttemptOutcome, JobHandler};
 
 /// Delay before a job is retried after its first failure. The job waits in the shard's timers
-/// rather than in one of the worker's few slots, which devices with dead endpoints would otherwise
-/// monopolize.
+/// rather than in the worker, because devices with dead endpoints would otherwise use up the
+/// worker's limited concurrency.
 const FIRST_RETRY_MS: u64 = 1_000;
 /// Maximum retry delay. The delay doubles with each failure until it reaches this value.
 const RETRY_MS_MAX: u64 = 30_000;
@@ -35,7 +35,8 @@ const RETRY_MS_MAX: u64 = 30_000;
 /// The reason why a push notification was not delivered.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    /// Other nodes may have the settings, for example during a configuration change.
+    /// The service may still be configured on other nodes, for example during a configuration
+    /// change.
     #[error("the push service is not configured on this node")]
     NotConfigured,
     #[error("the push service did not respond")]
@@ -46,14 +47,15 @@ enum Error {
     InvalidToken,
     /// A failure at Google's token endpoint, which exchanges the account's key for an access token.
     #[error("failed to authenticate with the push service: {0}")]
-    Login(&'static str),
+    Authentication(&'static str),
 }
 
 impl Error {
-    /// Returns the retry delay in milliseconds after this number of failed attempts.
+    /// Returns the retry delay in milliseconds after the given number of failed attempts.
     fn retry_delay_ms(&self, failures: u32) -> u64 {
         match self {
-            // The cause is a misconfiguration, which the operator will fix eventually.
+            // A client error indicates a misconfiguration, so back off longer until the operator
+            // fixes it.
             Self::Rejected { status } if status.is_client_error() => {
                 RETRY_MS_MAX << failures.min(7)
             }
@@ -67,7 +69,7 @@ impl Error {
 ///
 /// # Errors
 /// Fails if the key file cannot be read.
-pub fn browser_key(settings: &Push) -> Result<String, SetupError> {
+pub fn web_push_public_key(settings: &Push) -> Result<String, SetupError> {
     let web = web_push::WebPush::load(settings)?;
     Ok(web.map(|web| web.public_key()).unwrap_or_default())
 }
@@ -93,7 +95,7 @@ pub fn validate_token(
     }
     let is_valid = match service {
         PushService::Apns => !token.is_empty() && token.bytes().all(|b| b.is_ascii_hexdigit()),
-        PushService::Web => web_push::endpoint(&settings.web_hosts, token).is_some(),
+        PushService::Web => web_push::allowed_endpoint(&settings.web_hosts, token).is_some(),
         _ => !token.is_empty(),
     };
     is_valid.then_some(()).ok_or("the push token is invalid")
@@ -106,7 +108,7 @@ struct Notification<'a> {
     urgent: bool,
     /// Wall-clock time, in milliseconds since the Unix epoch.
     now_ms: u64,
-    /// Time for which the service may store the notification while the device is unreachable.
+    /// Maximum time that the service may store the notification while the device is unreachable.
     ttl: Duration,
 }
 
@@ -202,7 +204,7 @@ impl PushHandler {
         (self.router.context.wall_clock)().max(job.id.due_ms)
     }
 
-    /// Calls the service once.
+    /// Makes one attempt to send the notification.
     async fn send(&self, job: &ExternalJob, wake: &Wake) -> Result<(), Error> {
         let target = wake.target.as_ref().ok_or(Error::InvalidToken)?;
         let remaining_ms = wake.expires_ms.saturating_sub(self.now_ms(job));
@@ -242,7 +244,13 @@ impl JobHandler for PushHandler {
         if let Err(error) = send_result {
             let service = self.service.as_str_name();
             let error = format!("{:#}", anyhow::Error::from(error));
-            tracing::warn!(shard = %job.shard, service, error, result, "failed to send a push notification");
+            tracing::warn!(
+                shard = %job.shard,
+                service,
+                error,
+                result,
+                "failed to send a push notification"
+            );
         }
         outcome
     }

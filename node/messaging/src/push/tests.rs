@@ -191,7 +191,7 @@ fn web_push_allows_only_listed_hosts() {
         ("", false),
     ] {
         assert_eq!(
-            web_push::endpoint(&hosts, token).is_some(),
+            web_push::allowed_endpoint(&hosts, token).is_some(),
             is_allowed,
             "{token}"
         );
@@ -230,9 +230,10 @@ async fn apns_sends_signed_request_over_http2() {
     let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public_key);
     assert_eq!(head["kid"], "KEY");
     assert_eq!(claims, json!({ "iss": "TEAM", "iat": NOON_MS / 1000 }));
-    let rejected = async |token| deliver(&settings, &target(PushService::Apns, token), false).await;
-    assert!(matches!(rejected("bad").await, Err(Error::InvalidToken)));
-    let error = rejected("0ff").await.unwrap_err();
+    let deliver_to =
+        async |token| deliver(&settings, &target(PushService::Apns, token), false).await;
+    assert!(matches!(deliver_to("bad").await, Err(Error::InvalidToken)));
+    let error = deliver_to("0ff").await.unwrap_err();
     assert!(matches!(error, Error::Rejected { .. }), "{error}");
 }
 
@@ -249,17 +250,17 @@ async fn fcm_fetches_access_token_before_sending() {
         ),
     })
     .await;
-    let account = |project| {
+    let write_account_file = |project| {
         let token_url = format!("{}/token", server.url);
-        let account = json!({
+        let write_account_file = json!({
             "project_id": project,
             "client_email": "roost@app.example",
             "private_key": RSA_KEY,
             "token_uri": token_url,
         });
-        fs::write(&fcm_account_file, account.to_string()).unwrap();
+        fs::write(&fcm_account_file, write_account_file.to_string()).unwrap();
     };
-    account("app");
+    write_account_file("app");
     let settings = Push {
         fcm_account_file: fcm_account_file.clone(),
         fcm_url: server.url.clone(),
@@ -267,9 +268,9 @@ async fn fcm_fetches_access_token_before_sending() {
     };
     let phone = target(PushService::Fcm, "phone");
     deliver(&settings, &phone, true).await.unwrap();
-    account("other");
-    let rejected = deliver(&settings, &phone, true).await;
-    assert!(matches!(rejected, Err(Error::InvalidToken)));
+    write_account_file("other");
+    let result = deliver(&settings, &phone, true).await;
+    assert!(matches!(result, Err(Error::InvalidToken)));
     let (path, _, body) = server.next_request().await;
     assert_eq!(path, "/token");
     let (_, assertion) = body.split_once("&assertion=").unwrap();
@@ -285,7 +286,7 @@ async fn fcm_fetches_access_token_before_sending() {
 }
 
 /// A failed attempt reschedules the job, so a webhook that is down receives the notification later
-/// and is rarely called in the meantime.
+/// and is not flooded with calls in the meantime.
 #[tokio::test(start_paused = true)]
 async fn retries_later_when_service_is_down() {
     let directory = tempfile::tempdir().unwrap();
@@ -327,7 +328,7 @@ async fn retries_later_when_service_is_down() {
     sender.send(job).await.unwrap();
     drop(sender);
     Worker::new(router, handler).run(jobs).await;
-    let commands = peers.proposed();
+    let commands = peers.proposed_commands();
     let [roost_proto::storage::command::Command::FinishJob(finish)] = &commands[..] else {
         panic!("expected exactly one command: {commands:?}");
     };

@@ -1,5 +1,5 @@
-//! Web Push (RFC 8030). The server authenticates with a signed token (VAPID, RFC 8292). A message
-//! without content needs no encryption.
+//! Web Push (RFC 8030). The server authenticates with a signed token (VAPID, RFC 8292). The
+//! messages have no payload, so they do not need to be encrypted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -36,9 +36,9 @@ impl WebPush {
     }
 
     pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
-        // The client chose this URL. Only listed hosts are allowed, because any other host may be
-        // in the cluster's own network.
-        let endpoint = endpoint(&self.hosts, &notification.target.token);
+        // The client chose this URL. Only allowlisted hosts are accepted, because any other host
+        // could be inside the cluster's own network.
+        let endpoint = allowed_endpoint(&self.hosts, &notification.target.token);
         let endpoint = endpoint.ok_or(Error::NotConfigured)?;
         let urgency = if notification.urgent {
             "high"
@@ -81,7 +81,7 @@ impl WebPush {
 
 /// Returns a subscription's endpoint URL if its host is one of `hosts`. `*.push.example` matches
 /// every host with that suffix.
-pub(super) fn endpoint(hosts: &[String], token: &str) -> Option<Url> {
+pub(super) fn allowed_endpoint(hosts: &[String], token: &str) -> Option<Url> {
     let url = Url::parse(token).ok()?;
     let host = url.host_str()?;
     let is_allowed = hosts.iter().any(|allowed| match allowed.strip_prefix('*') {

@@ -1,6 +1,6 @@
-//! A client's acks, read marks and receipt acks. They are proposed one at a time. An ack may
-//! overtake a read mark, but a read mark never overtakes an ack. Pending acks are merged into one.
-//! Receipt acks have their own linger timer.
+//! Commits a client's acks, read marks and receipt acks. They are proposed one at a time. An ack
+//! may overtake a read mark, but a read mark never overtakes an ack. Pending acks are merged into
+//! one. Receipt acks have their own linger timer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,15 +22,16 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::SessionContext;
 
-/// Maximum number of pending read marks; additional ones are rejected. Acks are merged into one.
+/// Maximum number of pending read marks; additional ones are rejected. Acks do not accumulate,
+/// because they are merged into one.
 const PENDING_MAX: usize = 256;
 
 /// The client's acks and read marks that are not yet committed.
 pub(super) struct Acks {
     context: Arc<SessionContext>,
     pending: VecDeque<PendingAck>,
-    /// The revision up to which the client has all receipts, and the linger timer for the
-    /// corresponding ack. No user is waiting for this ack.
+    /// The revision up to which the client has received all receipts, and the linger timer for the
+    /// corresponding receipt ack. The ack can be delayed because no user is waiting for it.
     receipts: Option<(u64, Linger)>,
     /// Delays acks so that several merge into one command. The first ack after an idle period is
     /// proposed immediately, so that the sender of an occasional message sees it delivered
@@ -41,11 +42,11 @@ pub(super) struct Acks {
 }
 
 enum PendingAck {
-    /// `client_waits`: the client is receiving a backlog, and sends its next ack only after the
-    /// response to this one.
+    /// `is_client_waiting` is set if the client is receiving a backlog and waits for the response
+    /// to this ack before sending the next one.
     Ack {
         cursor: Cursor,
-        client_waits: bool,
+        is_client_waiting: bool,
     },
     Read(ReadMark),
     Receipts(u64),
@@ -63,33 +64,34 @@ impl Acks {
         }
     }
 
-    /// Records that the client has everything up to `cursor`, which the caller has verified was
-    /// sent. `client_waits`: the client is receiving a backlog.
-    pub(super) fn ack(&mut self, cursor: Cursor, client_waits: bool) {
+    /// Records that the client has received everything up to `cursor`. The caller must have
+    /// verified that those entries were sent. `is_client_waiting` is set if the client is receiving
+    /// a backlog.
+    pub(super) fn push_ack(&mut self, cursor: Cursor, is_client_waiting: bool) {
         // The merged ack is proposed before any read marks that arrived in between. This is safe,
-        // because a read mark only requires that its ack precedes it.
+        // because a read mark only needs to come after the ack that covers it.
         let existing_ack = self.pending.iter_mut().find_map(|mark| match mark {
             PendingAck::Ack {
                 cursor: last,
-                client_waits,
-            } if last.incarnation == cursor.incarnation => Some((last, client_waits)),
+                is_client_waiting,
+            } if last.incarnation == cursor.incarnation => Some((last, is_client_waiting)),
             _ => None,
         });
         match existing_ack {
-            Some((last, waits)) => {
+            Some((last, is_waiting)) => {
                 last.seq = last.seq.max(cursor.seq);
-                *waits |= client_waits;
+                *is_waiting |= is_client_waiting;
             }
             None => self.enqueue(PendingAck::Ack {
                 cursor,
-                client_waits,
+                is_client_waiting,
             }),
         }
     }
 
     /// Records that the client has read a conversation up to `mark`. Returns a response only if the
     /// mark is rejected.
-    pub(super) fn read(&mut self, mark: ReadMark) -> Option<ReadResponse> {
+    pub(super) fn push_read_mark(&mut self, mark: ReadMark) -> Option<ReadResponse> {
         let reject = |mark: ReadMark, error: Error| {
             Some(ReadResponse {
                 from: mark.from,
@@ -113,19 +115,19 @@ impl Acks {
         None
     }
 
-    /// Records that the client has all receipts up to this revision.
-    pub(super) fn receipts(&mut self, revision: u64) {
+    /// Records that the client has received all receipts up to this revision.
+    pub(super) fn push_receipt_ack(&mut self, revision: u64) {
         let first = || (revision, Linger::start());
         let (last, _) = self.receipts.get_or_insert_with(first);
         *last = revision.max(*last);
     }
 
-    /// Proposes the next command and returns the response for the client, if any. Stays pending
-    /// while there is no command.
+    /// Proposes the next command and returns the response for the client, if any. Does not complete
+    /// while there is nothing to propose.
     pub(super) async fn next(&mut self) -> Option<Frame> {
         if self.in_flight.is_none() {
-            let mark = self.next_due().await;
-            self.in_flight = Some(self.propose(mark));
+            let item = self.next_due().await;
+            self.in_flight = Some(self.propose(item));
         }
         // The future is stored until it completes, because the caller may cancel this call at any
         // await.
@@ -134,7 +136,7 @@ impl Acks {
         response
     }
 
-    /// Returns the next item once it is due. Stays pending while there is none.
+    /// Returns the next item once it is due. Does not complete while nothing is pending.
     async fn next_due(&mut self) -> PendingAck {
         loop {
             // Fast path: most sessions are idle, and this runs after every frame.
@@ -145,13 +147,13 @@ impl Acks {
                 return PendingAck::Receipts(revision);
             }
             if !self.should_linger()
-                && let Some(mark) = self.pending.pop_front()
+                && let Some(item) = self.pending.pop_front()
             {
                 metrics::PENDING_ACKS.handle().decrement(1.0);
-                if matches!(mark, PendingAck::Ack { .. }) {
+                if matches!(item, PendingAck::Ack { .. }) {
                     self.linger.restart();
                 }
-                return mark;
+                return item;
             }
             let ack = (!self.pending.is_empty()).then(|| self.linger.deadline());
             let receipts = self.receipts.as_ref().map(|(_, linger)| linger.deadline());
@@ -161,13 +163,13 @@ impl Acks {
         }
     }
 
-    /// Whether the only pending item is an ack that closely follows the previous one and whose
-    /// response the client is not waiting for.
+    /// Whether to delay the next proposal. True if the only pending item is an ack that arrived
+    /// soon after the previous ack, and the client is not waiting for the response.
     fn should_linger(&self) -> bool {
         let is_ack = matches!(
             self.pending.front(),
             Some(PendingAck::Ack {
-                client_waits: false,
+                is_client_waiting: false,
                 ..
             })
         );
@@ -190,9 +192,9 @@ impl Acks {
         self.pending.is_empty() && self.receipts.is_none() && self.in_flight.is_none()
     }
 
-    fn enqueue(&mut self, mark: PendingAck) {
+    fn enqueue(&mut self, item: PendingAck) {
         metrics::PENDING_ACKS.handle().increment(1.0);
-        self.pending.push_back(mark);
+        self.pending.push_back(item);
     }
 
     fn propose(&self, mark: PendingAck) -> BoxFuture<'static, Option<Frame>> {
@@ -201,9 +203,9 @@ impl Acks {
             match mark {
                 PendingAck::Ack {
                     cursor,
-                    client_waits,
+                    is_client_waiting,
                 } => Some(Frame::Ack(
-                    propose_ack(&context, cursor, client_waits).await,
+                    propose_ack(&context, cursor, is_client_waiting).await,
                 )),
                 PendingAck::Read(mark) => {
                     Some(Frame::Read(propose_read_mark(&context, mark).await))
@@ -214,7 +216,8 @@ impl Acks {
                         device: context.identity.device,
                         revision,
                     });
-                    // The client gets no response: unacknowledged receipts are simply resent.
+                    // The client does not get a response, because unacknowledged receipts are
+                    // simply resent.
                     drop(context.propose(encode_lingering(command)).await);
                     None
                 }
@@ -223,8 +226,8 @@ impl Acks {
     }
 }
 
-/// Acks are proposed even after the client has disconnected, because senders are waiting for their
-/// receipts and the client may stay offline for a long time.
+/// Proposes the pending acks even after the client has disconnected, because senders are waiting
+/// for their receipts and the client may stay offline for a long time.
 impl Drop for Acks {
     fn drop(&mut self) {
         let pending = std::mem::take(&mut self.pending);
@@ -249,7 +252,11 @@ impl Drop for Acks {
     }
 }
 
-async fn propose_ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckResponse {
+async fn propose_ack(
+    context: &SessionContext,
+    cursor: Cursor,
+    is_client_waiting: bool,
+) -> AckResponse {
     loop {
         let ack = storage::Ack {
             user: context.identity.user.to_string(),
@@ -257,7 +264,7 @@ async fn propose_ack(context: &SessionContext, cursor: Cursor, client_waits: boo
             cursor: Some(cursor),
         };
         let command = command::Command::Ack(ack);
-        let command = if client_waits {
+        let command = if is_client_waiting {
             encode(command)
         } else {
             encode_lingering(command)

@@ -11,9 +11,9 @@ use roost_proto::storage::{AckOutcome, Done};
 use super::*;
 use crate::session::tests::context;
 
-/// Returns a shard that commits acks in steps of at most `step` entries, and every other command in
-/// one step.
-fn committing_shard(step: u64) -> Arc<MockPeers> {
+/// Returns a mock shard that commits acks in steps of at most `step_size` entries, and every other
+/// command in a single step.
+fn committing_shard(step_size: u64) -> Arc<MockPeers> {
     let committed_seq = AtomicU64::new(0);
     Arc::new(MockPeers::new(move |_, request| {
         match proposed_command(request)? {
@@ -21,7 +21,7 @@ fn committing_shard(step: u64) -> Arc<MockPeers> {
                 let requested_cursor = ack.cursor.unwrap();
                 let seq = requested_cursor
                     .seq
-                    .min(committed_seq.load(Ordering::Relaxed) + step);
+                    .min(committed_seq.load(Ordering::Relaxed) + step_size);
                 committed_seq.store(seq, Ordering::Relaxed);
                 outcome_response(outcome::Outcome::Ack(AckOutcome {
                     cursor: Some(Cursor {
@@ -47,7 +47,7 @@ fn cursor(seq: u64) -> Cursor {
     }
 }
 
-fn mark(seq: u64) -> ReadMark {
+fn read_mark(seq: u64) -> ReadMark {
     ReadMark {
         from: "alice".to_owned(),
         up_to: Some(cursor(seq)),
@@ -55,9 +55,9 @@ fn mark(seq: u64) -> ReadMark {
     }
 }
 
-/// Returns the proposed commands in short form.
+/// Returns a short description of each proposed command.
 fn proposed_commands(peers: &MockPeers) -> Vec<String> {
-    let commands = peers.proposed().into_iter();
+    let commands = peers.proposed_commands().into_iter();
     let summaries = commands.map(|command| match command {
         command::Command::Ack(ack) => {
             assert_eq!((ack.user.as_str(), ack.device), ("bob", 2));
@@ -65,7 +65,7 @@ fn proposed_commands(peers: &MockPeers) -> Vec<String> {
         }
         command::Command::Read(read) => format!("read {}", read.up_to.unwrap().seq),
         command::Command::ReceiptAck(ack) => format!("receipts {}", ack.revision),
-        other => panic!("not a session command: {other:?}"),
+        other => panic!("unexpected command: {other:?}"),
     });
     summaries.collect()
 }
@@ -76,7 +76,7 @@ async fn next_acked_seq(acks: &mut Acks) -> u64 {
             cursor: Some(cursor),
             error: None,
         })) => cursor.seq,
-        other => panic!("not a committed ack: {other:?}"),
+        other => panic!("expected a successful ack response, got {other:?}"),
     }
 }
 
@@ -85,7 +85,7 @@ async fn merges_pending_acks() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
     for seq in [5, 7, 6] {
-        acks.ack(cursor(seq), false);
+        acks.push_ack(cursor(seq), false);
     }
     assert_eq!(next_acked_seq(&mut acks).await, 7);
     assert!(acks.is_idle());
@@ -96,55 +96,62 @@ async fn merges_pending_acks() {
 async fn merges_frames_received_during_proposal_in_order() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.ack(cursor(1), false);
-    assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
-    acks.ack(cursor(2), false);
-    acks.ack(cursor(3), false);
-    assert_eq!(acks.read(mark(3)), None);
-    acks.receipts(8);
-    acks.receipts(9);
-    acks.ack(cursor(4), false);
+    acks.push_ack(cursor(1), false);
+    assert!(
+        acks.next().now_or_never().is_none(),
+        "the ack should still be in flight"
+    );
+    acks.push_ack(cursor(2), false);
+    acks.push_ack(cursor(3), false);
+    assert_eq!(acks.push_read_mark(read_mark(3)), None);
+    acks.push_receipt_ack(8);
+    acks.push_receipt_ack(9);
+    acks.push_ack(cursor(4), false);
     assert_eq!(
         next_acked_seq(&mut acks).await,
         1,
-        "a canceled call loses nothing"
+        "canceling `next` should not lose the in-flight ack"
     );
     assert_eq!(next_acked_seq(&mut acks).await, 4);
     assert!(matches!(acks.next().await, Some(Frame::Read(response)) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
-    acks.ack(cursor(5), false);
+    acks.push_ack(cursor(5), false);
     assert_eq!(proposed_commands(&peers), ["ack 1", "ack 4", "read 3"]);
-    assert_eq!(acks.next().await, None, "receipt acks have no response");
+    assert_eq!(
+        acks.next().await,
+        None,
+        "a receipt ack should not get a response"
+    );
     assert_eq!(next_acked_seq(&mut acks).await, 5);
     assert!(acks.is_idle());
     assert_eq!(proposed_commands(&peers)[3..], ["receipts 9", "ack 5"]);
 }
 
-/// The acks of a client that receives single messages are batched. No ack is delayed for longer
-/// than `Linger::DELAY`, and an ack that other commands depend on is not delayed at all.
+/// Acks from a client that receives messages one at a time are batched. No ack is delayed for
+/// longer than `Linger::DELAY`, and an ack that other commands depend on is not delayed at all.
 #[tokio::test(start_paused = true)]
 async fn acks_linger_unless_urgent() {
     let peers = committing_shard(1_000);
     let mut acks = acks(&peers);
-    acks.ack(cursor(1), false);
+    acks.push_ack(cursor(1), false);
     assert_eq!(next_acked_seq(&mut acks).await, 1);
-    acks.ack(cursor(2), false);
+    acks.push_ack(cursor(2), false);
     let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
     assert!(early_result.is_err(), "{early_result:?}");
-    acks.ack(cursor(3), false);
+    acks.push_ack(cursor(3), false);
     let started = Instant::now();
     assert_eq!(next_acked_seq(&mut acks).await, 3);
     assert!(started.elapsed() <= Linger::DELAY / 2 + Duration::from_millis(1));
 
     let started = Instant::now();
-    acks.ack(cursor(100), true);
+    acks.push_ack(cursor(100), true);
     assert_eq!(next_acked_seq(&mut acks).await, 100);
-    acks.ack(cursor(101), false);
-    assert_eq!(acks.read(mark(101)), None);
+    acks.push_ack(cursor(101), false);
+    assert_eq!(acks.push_read_mark(read_mark(101)), None);
     assert_eq!(
         next_acked_seq(&mut acks).await,
         101,
-        "a read mark depends on this ack"
+        "an ack followed by a read mark should not linger"
     );
     assert!(matches!(acks.next().await, Some(Frame::Read(_))));
     assert!(
@@ -155,7 +162,7 @@ async fn acks_linger_unless_urgent() {
 
     tokio::time::sleep(Linger::DELAY).await;
     let started = Instant::now();
-    acks.ack(cursor(102), false);
+    acks.push_ack(cursor(102), false);
     assert_eq!(next_acked_seq(&mut acks).await, 102);
     assert!(
         started.elapsed() < Linger::DELAY / 2,
@@ -164,25 +171,29 @@ async fn acks_linger_unless_urgent() {
     );
 }
 
-/// Receipt acks linger even after an idle period, but are proposed on time however busy the session
-/// is.
+/// Receipt acks linger even after an idle period, but are proposed on time no matter how busy the
+/// session is.
 #[tokio::test(start_paused = true)]
 async fn due_receipt_acks_are_proposed_first() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.receipts(3);
+    acks.push_receipt_ack(3);
     let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
     assert!(early_result.is_err(), "{early_result:?}");
     tokio::time::sleep(Linger::DELAY / 2).await;
-    acks.ack(cursor(1), false);
-    acks.ack(
+    acks.push_ack(cursor(1), false);
+    acks.push_ack(
         Cursor {
             incarnation: 2,
             seq: 1,
         },
         false,
     );
-    assert_eq!(acks.next().await, None, "receipt acks have no response");
+    assert_eq!(
+        acks.next().await,
+        None,
+        "a receipt ack should not get a response"
+    );
     assert_eq!(
         (
             next_acked_seq(&mut acks).await,
@@ -193,16 +204,16 @@ async fn due_receipt_acks_are_proposed_first() {
     assert_eq!(proposed_commands(&peers), ["receipts 3", "ack 1", "ack 1"]);
 }
 
-/// The linger of receipt acks does not slow down a client that receives a backlog and receipts at
-/// the same time.
+/// Lingering receipt acks do not slow down a client that receives a backlog and receipts at the
+/// same time.
 #[tokio::test(start_paused = true)]
 async fn backlog_acks_do_not_wait_for_receipt_acks() {
     let peers = committing_shard(1_000);
     let mut acks = acks(&peers);
     let started = Instant::now();
     for seq in 1..=20 {
-        acks.receipts(seq);
-        acks.ack(cursor(seq), true);
+        acks.push_receipt_ack(seq);
+        acks.push_ack(cursor(seq), true);
         assert_eq!(next_acked_seq(&mut acks).await, seq);
     }
     assert!(started.elapsed() < Linger::DELAY, "{:?}", started.elapsed());
@@ -214,9 +225,12 @@ async fn backlog_acks_do_not_wait_for_receipt_acks() {
 async fn proposes_pending_acks_after_session_ends() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.ack(cursor(1), false);
-    assert!(acks.next().now_or_never().is_none(), "the ack is in flight");
-    acks.ack(cursor(2), false);
+    acks.push_ack(cursor(1), false);
+    assert!(
+        acks.next().now_or_never().is_none(),
+        "the ack should still be in flight"
+    );
+    acks.push_ack(cursor(2), false);
     let tasks = acks.context.tasks.clone();
     drop(acks);
     tasks.close();
@@ -231,9 +245,9 @@ async fn queue_stays_bounded_with_alternating_frames() {
     let peers = committing_shard(10_000);
     let mut acks = acks(&peers);
     for seq in 1..=10_000 {
-        acks.ack(cursor(seq), false);
-        acks.receipts(seq);
-        drop(acks.read(mark(seq)));
+        acks.push_ack(cursor(seq), false);
+        acks.push_receipt_ack(seq);
+        drop(acks.push_read_mark(read_mark(seq)));
     }
     assert!(acks.pending.len() <= PENDING_MAX, "{}", acks.pending.len());
     assert_eq!(next_acked_seq(&mut acks).await, 10_000);
@@ -243,14 +257,14 @@ async fn queue_stays_bounded_with_alternating_frames() {
 async fn does_not_merge_acks_across_incarnations() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.ack(
+    acks.push_ack(
         Cursor {
             incarnation: 2,
             seq: 1,
         },
         false,
     );
-    acks.ack(cursor(9), false);
+    acks.push_ack(cursor(9), false);
     assert_eq!(
         (
             next_acked_seq(&mut acks).await,
@@ -264,7 +278,7 @@ async fn does_not_merge_acks_across_incarnations() {
 async fn large_ack_commits_in_steps_with_one_response() {
     let peers = committing_shard(10);
     let mut acks = acks(&peers);
-    acks.ack(cursor(25), false);
+    acks.push_ack(cursor(25), false);
     assert_eq!(next_acked_seq(&mut acks).await, 25);
     assert_eq!(proposed_commands(&peers), ["ack 25", "ack 25", "ack 25"]);
 }
@@ -274,14 +288,14 @@ async fn rejects_excess_and_invalid_read_marks() {
     let peers = committing_shard(10);
     let mut acks = acks(&peers);
     for seq in 1..=PENDING_MAX as u64 {
-        assert_eq!(acks.read(mark(seq)), None);
+        assert_eq!(acks.push_read_mark(read_mark(seq)), None);
     }
-    let error = acks.read(mark(999)).unwrap().error.unwrap();
+    let error = acks.push_read_mark(read_mark(999)).unwrap().error.unwrap();
     assert_eq!((error.code(), error.retryable), (Code::Overloaded, true));
     let invalid_mark = ReadMark {
         from: "Alice".to_owned(),
-        ..mark(1)
+        ..read_mark(1)
     };
-    let error = acks.read(invalid_mark).unwrap().error.unwrap();
+    let error = acks.push_read_mark(invalid_mark).unwrap().error.unwrap();
     assert_eq!((error.code(), error.retryable), (Code::Invalid, false));
 }

@@ -23,10 +23,10 @@ const PENDING_MAX: usize = 32;
 /// Minimum interval between presence announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time within which a device can reconnect without appearing offline.
+/// A device that reconnects within this time does not appear offline.
 const OFFLINE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Maximum total size of a presence's text fields, in bytes.
+/// Maximum total size of the text fields of a presence update, in bytes.
 const PRESENCE_BYTES_MAX: usize = 2048;
 
 /// The ephemeral events of one session.
@@ -50,8 +50,8 @@ impl EphemeralEvents {
         }
     }
 
-    /// Sends an event from the client. A presence without a recipient goes to every contact who may
-    /// see it.
+    /// Sends an event from the client. A presence update without a recipient goes to every contact
+    /// who may see it.
     pub(super) fn send(&mut self, event: EphemeralEvent) {
         let is_presence = matches!(event.event, Some(ephemeral_event::Event::Presence(_)));
         match event.event {
@@ -59,7 +59,7 @@ impl EphemeralEvents {
             Some(ephemeral_event::Event::Presence(presence)) if event.to.is_empty() => {
                 self.sender().presence.send_replace(presence);
             }
-            // Only the server may send these.
+            // Only the server may send these event types.
             Some(ephemeral_event::Event::Pubsub(_) | ephemeral_event::Event::Iq(_)) => {}
             other => self.enqueue(event.to, other, is_presence),
         }
@@ -120,18 +120,18 @@ async fn run_sender(
     mut presence: watch::Receiver<Presence>,
     mut events: mpsc::Receiver<Box<EphemeralRequest>>,
 ) {
-    let (mut last_announced, mut next_at) = (Presence::default(), Instant::now());
+    let (mut last_announced, mut next_announce_at) = (Presence::default(), Instant::now());
     loop {
         tokio::select! {
-            Ok(current) = next_presence(&mut presence, next_at) => {
+            Ok(current) = next_presence(&mut presence, next_announce_at) => {
                 // Boxed, because every online session has this task but rarely announces anything.
                 match Box::pin(announce(&context, &last_announced, &current)).await {
                     Ok(()) => last_announced = current,
-                    // Retried for as long as the session lasts.
+                    // Retry for as long as the session is open.
                     Err(_) if presence.has_changed().is_ok() => presence.mark_changed(),
                     Err(_) => {}
                 }
-                next_at = Instant::now() + ANNOUNCE_INTERVAL;
+                next_announce_at = Instant::now() + ANNOUNCE_INTERVAL;
             }
             Some(request) = events.recv() => drop(Box::pin(send(&context.router, *request)).await),
             else => break,
@@ -144,8 +144,8 @@ async fn run_sender(
     Box::pin(announce_offline(&context)).await;
 }
 
-/// Announces the user's new presence to their contacts. Fails while the user's fan-out rate is in
-/// debt.
+/// Announces the user's new presence to their contacts. Fails while the user is over their fan-out
+/// limit.
 async fn announce(
     context: &SessionContext,
     last_announced: &Presence,
@@ -156,9 +156,11 @@ async fn announce(
         let Some(audience) = Audience::load(router, identity).await else {
             return FanOut::default();
         };
-        let is_new = current.online && !last_announced.online;
+        let just_went_online = current.online && !last_announced.online;
         let current = ephemeral_event::Event::Presence(current.clone());
-        audience.broadcast(router, identity, &current, is_new).await
+        audience
+            .broadcast(router, identity, &current, just_went_online)
+            .await
     };
     context
         .limiter
@@ -176,8 +178,8 @@ async fn announce_offline(context: &SessionContext) {
     let audience = Audience::load(router, identity).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
         let offline = ephemeral_event::Event::Presence(Presence::default());
-        // Going offline always follows an earlier announcement, so it is charged but never
-        // rejected.
+        // An offline announcement is charged but never rejected, because there is at most one for
+        // each earlier online announcement.
         let fan_out = Some(audience.broadcast(router, identity, &offline, false).await);
         context
             .limiter
@@ -199,7 +201,8 @@ async fn record_last_seen(context: &SessionContext) {
     }
 }
 
-/// Returns the next presence, no earlier than `not_before`. Fails if the session has ended.
+/// Waits for the next presence update and returns it, no earlier than `not_before`. Fails if the
+/// session has ended.
 async fn next_presence(
     presence: &mut watch::Receiver<Presence>,
     not_before: Instant,

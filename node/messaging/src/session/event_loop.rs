@@ -22,11 +22,12 @@ use super::sends::{self, Sends};
 use super::{FrameReadError, SessionContext};
 use crate::limiter::DeviceRate;
 
-/// Timeout after which a session is closed if its client reads too slowly to receive any push.
+/// Time after which a session is closed if its client reads so slowly that nothing can be pushed to
+/// it.
 const SLOW_CONSUMER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum length of an id or name that a response echoes. Valid ids and names are much shorter:
-/// see [`roost_base::ids`].
+/// Maximum length of an id or name that is echoed in a response. Valid ids and names are much
+/// shorter: see [`roost_base::ids`].
 const ECHOED_BYTES_MAX: usize = 128;
 
 /// The reason why a session ended, as a metric label.
@@ -35,28 +36,28 @@ pub(super) type CloseReason = &'static str;
 /// An authenticated session.
 pub(super) struct Session<'a> {
     context: Arc<SessionContext>,
-    /// Initialized by the first frame that is charged, because most sessions send none.
+    /// Initialized lazily by the first rate-limited frame, because most sessions never send one.
     rate: Option<DeviceRate>,
     sends: Sends,
     acks: Acks,
     ephemeral: EphemeralEvents,
     receive: ReceiveState,
     outgoing: &'a Outgoing,
-    /// Time since which the outgoing queue has been at least half full.
+    /// The time at which the outgoing queue became half full, if it still is.
     congested_since: Option<Instant>,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn new(
         context: Arc<SessionContext>,
-        purpose: SessionMode,
+        mode: SessionMode,
         outgoing: &'a Outgoing,
     ) -> Self {
         Self {
             sends: Sends::new(Arc::clone(&context)),
             acks: Acks::new(Arc::clone(&context)),
             ephemeral: EphemeralEvents::new(Arc::clone(&context)),
-            receive: ReceiveState::new(Arc::clone(&context), purpose),
+            receive: ReceiveState::new(Arc::clone(&context), mode),
             context,
             rate: None,
             outgoing,
@@ -91,7 +92,9 @@ impl<'a> Session<'a> {
                 response = self.acks.next() => response,
                 receive_event = next_push(&mut self.receive, self.outgoing) => match receive_event {
                     ReceiveEvent::Frame(frame) => Some(frame),
-                    ReceiveEvent::Ephemeral(event) => self.ephemeral.handle_incoming(event).map(Out::Ephemeral),
+                    ReceiveEvent::Ephemeral(event) => {
+                        self.ephemeral.handle_incoming(event).map(Out::Ephemeral)
+                    }
                     ReceiveEvent::Closed(error) => return self.close(error),
                 },
             };
@@ -109,8 +112,9 @@ impl<'a> Session<'a> {
         self.finish().await
     }
 
-    /// Whether the client has read too slowly to receive any push for [`SLOW_CONSUMER_TIMEOUT`]. A
-    /// client in this state would not learn that its device was removed, and would keep sending.
+    /// Whether the client has been reading too slowly to receive any push for
+    /// [`SLOW_CONSUMER_TIMEOUT`]. Such a client would not learn that its device was removed, and
+    /// could keep sending.
     fn is_slow_consumer(&mut self) -> bool {
         if self.outgoing.has_capacity() {
             self.congested_since = None;
@@ -145,7 +149,7 @@ impl<'a> Session<'a> {
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         self.receive.on_client_frame();
-        let cost = frame.frame.as_ref().and_then(admission_policy::frame);
+        let cost = frame.frame.as_ref().and_then(admission_policy::frame_cost);
         if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
             return Ok(frame.frame.and_then(|frame| rejection_frame(frame, error)));
         }
@@ -154,19 +158,19 @@ impl<'a> Session<'a> {
             Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
                 |rejection| Some(Out::Ack(rejection)),
                 |(cursor, has_backlog)| {
-                    self.acks.ack(cursor, has_backlog);
+                    self.acks.push_ack(cursor, has_backlog);
                     None
                 },
             ),
-            Some(In::Read(mark)) => self.acks.read(mark).map(Out::Read),
+            Some(In::Read(mark)) => self.acks.push_read_mark(mark).map(Out::Read),
             Some(In::ReceiptAck(ack)) => {
-                if self.receive.is_attached() {
-                    self.acks.receipts(ack.revision);
+                if self.receive.receives_queue() {
+                    self.acks.push_receipt_ack(ack.revision);
                 }
                 None
             }
             Some(In::Ephemeral(event)) => {
-                if self.receive.is_attached() {
+                if self.receive.receives_queue() {
                     self.ephemeral.send(event);
                 }
                 None
@@ -178,8 +182,8 @@ impl<'a> Session<'a> {
                     "Hello may be sent only once",
                 ));
             }
-            // A frame from a newer protocol version. It is rejected, because ignoring it could lose
-            // a message.
+            // Probably a frame from a newer protocol version. Reject it, because ignoring it could
+            // lose a message.
             None => {
                 return Err(client_errors::permanent(
                     Code::Invalid,
@@ -189,7 +193,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Charges a frame to the user's message rate.
+    /// Charges a frame to the user's message rate limit.
     fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
         let (rates, identity) = (&self.context.limiter.rates, &self.context.identity);
         if self.rate.is_none() {
@@ -212,7 +216,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns the response to a rate-limited frame, if its type has one.
+/// Returns the response for a frame that was rejected by the rate limit, or `None` if the frame
+/// type does not have one.
 fn rejection_frame(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     match frame {
         In::Send(send) => Some(Out::Send(sends::reject(send.id, send.to, error))),
@@ -225,8 +230,8 @@ fn rejection_frame(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     }
 }
 
-/// Returns the number of bytes of a frame that its response echoes. The response queue is bounded
-/// by count, not by bytes, so each response must be small.
+/// Returns the number of bytes that the response to a frame echoes back. The response queue is
+/// bounded by count, not by bytes, so each response must be small.
 fn echoed_bytes(frame: &ClientFrame) -> usize {
     match &frame.frame {
         Some(In::Send(send)) => send.id.len().max(send.to.len()),
@@ -235,8 +240,8 @@ fn echoed_bytes(frame: &ClientFrame) -> usize {
     }
 }
 
-/// Returns the next push once the outgoing queue has capacity for it. A send-only session is only
-/// ever notified of its own termination, which needs no capacity.
+/// Returns the next push once the outgoing queue has capacity for it. A send-only session does not
+/// wait for capacity, because the only push it can receive is its own termination.
 async fn next_push(receive: &mut ReceiveState, outgoing: &Outgoing) -> ReceiveEvent {
     if receive.receives_pushes() {
         outgoing.wait_for_capacity().await;

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::accounts::{Accounts, Credential, Identity};
 
-/// Time within which a session must send `Hello`. On every port, a connection that has made no
-/// valid request within this time is closed. It is long enough for a phone with a poor connection,
-/// and short enough that unauthenticated clients do not tie up file descriptors.
+/// Time within which a client must send `Hello`. On every port, a connection that has not made a
+/// valid request within this time is closed. The timeout is long enough for a phone with a poor
+/// connection, and short enough that unauthenticated clients do not tie up file descriptors.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of entries in `Attach.received_seqs` that the server examines.
@@ -36,8 +36,8 @@ pub(super) struct Login {
     pub(super) is_restricted: bool,
 }
 
-/// Waits for `Hello` and authenticates it. Returns `None` if the client disconnects first.
-pub(super) async fn open<S>(
+/// Waits for `Hello` and authenticates the device. Returns `None` if the client disconnects first.
+pub(super) async fn run<S>(
     accounts: &Accounts,
     settings: &SessionSettings,
     incoming: &mut S,
@@ -58,7 +58,7 @@ where
         Some(Ok(_)) => {
             return Err(client_errors::permanent(
                 Code::Invalid,
-                "Hello must come first",
+                "the first frame must be Hello",
             ));
         }
     };
@@ -83,10 +83,10 @@ async fn handle_hello(
     let epoch = authenticated.epoch.unwrap_or_default();
     let committed_cursor = authenticated.cursor.unwrap_or_default();
     let attach = hello.attach.as_ref();
-    let shared = attach.and_then(|attach| last_shared_cursor(attach, &authenticated));
+    let shared_cursor = attach.and_then(|attach| last_shared_cursor(attach, &authenticated));
     let cursor = match attach.and_then(|attach| attach.cursor) {
         Some(claimed_cursor) => {
-            let claimed_cursor = shared
+            let claimed_cursor = shared_cursor
                 .filter(|_| is_foreign(&authenticated, claimed_cursor.seq))
                 .unwrap_or(claimed_cursor);
             let timeout = settings.request_timeout;
@@ -101,7 +101,8 @@ async fn handle_hello(
         }
         None => committed_cursor,
     };
-    // A session that attaches later would not notice if the budget were exhausted in the meantime.
+    // A session that defers attaching would not notice if the lookup budget ran out in the
+    // meantime, so assume that it has.
     let is_restricted =
         authenticated.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
     let mode = SessionMode {
@@ -122,9 +123,9 @@ async fn handle_hello(
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
         restores: accounts.router.placement().restores.clone(),
-        rewind_to: shared.map(|shared| {
-            if shared.seq > cursor.seq {
-                shared
+        rewind_to: shared_cursor.map(|shared_cursor| {
+            if shared_cursor.seq > cursor.seq {
+                shared_cursor
             } else {
                 cursor
             }
@@ -139,8 +140,8 @@ async fn handle_hello(
     })
 }
 
-/// If a restore has discarded the client's newest entries, returns the last entry that the client
-/// is known to share with this cluster.
+/// If a restore has discarded the newest entries that the client received, returns the cursor of
+/// the last entry that both the client and this cluster are known to have.
 fn last_shared_cursor(attach: &Attach, authenticated: &Authenticated) -> Option<Cursor> {
     let incarnation = authenticated.cursor?.incarnation;
     if attach
@@ -164,8 +165,8 @@ fn is_foreign(authenticated: &Authenticated, seq: u64) -> bool {
     shard::is_foreign(&authenticated.lost, authenticated.newest_seq, seq)
 }
 
-/// Commits the cursor in a `Hello` before anything is pushed. The cursor acts as an ack, because
-/// the client may never have received the response to its last one.
+/// Commits the cursor from `Hello` before anything is pushed. The cursor acts as an ack, because
+/// the client may never have received the response to its last ack.
 async fn commit_claimed_cursor(
     router: &Router,
     identity: &Identity,
@@ -226,11 +227,11 @@ fn receive_options(
         },
         epoch,
         // A term higher than the current one can only come from a different restore of the cluster.
-        client: match attach.client {
+        client_epoch: match attach.client {
             Some(client) if client.term > epoch.term => Epoch::default(),
             client => client.unwrap_or(epoch),
         },
-        on_first_frame: attach.on_first_frame,
+        attach_on_first_frame: attach.on_first_frame,
         is_browser: connection.is_browser,
     }
 }
@@ -248,14 +249,14 @@ mod tests {
     #[test]
     fn client_from_another_restore_rewinds_to_last_shared_entry() {
         let (own, lower, higher) = (1 << 40, 1 << 38, 1 << 41);
-        let at = |seq| {
+        let cursor_at = |seq| {
             Some(Cursor {
                 incarnation: 1,
                 seq,
             })
         };
         let authenticated = Authenticated {
-            cursor: at(3),
+            cursor: cursor_at(3),
             lost: vec![roost_proto::v1::Range {
                 first: 11,
                 last: own,
@@ -272,40 +273,48 @@ mod tests {
             last_shared_cursor(&attach, &authenticated)
         };
         for foreign in [lower, higher] {
-            assert_eq!(shared(at(foreign), &[]), at(0));
-            assert_eq!(shared(at(foreign), &[foreign, 7]), at(7));
-            assert_eq!(shared(at(5), &[foreign, 15]), at(15));
+            assert_eq!(shared(cursor_at(foreign), &[]), cursor_at(0));
+            assert_eq!(shared(cursor_at(foreign), &[foreign, 7]), cursor_at(7));
+            assert_eq!(shared(cursor_at(5), &[foreign, 15]), cursor_at(15));
         }
         for seq in [10, 15, own, own + 5] {
-            assert_eq!(shared(at(seq), &[seq, higher]), None);
+            assert_eq!(shared(cursor_at(seq), &[seq, higher]), None);
         }
     }
 
-    /// Regression: when the message right after a client's cursor had expired, the session started
-    /// after that message and the client was never notified of it. Found by the simulation.
+    /// Regression test for a bug found by the simulation: when the message right after a client's
+    /// cursor had expired, the session started after that message, and the client was never
+    /// notified of the expiry.
     #[tokio::test]
     async fn session_starts_at_client_cursor() {
-        let at = |seq| Cursor {
+        let cursor_at = |seq| Cursor {
             incarnation: 1,
             seq,
         };
         let peers = Arc::new(MockPeers::new(move |_, request| {
             match proposed_command(request)? {
                 command::Command::Ack(_) => outcome_response(outcome::Outcome::Ack(AckOutcome {
-                    cursor: Some(at(3)),
+                    cursor: Some(cursor_at(3)),
                     more: false,
                 })),
                 _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
             }
         }));
         let identity = Identity {
-            user: UserId::parse("bob").expect("a name"),
+            user: UserId::parse("bob").expect("the user id should be valid"),
             device: 2,
             shard: SHARD,
             has_password: false,
         };
         let timeout = Duration::from_secs(1);
-        let cursor = commit_claimed_cursor(&router(&peers), &identity, at(1), at(2), timeout).await;
-        assert_eq!(cursor, Ok(at(2)));
+        let cursor = commit_claimed_cursor(
+            &router(&peers),
+            &identity,
+            cursor_at(1),
+            cursor_at(2),
+            timeout,
+        )
+        .await;
+        assert_eq!(cursor, Ok(cursor_at(2)));
     }
 }

@@ -1,11 +1,13 @@
 //! Sessions: one per device connection, independent of the wire protocol.
 //!
-//! A session is one task ([`event_loop`]) that occupies one of the node's [`slots`]. It sends
-//! ([`sends`]), receives ([`receive`]: its attachment and window) and acknowledges ([`acks`]).
-//! [`ephemeral`] handles best-effort presence and typing events. [`rebalance`] evens out the number
-//! of sessions across nodes. The edge only decodes bytes into [`ClientFrame`]s and encodes
-//! [`ServerFrame`]s. All durable state is in the shards: if a session dies, the client resumes on
-//! any other node from its cursor and with its pending ids.
+//! A session is a single task ([`event_loop`]) that counts against the node's session limit
+//! ([`session_limit`]). It handles the client's sends ([`sends`]), pushes queue entries to the
+//! client ([`receive`]) and commits the client's acks ([`acks`]). [`ephemeral`] handles best-effort
+//! presence and typing events. [`rebalance`] evens out the number of sessions across nodes.
+//!
+//! The edge only decodes bytes into [`ClientFrame`]s and encodes [`ServerFrame`]s. All durable
+//! state is in the shards. If a session dies, the client can resume on any other node, using its
+//! cursor and the ids of its pending messages.
 
 mod acks;
 mod ephemeral;
@@ -15,7 +17,7 @@ mod outgoing;
 mod rebalance;
 mod receive;
 mod sends;
-mod slots;
+mod session_limit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +41,7 @@ use roost_cluster::router::{Router, client_errors};
 use roost_proto::storage::{NodeRecord, Outcome, Proposal};
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{ClientFrame, Code, Goodbye};
-use slots::{OpenSessions, Slot};
+use session_limit::{OpenSessions, SessionPermit};
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
@@ -54,26 +56,27 @@ const IN_FLIGHT_MAX: u32 = 1024;
 /// does not respond leaves capacity for other recipients.
 const CONVERSATION_IN_FLIGHT_MAX: u32 = IN_FLIGHT_MAX / 4;
 
-/// Maximum number of unacknowledged entries sent to a client. This is both the default window and
-/// the largest that a client may request. When the window is full, pushes stop until the client
-/// acknowledges.
+/// Maximum number of entries that a client has been sent but has not acknowledged. This is both the
+/// default window and the largest that a client may request. When the window is full, pushes stop
+/// until the client sends an ack.
 pub const WINDOW_ENTRIES_MAX: u32 = 1024;
 
-/// Maximum window in bytes of message bodies. It holds several maximum-size messages, and a single
-/// larger entry is still sent.
+/// Maximum window size, in bytes of message bodies. The window holds several maximum-size messages.
+/// A single entry that is larger than the window is still sent.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum window of an in-process session, in entries and in bytes. A webhook reads this far ahead
-/// to find chats that are not blocked. The byte limit exceeds one user's default burst.
+/// Maximum window of an in-process session, in entries and in bytes. A webhook's session reads this
+/// far ahead to find chats that are not held up by a failed delivery. The byte limit is larger than
+/// one user's default burst.
 pub const LOCAL_WINDOW_MAX: (u32, u64) = (4096, 16 << 20);
 
-/// Minimum window in bytes. Each additional session of a user on a node gets half the window of the
-/// previous one, down to this value.
+/// Minimum window size, in bytes. Each additional session that a user opens on a node gets half the
+/// window of the previous one, down to this value.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
 
-/// Maximum number of frames buffered for a client that is not reading. Pushes stop at half of this;
-/// the other half leaves space for the responses to [`IN_FLIGHT_MAX`] sends. Beyond the limit, the
-/// session is closed with `SLOW_CONSUMER`.
+/// Maximum number of frames buffered for a client that is not reading. Pushes stop when the buffer
+/// is half full; the other half leaves space for the responses to [`IN_FLIGHT_MAX`] sends. If the
+/// limit is exceeded, the session is closed with `SLOW_CONSUMER`.
 const OUTGOING_FRAMES_MAX: usize = 4096;
 
 /// All sessions of this node.
@@ -85,11 +88,11 @@ pub struct Sessions {
     /// Enforces all users' budgets.
     pub limiter: Arc<Limiter>,
     settings: Arc<SessionSettings>,
-    open: Arc<Mutex<OpenSessions>>,
+    open_sessions: Arc<Mutex<OpenSessions>>,
     /// Set during shutdown. Every session then redirects its client to another node.
     is_draining: AtomicBool,
-    /// Wakes all sessions on shutdown. For rebalancing, wakes only the longest-waiting session,
-    /// which then redirects its client to a node with fewer sessions.
+    /// Wakes all sessions on shutdown. For rebalancing, it wakes only the session that has been
+    /// waiting on it the longest, which then redirects its client to a node with fewer sessions.
     redirect_signal: Notify,
     tasks: TaskTracker,
 }
@@ -125,10 +128,10 @@ struct SessionContext {
     settings: Arc<SessionSettings>,
     limiter: Arc<Limiter>,
     identity: Identity,
-    /// Whether the user has other devices, which get copies of what this device sends. Each
-    /// attachment updates it.
+    /// Whether the user has other devices, which get copies of the messages that this device sends.
+    /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
-    /// Whether the user's lookup budget may be exhausted. Each attachment updates it.
+    /// Whether the user's lookup budget may be exhausted. Updated each time the session attaches.
     is_restricted: AtomicBool,
     /// Tracks work that outlives the session.
     tasks: TaskTracker,
@@ -161,10 +164,10 @@ enum RedirectReason {
 impl RedirectReason {
     fn message(self) -> &'static str {
         match self {
-            Self::Stopping => "the node is stopping",
+            Self::Stopping => "the node is shutting down",
             Self::Partitioned => "this node has lost contact with the other nodes",
             Self::Full => {
-                "the node has reached its maximum number of sessions, or your share of it"
+                "the node has reached its session limit, or you have used up your share of it"
             }
             Self::Imbalanced => "other nodes have fewer sessions",
         }
@@ -182,7 +185,7 @@ pub enum FrameReadError {
 }
 
 impl Sessions {
-    /// Creates an empty set of sessions for this router's node.
+    /// Creates the session registry for the router's node.
     #[must_use]
     pub fn new(router: Arc<Router>) -> Arc<Self> {
         let context = &router.context;
@@ -193,7 +196,7 @@ impl Sessions {
             router,
             settings: Arc::new(settings),
             limiter,
-            open: Arc::default(),
+            open_sessions: Arc::default(),
             is_draining: AtomicBool::new(false),
             redirect_signal: Notify::new(),
             tasks: TaskTracker::new(),
@@ -206,14 +209,14 @@ impl Sessions {
     }
 
     /// Reports this node's session count to the other nodes, and redirects some clients to those
-    /// nodes if the count is too high. Never returns.
+    /// nodes if this node has more than its share. Never returns.
     pub async fn run_rebalancer(self: Arc<Self>) {
-        /// The rates in [`rebalance`] are per second.
-        const TICK: Duration = Duration::from_secs(1);
+        /// Must be one second, because the rates in [`rebalance`] are per second.
+        const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
         let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
         loop {
-            tokio::time::sleep(TICK).await;
-            let local_load = self.open.lock().load;
+            tokio::time::sleep(REBALANCE_INTERVAL).await;
+            let local_load = self.open_sessions.lock().load;
             self.router.context.health.set_sessions(local_load);
             let peer_loads: Vec<u64> = self
                 .router
@@ -244,8 +247,8 @@ impl Sessions {
         frames
     }
 
-    /// Charges an ephemeral event that a device sends outside its session to the user's rate limit.
-    /// Returns false if the limit is exceeded.
+    /// Charges the user's rate limit for an ephemeral event that a device sends outside its
+    /// session. Returns false if the limit is exceeded.
     pub fn admit_ephemeral_event(&self, identity: &Identity, bytes: usize) -> bool {
         let (rates, fans_out) = (&self.limiter.rates, false);
         let rate = rates.for_device(&identity.user, identity.device);
@@ -261,7 +264,7 @@ impl Sessions {
         self.is_draining.store(true, Ordering::SeqCst);
         self.redirect_signal.notify_waiters();
         self.tasks.close();
-        // Remaining sessions are disconnected when the listener closes, which loses no messages.
+        // Any remaining sessions are disconnected when the listener closes. No messages are lost.
         drop(tokio::time::timeout(timeout, self.tasks.wait()).await);
     }
 
@@ -290,14 +293,17 @@ impl Sessions {
     async fn wait_for_redirect(&self, can_rebalance: &AtomicBool) -> RedirectReason {
         let mut partitioned = self.router.watch_partitioned();
         loop {
-            // Created before the check, so that a shutdown right after the check is not missed.
+            // Create the future before checking the flag, so that a shutdown right after the check
+            // is not missed.
             let notified = self.redirect_signal.notified();
             if self.is_draining.load(Ordering::SeqCst) {
                 return RedirectReason::Stopping;
             }
             tokio::select! {
                 () = notified => {}
-                Ok(_) = partitioned.wait_for(|partitioned| *partitioned) => return RedirectReason::Partitioned,
+                Ok(_) = partitioned.wait_for(|partitioned| *partitioned) => {
+                    return RedirectReason::Partitioned;
+                }
             }
             if can_rebalance.load(Ordering::Relaxed) && !self.is_draining.load(Ordering::SeqCst) {
                 return RedirectReason::Imbalanced;
@@ -317,7 +323,7 @@ impl Sessions {
     {
         let is_browser = connection.is_browser;
         // Boxed, so that a running session does not retain the memory that the handshake needed.
-        let handshake = Box::pin(handshake::open(
+        let handshake = Box::pin(handshake::run(
             &self.accounts,
             &self.settings,
             incoming,
@@ -326,17 +332,19 @@ impl Sessions {
         let mut session = match handshake.await {
             Ok(Some(mut login)) => {
                 let (sessions_max, user) = (self.settings.sessions_max, &login.identity.user);
-                let Some(slot) = Slot::try_acquire(&self.open, sessions_max, user) else {
+                let Some(permit) =
+                    SessionPermit::try_acquire(&self.open_sessions, sessions_max, user)
+                else {
                     return self.redirect(outgoing, RedirectReason::Full, is_browser);
                 };
                 // The canary is never rebalanced, because it tests this particular node.
                 can_rebalance.store(!user.as_str().starts_with(CANARY_PREFIX), Ordering::Relaxed);
                 let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
                 if let Some(start) = login.mode.attach.as_mut().filter(|_| !is_webhook) {
-                    let share = WINDOW_BYTES_MAX.unbounded_shr(slot.rank as u32);
+                    let share = WINDOW_BYTES_MAX.unbounded_shr(permit.rank as u32);
                     start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
                 }
-                outgoing.hold(slot, connection.pin_session());
+                outgoing.hold_guards(permit, connection.pin_session());
                 self.start_session(login, outgoing)
             }
             Ok(None) => return "closed",

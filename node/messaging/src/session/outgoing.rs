@@ -1,5 +1,6 @@
-//! The bounded queue of frames to a client. A push waits for capacity. A response that does not fit
-//! closes the session: a client that does not read loses its session, but never a message.
+//! The bounded queue of frames waiting to be sent to a client. Pushes wait for capacity, whereas a
+//! response that does not fit closes the session. A client that does not read therefore loses its
+//! session, but never a message.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,17 +10,17 @@ use std::task::{Context, Poll};
 use futures::channel::mpsc;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use roost_base::metrics;
-use roost_cluster::listener::PinGuard;
+use roost_cluster::listener::EvictionGuard;
 use roost_proto::v1::ServerFrame;
 use roost_proto::v1::server_frame::Frame;
 use tokio::sync::Notify;
 
-use super::slots::Slot;
+use super::session_limit::SessionPermit;
 
 /// Creates a queue of at most `capacity` frames, and returns the session's end and the edge's end.
 pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
-    // Bounded by `capacity`, which `Outgoing`, the only sender, enforces. A bounded channel would
-    // reserve memory for frames that are never sent, and most sessions are idle.
+    // Bounded by `capacity`, which is enforced by `Outgoing`, the only sender. A bounded channel
+    // would reserve memory for frames that are never sent, and most sessions are idle.
     let (sender, receiver) = mpsc::unbounded();
     let shared = Arc::new(Shared::default());
     let outgoing = Outgoing {
@@ -41,14 +42,13 @@ pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
 struct Shared {
     /// Notified when the edge dequeues a frame.
     dequeued: Notify,
-    /// Released when both ends are dropped, because frames that a client never reads outlive its
-    /// session.
-    guards: OnceLock<(Slot, PinGuard)>,
+    /// Released only when both ends are dropped, because unread frames outlive the session.
+    guards: OnceLock<(SessionPermit, EvictionGuard)>,
 }
 
 /// The session's end of the queue.
 pub(super) struct Outgoing {
-    /// This is the only sender, so no other task can use up the capacity that it observes.
+    /// This is the only sender, so no other task can use up capacity between a check and a send.
     frames: mpsc::UnboundedSender<ServerFrame>,
     capacity: usize,
     shared: Arc<Shared>,
@@ -65,13 +65,13 @@ pub struct Frames {
 }
 
 impl Outgoing {
-    /// Holds the session's slot and connection for as long as the queue exists.
-    pub(super) fn hold(&self, slot: Slot, connection: PinGuard) {
-        self.shared.guards.get_or_init(|| (slot, connection));
+    /// Holds the session's permit and keeps its connection pinned for as long as the queue exists.
+    pub(super) fn hold_guards(&self, permit: SessionPermit, connection: EvictionGuard) {
+        self.shared.guards.get_or_init(|| (permit, connection));
     }
 
-    /// Enqueues a frame. Marks the queue as failed, which ends the session, if it is full or the
-    /// client has disconnected.
+    /// Enqueues a frame. If the queue is full or the client has disconnected, marks the queue as
+    /// failed, which ends the session.
     pub(super) fn send(&self, frame: Frame) {
         if !self.try_enqueue(frame) {
             self.failed.store(true, Ordering::Relaxed);
@@ -88,8 +88,8 @@ impl Outgoing {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Whether a push may be enqueued. Pushes use half of the queue; the other half is reserved for
-    /// responses. Also true once the client has disconnected.
+    /// Whether a push may be enqueued. Pushes may fill only half of the queue; the other half is
+    /// reserved for responses. Also true once the client has disconnected.
     pub(super) fn has_capacity(&self) -> bool {
         self.frames.len() < self.capacity.div_ceil(2) || self.frames.is_closed()
     }
@@ -118,8 +118,8 @@ impl Stream for Frames {
     type Item = ServerFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ServerFrame>> {
-        // Yield once before the first frame: under load, other tasks may have more responses for
-        // the same client, which are then written together.
+        // Yield once before the first frame. Under load, other tasks may produce more responses for
+        // the same client, which can then be written together.
         if self.frames.size_hint().0 > 0 && !std::mem::replace(&mut self.has_yielded, true) {
             // `yield_now` schedules this task after all other ready tasks. Calling the waker
             // directly would schedule it before them.

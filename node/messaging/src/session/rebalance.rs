@@ -2,34 +2,35 @@
 //! rolling update the node that restarted last has no sessions, while another node has twice its
 //! share.
 //!
-//! A node with more than its share redirects some clients every second, longest-connected first.
-//! They reconnect to the node with the fewest sessions, or to the one that a load balancer picks.
-//! If they keep coming back, the node gives up.
+//! A node with more than its share redirects some clients every second, starting with those that
+//! have been connected the longest. They reconnect to the node with the fewest sessions, or to the
+//! one that a load balancer picks. If they keep coming back, the node gives up.
 
 /// Number of sessions by which a node may exceed its share, on top of one sixteenth of that share.
 /// A surplus this small is harmless.
 const SURPLUS_TOLERANCE: u64 = 50;
-/// Number of seconds that the surplus would take to disappear at the initial redirect rate. Nodes
+/// Number of seconds that it would take to shed the surplus at the initial redirect rate. Nodes
 /// learn each other's session counts within a second or two, which is short by comparison, so they
 /// never redirect more clients than necessary.
 const DECAY_SECONDS: u64 = 100;
-/// Number of redirects per surplus session before the node gives up. With three nodes, a load
-/// balancer sends a third of the redirected clients back to this node, along with clients that
-/// other nodes redirect.
+/// Number of redirects per surplus session before the node gives up. More than one is needed: with
+/// three nodes, a load balancer sends a third of the redirected clients back to this node, along
+/// with clients that other nodes redirect.
 const REDIRECTS_PER_SURPLUS: u64 = 4;
-/// Number of seconds for which a surplus is ignored. If all clients disconnect and reconnect at the
-/// same time, other nodes may sample their session counts during the gap while this node does not.
+/// Number of seconds to ignore a new surplus. If all clients disconnect and reconnect at the same
+/// time, other nodes may sample their session counts during the gap, which would make this node
+/// appear overloaded.
 const GRACE_SECONDS: u64 = 5;
 
 /// A node's progress in shedding its surplus.
 #[derive(Debug, Default)]
 pub(super) struct Rebalancer {
     /// The largest surplus since the node was last within its share.
-    surplus: u64,
-    /// Number of clients redirected since then.
+    peak_surplus: u64,
+    /// Number of clients redirected since the node was last within its share.
     redirected: u64,
-    /// Seconds elapsed since then.
-    seconds: u64,
+    /// Seconds elapsed since the node was last within its share.
+    elapsed_seconds: u64,
 }
 
 /// This node's session counts for the last few seconds, oldest first.
@@ -37,10 +38,10 @@ pub(super) struct Rebalancer {
 pub(super) struct LoadHistory([u64; 4]);
 
 impl LoadHistory {
-    /// Records this second's session count, and returns the count to compare with other nodes. That
-    /// is the minimum over the last few seconds, because the other nodes' counts are equally stale.
-    /// Otherwise, while clients arrive at all nodes, each node would appear to have the most
-    /// sessions.
+    /// Records the current session count, and returns the count to compare with other nodes. This
+    /// is the minimum over the last few seconds, because the other nodes' counts are a few seconds
+    /// old too. Otherwise, while clients are connecting to all nodes, each node would appear to
+    /// have the most sessions.
     pub(super) fn record(&mut self, local_load: u64) -> u64 {
         self.0[0] = local_load;
         self.0.rotate_left(1);
@@ -58,12 +59,12 @@ impl Rebalancer {
             *self = Self::default();
             return 0;
         }
-        self.seconds += 1;
-        if self.seconds <= GRACE_SECONDS {
+        self.elapsed_seconds += 1;
+        if self.elapsed_seconds <= GRACE_SECONDS {
             return 0;
         }
-        self.surplus = self.surplus.max(surplus);
-        let remaining = (REDIRECTS_PER_SURPLUS * self.surplus).saturating_sub(self.redirected);
+        self.peak_surplus = self.peak_surplus.max(surplus);
+        let remaining = (REDIRECTS_PER_SURPLUS * self.peak_surplus).saturating_sub(self.redirected);
         let count = surplus.div_ceil(DECAY_SECONDS).min(remaining);
         self.redirected += count;
         count
@@ -74,11 +75,12 @@ impl Rebalancer {
 mod tests {
     use super::*;
 
-    /// Three nodes after a rolling update: the last one restarted has no sessions.
+    /// Session counts of three nodes after a rolling update. The node that restarted last has no
+    /// sessions.
     const AFTER_ROLLING_UPDATE: [u64; 3] = [0, 11_250, 18_750];
 
-    /// Regression: when many clients connected at the same time, all nodes redirected some of them
-    /// to each other.
+    /// Regression test: when many clients connected at the same time, the nodes kept redirecting
+    /// some of them to each other.
     #[test]
     fn no_redirects_while_all_nodes_fill_evenly() {
         let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
@@ -88,13 +90,13 @@ mod tests {
             assert_eq!(
                 rebalancer.tick(local_load, &[reported_load; 2]),
                 0,
-                "second {second}"
+                "redirected clients at second {second}"
             );
         }
     }
 
-    /// Regression: the other nodes had counted their sessions during a brief moment without
-    /// clients.
+    /// Regression test: a node redirected clients because the other nodes had sampled their session
+    /// counts during a brief moment without clients.
     #[test]
     fn no_redirects_for_brief_dip_on_other_nodes() {
         let mut rebalancer = Rebalancer::default();
@@ -174,7 +176,11 @@ mod tests {
                 .sum()
         };
         assert_eq!(redirects(75, &[0, 0]), 0);
-        assert_eq!(redirects(5_000, &[]), 0, "there is no other node");
+        assert_eq!(
+            redirects(5_000, &[]),
+            0,
+            "a single node should not redirect clients"
+        );
         assert_eq!(redirects(1_100, &[1_000, 1_000]), 0);
         assert_eq!(redirects(200, &[0, 0]), 2);
     }

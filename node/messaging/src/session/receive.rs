@@ -1,8 +1,8 @@
 //! A session's receiving side: its flow-control window and its attachment to the shard leader,
 //! which is renewed when the leader changes.
 //!
-//! A send-only session is also attached, so that it ends when its device is removed. Nothing else
-//! is pushed to it.
+//! A send-only session also attaches, so that it ends when its device is removed. Nothing else is
+//! pushed to it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,19 +27,21 @@ use super::{HELLO_TIMEOUT, SessionContext};
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum number of in-flight receipts, ephemeral events and expiry-only pushes per session. Their
-/// credits are granted again once they are forwarded, so they arrive as fast as the client reads.
+/// credits are returned as soon as they are forwarded, so they arrive as fast as the client reads
+/// them.
 const WINDOW_NOTICES: u32 = 1024;
 
 /// Time after which a browser session is closed with `SLOW_CONSUMER` if it has outstanding entries
-/// and acknowledges none of them. A frozen tab responds to pings but consumes nothing, and push
-/// notifications go only to devices without a session.
+/// and does not acknowledge any of them. A frozen tab still responds to pings but does not process
+/// messages, and it would not be woken because push notifications go only to devices without a
+/// session.
 const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The features that a session uses in addition to sending.
 pub(super) struct SessionMode {
-    /// Receive the device's queue.
+    /// If set, the session receives the device's queue.
     pub(super) attach: Option<ReceiveOptions>,
-    /// Report receipts as they arrive.
+    /// Whether the session reports receipts as they arrive.
     pub(super) watch: bool,
 }
 
@@ -48,12 +50,12 @@ pub(super) struct ReceiveOptions {
     pub(super) cursor: Cursor,
     pub(super) window_entries: u32,
     pub(super) window_bytes: u64,
-    /// The epoch of this session. `client` is the epoch of the client's first session.
+    /// The epoch of this session. `client_epoch` is the epoch of the client's first session.
     pub(super) epoch: Epoch,
-    pub(super) client: Epoch,
-    /// Attach only after the client has sent a frame. Until then, it may have disconnected and
-    /// reconnected elsewhere.
-    pub(super) on_first_frame: bool,
+    pub(super) client_epoch: Epoch,
+    /// Whether to attach only after the client has sent a frame. Until then, the client may already
+    /// have disconnected and reconnected elsewhere.
+    pub(super) attach_on_first_frame: bool,
     /// Whether the client runs in a browser, and must acknowledge within [`BROWSER_ACK_TIMEOUT`].
     pub(super) is_browser: bool,
 }
@@ -90,8 +92,8 @@ struct Window {
     sent_seq: u64,
     unacknowledged: VecDeque<(u64, u64)>,
     bytes: u64,
-    /// Time of the client's last ack of an entry, or of the first entry sent after it had
-    /// acknowledged everything.
+    /// The time when the client last acknowledged an entry. If it had acknowledged everything, the
+    /// time when the next entry was sent.
     last_progress: Instant,
 }
 
@@ -105,7 +107,7 @@ impl ReceiveState {
             receipts_after: None,
             pending_credits: Credits::default(),
         };
-        let is_deferred = |window: &Window| window.options.on_first_frame;
+        let is_deferred = |window: &Window| window.options.attach_on_first_frame;
         if !receive.window.as_ref().is_some_and(is_deferred) {
             receive.attach(Duration::ZERO);
         }
@@ -115,40 +117,44 @@ impl ReceiveState {
     /// Records that the client has sent a frame, which proves that it received `Welcome`.
     pub(super) fn on_client_frame(&mut self) {
         if let Some(window) = &mut self.window
-            && std::mem::take(&mut window.options.on_first_frame)
+            && std::mem::take(&mut window.options.attach_on_first_frame)
         {
             self.attach(Duration::ZERO);
         }
     }
 
-    /// Whether entries or receipts can be pushed, rather than only the session's termination.
+    /// Whether the session can receive entries or receipts. If not, the only push that it can
+    /// receive is its own termination.
     pub(super) fn receives_pushes(&self) -> bool {
         self.window.is_some() || self.watch
     }
 
     /// Whether this session receives the queue, as opposed to only sending or watching receipts.
-    pub(super) fn is_attached(&self) -> bool {
+    pub(super) fn receives_queue(&self) -> bool {
         self.window.is_some()
     }
 
     /// Validates a client's ack and frees the credits of the entries that it covers. A cursor
-    /// beyond the last entry sent is rejected. The returned flag indicates a backlog: the credits
-    /// just freed, or the entries still unacknowledged, amount to at least a quarter of the window.
-    /// A client with a backlog may wait for the response before it acknowledges more, so the
-    /// response must not be delayed.
+    /// beyond the last entry sent is rejected.
+    ///
+    /// The returned flag indicates a backlog, meaning that the credits just freed or the entries
+    /// still unacknowledged amount to at least a quarter of the window. A client with a backlog may
+    /// wait for the response before it acknowledges more, so the response must not be delayed.
     pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
         let reject = |message: &str| AckResponse {
             cursor,
             error: Some(client_errors::permanent(Code::BadCursor, message)),
         };
         let Some(acked_cursor) = cursor else {
-            return Err(reject("an Ack requires a cursor"));
+            return Err(reject("an Ack must contain a cursor"));
         };
         let Some(window) = &mut self.window else {
-            return Err(reject("this session does not receive a queue"));
+            return Err(reject(
+                "cannot acknowledge entries on a session that is not attached to a queue",
+            ));
         };
-        let is_beyond_sent =
-            acked_cursor.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
+        let is_beyond_sent = acked_cursor.seq > window.sent_seq
+            && !failpoints::is_enabled(Failpoint::CursorUnchecked);
         if acked_cursor.incarnation != window.options.cursor.incarnation || is_beyond_sent {
             return Err(reject(
                 "the cursor belongs to another incarnation or is beyond the last entry sent in \
@@ -160,14 +166,14 @@ impl ReceiveState {
         self.pending_credits.bytes += bytes;
         let has_backlog = window.should_grant(&self.pending_credits)
             || window.should_grant(&window.outstanding());
-        self.grant();
+        self.grant_credits();
         Ok((acked_cursor, has_backlog))
     }
 
-    /// Grants freed credits to the leader once enough have accumulated. While the session is
-    /// attaching, the credits are retained for later: the in-flight attach request does not include
-    /// them, so a full window would otherwise never reopen.
-    fn grant(&mut self) {
+    /// Grants freed credits to the leader once enough have accumulated. Credits that are freed
+    /// while the session is attaching are granted afterward. The in-flight attach request does not
+    /// include them, so a full window would otherwise never reopen.
+    fn grant_credits(&mut self) {
         let (window, credits) = (self.window.as_ref(), &self.pending_credits);
         let should_grant = credits.notices >= WINDOW_NOTICES / 4
             || window.is_some_and(|window| window.should_grant(credits));
@@ -180,11 +186,12 @@ impl ReceiveState {
     pub(super) async fn next(&mut self) -> ReceiveEvent {
         loop {
             match &mut self.state {
-                // A client that has sent nothing since `Hello` is assumed to have disconnected. The
-                // leader is unaware of this session, so it cannot close it.
+                // A client that has not sent anything since `Hello` is assumed to have
+                // disconnected. The session must close itself, because it is not registered with
+                // the leader.
                 AttachState::Deferred => {
                     Box::pin(tokio::time::sleep(HELLO_TIMEOUT)).await;
-                    let reason = "no frame was received after Hello";
+                    let reason = "timed out waiting for a frame after Hello";
                     return ReceiveEvent::Closed(client_errors::retryable(
                         Code::Unavailable,
                         reason,
@@ -239,7 +246,8 @@ impl ReceiveState {
             }
         };
         match response.error {
-            // The user has too many sessions. A send-only session ends; a receiving one retries.
+            // The user has too many sessions. A send-only session ends, whereas a receiving session
+            // retries.
             Some(error) if error.code() == Code::Overloaded && !self.receives_pushes() => {
                 Some(ReceiveEvent::Closed(error))
             }
@@ -254,9 +262,9 @@ impl ReceiveState {
                 let is_restricted = &self.context.is_restricted;
                 is_restricted.store(response.is_restricted, Ordering::Relaxed);
                 self.state = AttachState::Attached(stream);
-                self.grant();
-                // A renewed attachment resumes after the last revision. The client is notified of
-                // any receipts that it missed, so `Watching` is sent only once.
+                self.grant_credits();
+                // Send `Watching` only once. A renewed attachment resumes after the last revision,
+                // and the client is notified of any receipts that it missed.
                 let is_first_attach = self.receipts_after.is_none();
                 self.receipts_after.get_or_insert(response.receipts_after);
                 (is_first_attach && self.watch)
@@ -269,18 +277,18 @@ impl ReceiveState {
         match push.and_then(|push| push.push) {
             Some(push::Push::Entries(entries)) => {
                 self.window.as_mut()?.record_sent(&entries);
-                self.free_notices(usize::from(entries.entries.is_empty()));
+                self.free_notice_credits(usize::from(entries.entries.is_empty()));
                 Some(ReceiveEvent::Frame(Frame::Entries(entries)))
             }
             Some(push::Push::Receipts(receipts)) => {
                 let last = receipts.receipts.last();
                 let last_revision = last.map_or(receipts.missed_up_to, |receipt| receipt.revision);
                 self.receipts_after = self.receipts_after.max(Some(last_revision));
-                self.free_notices(receipts.receipts.len().max(1));
+                self.free_notice_credits(receipts.receipts.len().max(1));
                 Some(ReceiveEvent::Frame(Frame::Receipts(receipts)))
             }
             Some(push::Push::Ephemeral(event)) => {
-                self.free_notices(1);
+                self.free_notice_credits(1);
                 Some(ReceiveEvent::Ephemeral(*event))
             }
             Some(push::Push::Ended(ended)) => match ended.error {
@@ -298,12 +306,13 @@ impl ReceiveState {
     }
 
     /// Frees the credits of receipts and notices that were forwarded to the client.
-    fn free_notices(&mut self, notices: usize) {
+    fn free_notice_credits(&mut self, notices: usize) {
         self.pending_credits.notices += u32::try_from(notices).unwrap_or(u32::MAX);
-        self.grant();
+        self.grant_credits();
     }
 
-    /// Attaches after the last entry sent to the client, with the window's remaining credits.
+    /// Attaches to the leader, resuming after the last entry sent to the client and granting the
+    /// window's remaining credits.
     fn attach(&mut self, delay: Duration) {
         let (free_entries, free_bytes) = self.window.as_ref().map_or((0, 0), Window::free_capacity);
         self.pending_credits = Credits::default();
@@ -319,7 +328,10 @@ impl ReceiveState {
             window_bytes: free_bytes,
             epoch: self.window.as_ref().map(|window| window.options.epoch),
             receipts_after: self.receipts_after,
-            client: self.window.as_ref().map(|window| window.options.client),
+            client: self
+                .window
+                .as_ref()
+                .map(|window| window.options.client_epoch),
             window_notices: WINDOW_NOTICES,
         };
         let context = Arc::clone(&self.context);
@@ -349,8 +361,8 @@ impl Window {
         expects_ack.then(|| self.last_progress + BROWSER_ACK_TIMEOUT)
     }
 
-    /// Whether `credits` amount to a quarter of the window. Credits are granted in quarters rather
-    /// than per entry; the leader can use the other quarters in the meantime.
+    /// Whether `credits` amount to at least a quarter of the window. Credits are granted in
+    /// quarters rather than per entry; the leader can use the rest of the window in the meantime.
     fn should_grant(&self, credits: &Credits) -> bool {
         let (entries, bytes) = (
             self.options.window_entries / 4,

@@ -40,11 +40,11 @@ fn receive_with_window(
                 counter: 5,
                 ..Epoch::default()
             },
-            client: Epoch {
+            client_epoch: Epoch {
                 counter: 2,
                 ..Epoch::default()
             },
-            on_first_frame,
+            attach_on_first_frame: on_first_frame,
             is_browser: false,
         }),
         watch: false,
@@ -95,7 +95,7 @@ fn receipts(revisions: std::ops::RangeInclusive<u32>) -> Push {
 /// Runs the session until it is idle, so that it attaches.
 async fn settle(receive: &mut ReceiveState) {
     let idle = tokio::time::timeout(Duration::from_secs(1), receive.next()).await;
-    assert!(idle.is_err(), "nothing was pushed");
+    assert!(idle.is_err(), "expected the session to stay idle");
 }
 
 async fn attached_session(peers: &Arc<MockPeers>) -> ReceiveState {
@@ -133,14 +133,14 @@ async fn ack_frees_credits_only_for_sent_entries() {
     assert_eq!(
         receive.on_ack(Some(cursor(1))),
         Ok((cursor(1), false)),
-        "again"
+        "a repeated ack should be accepted"
     );
-    assert_eq!(peers.granted(), [credits(2, 20), credits(1, 10)]);
+    assert_eq!(peers.granted_credits(), [credits(2, 20), credits(1, 10)]);
 }
 
-/// Regression: a client with a long backlog acknowledged its first few entries and then waited for
-/// the response. The ack lingered so that it could merge with later acks, so the client received at
-/// most one window per 150 ms.
+/// Regression test: a client with a long backlog acknowledged its first few entries and then waited
+/// for the response. The ack lingered so that it could be merged with later acks, which limited the
+/// client to one window per 150 ms.
 #[tokio::test(start_paused = true)]
 async fn small_ack_reports_backlog_while_many_entries_are_outstanding() {
     let peers = attachable_shard();
@@ -165,7 +165,7 @@ async fn grants_credits_in_quarter_windows() {
     for seq in 1..=9 {
         receive.on_ack(Some(cursor(seq))).unwrap();
     }
-    assert_eq!(peers.granted(), [credits(3, 30); 3]);
+    assert_eq!(peers.granted_credits(), [credits(3, 30); 3]);
 
     let mut receive = receive_with_window(&peers, false, 100, 80);
     settle(&mut receive).await;
@@ -175,9 +175,9 @@ async fn grants_credits_in_quarter_windows() {
     receive.on_ack(Some(cursor(1))).unwrap();
     receive.on_ack(Some(cursor(2))).unwrap();
     assert_eq!(
-        peers.granted().last(),
+        peers.granted_credits().last(),
         Some(&credits(2, 20)),
-        "bytes count too"
+        "freed bytes should also trigger a grant"
     );
 }
 
@@ -193,8 +193,8 @@ async fn reattaches_after_last_sent_entry() {
     assert_eq!((request.window_entries, request.window_bytes), (1, 80));
 }
 
-/// Regression: a client acknowledged its full window while the session was reattaching, and never
-/// received anything again.
+/// Regression test: a client acknowledged its full window while the session was reattaching, and
+/// never received anything again.
 #[tokio::test(start_paused = true)]
 async fn credits_freed_while_attaching_are_granted_afterwards() {
     let peers = attachable_shard();
@@ -202,22 +202,22 @@ async fn credits_freed_while_attaching_are_granted_afterwards() {
     peers.drop_attachments();
     assert!(
         receive.next().now_or_never().is_none(),
-        "the session is reattaching"
+        "the session should be reattaching"
     );
     receive.on_ack(Some(cursor(3))).unwrap();
     assert!(
-        peers.granted().is_empty(),
-        "there is no leader to grant credits to"
+        peers.granted_credits().is_empty(),
+        "credits should not be granted before the session is attached"
     );
     settle(&mut receive).await;
     let (request, _) = peers.last_attachment();
     assert_eq!(request.window_entries, 0);
-    assert_eq!(peers.granted(), [credits(3, 30)]);
+    assert_eq!(peers.granted_credits(), [credits(3, 30)]);
 }
 
-/// Regression: clients got no responses from a partitioned node, although the other nodes had a
-/// majority. Found by a partition after a rolling restart, when all senders were connected to that
-/// node.
+/// Regression test: clients of a partitioned node did not get any responses, although the other
+/// nodes had a majority. This was found by partitioning a node after a rolling restart had left all
+/// senders connected to it.
 #[tokio::test(start_paused = true)]
 async fn redirects_client_when_no_leader_is_found() {
     let peers = Arc::new(MockPeers::new(|_, _| None));
@@ -231,20 +231,23 @@ async fn redirects_client_when_no_leader_is_found() {
     }
 }
 
-/// Regression: a client disconnected before its `Welcome` arrived and reconnected elsewhere. The
-/// old session then displaced the new one.
+/// Regression test: a client disconnected before its `Welcome` arrived and reconnected elsewhere.
+/// The old session then displaced the new one.
 #[tokio::test(start_paused = true)]
 async fn deferred_session_attaches_on_first_client_frame() {
     let peers = attachable_shard();
     let mut receive = receive_with_deferral(&peers, true);
     settle(&mut receive).await;
-    assert!(peers.attachments().is_empty(), "no frame has arrived");
+    assert!(
+        peers.attachments().is_empty(),
+        "the session should not attach before the first frame"
+    );
     receive.on_client_frame();
     settle(&mut receive).await;
     receive.on_client_frame();
     settle(&mut receive).await;
     let attachments = peers.attachments();
-    assert_eq!(attachments.len(), 1, "once");
+    assert_eq!(attachments.len(), 1, "the session should attach only once");
     let counters = (attachments[0].client, attachments[0].epoch);
     assert_eq!(
         (counters.0.unwrap().counter, counters.1.unwrap().counter),
@@ -266,7 +269,7 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     pushes.unbounded_send(receipts(quarter..=quarter)).unwrap();
     receive.next().await;
     assert!(
-        peers.granted().is_empty(),
+        peers.granted_credits().is_empty(),
         "credits must be granted in batches"
     );
     receive.next().await;
@@ -274,7 +277,7 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
         notices: quarter,
         ..Credits::default()
     };
-    assert_eq!(peers.granted(), [expected_credits]);
+    assert_eq!(peers.granted_credits(), [expected_credits]);
     drop(pushes);
     peers.drop_attachments();
     settle(&mut receive).await;
@@ -282,8 +285,8 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     assert_eq!(second_request.receipts_after, Some(quarter.into()));
 }
 
-/// Regression: a removed device could send for as long as it stayed connected, because only
-/// receiving sessions were notified.
+/// Regression test: a removed device could keep sending for as long as it stayed connected, because
+/// only receiving sessions were notified of the removal.
 #[tokio::test(start_paused = true)]
 async fn send_only_session_ends_when_device_is_removed() {
     let peers = attachable_shard();
@@ -327,13 +330,13 @@ async fn browser_session_closes_without_acks() {
     .await
     {
         Ok(ReceiveEvent::Closed(error)) => Some((error.code(), error.retryable)),
-        Ok(_) => panic!("nothing was pushed"),
+        Ok(_) => panic!("unexpected event; nothing was pushed"),
         Err(_) => None,
     };
     assert_eq!(
         wait_for_close(&mut receive, 100).await,
         None,
-        "not a browser"
+        "the ack timeout should apply only to browsers"
     );
 
     receive.window.as_mut().unwrap().options.is_browser = true;
@@ -343,14 +346,17 @@ async fn browser_session_closes_without_acks() {
     assert_eq!(
         wait_for_close(&mut receive, 100).await,
         None,
-        "no entries are outstanding"
+        "the ack timeout should apply only while entries are outstanding"
     );
 
     let (_, pushes) = peers.last_attachment();
     pushes.unbounded_send(entries(4..=4)).unwrap();
     assert!(matches!(receive.next().await, ReceiveEvent::Frame(_)));
     assert_eq!(wait_for_close(&mut receive, 29).await, None);
-    assert!(receive.on_ack(Some(cursor(3))).is_ok(), "a repetition");
+    assert!(
+        receive.on_ack(Some(cursor(3))).is_ok(),
+        "a repeated ack should be accepted"
+    );
     let ended = wait_for_close(&mut receive, 2).await;
     assert_eq!(ended, Some((Code::SlowConsumer, true)));
 }

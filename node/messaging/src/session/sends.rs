@@ -1,11 +1,11 @@
-//! A session's sends. Each conversation has only one batch in flight at a time, which keeps its
-//! messages in order.
+//! Batches and proposes the messages that a session sends. Each conversation has only one batch in
+//! flight at a time, which keeps its messages in order.
 //!
 //! Messages that arrive for a recipient while a batch is in flight go into the next batch.
 //! Conversations do not block each other. Three limits reserve capacity for other recipients: one
-//! conversation may use a share of the session's in-flight limit, one shard may use half of it, and
-//! all unresponsive shards together may use half of it. A message that exceeds a limit is rejected
-//! immediately and does not consume a position.
+//! conversation may use only a fraction of the session's in-flight limit, one shard may use half of
+//! it, and all unresponsive shards together may use half of it. A message that exceeds a limit is
+//! rejected immediately and does not consume a position.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -41,10 +41,10 @@ pub(super) struct Sends {
     conversations: BTreeMap<UserId, Conversation>,
     batches: FuturesUnordered<BoxFuture<'static, BatchResult>>,
     in_flight: usize,
-    /// Number of in-flight messages per shard. Shards without any are omitted.
-    shards: BTreeMap<ShardId, usize>,
-    /// Timer for the check for unresponsive shards. It is created the first time that more than
-    /// half of `in_flight_max` is in flight, which most sessions never reach.
+    /// Number of in-flight messages per shard. Shards with no messages in flight are omitted.
+    in_flight_by_shard: BTreeMap<ShardId, usize>,
+    /// Timer for the periodic check for unresponsive shards. It is created lazily, the first time
+    /// that more than half of `in_flight_max` is in use, which never happens in most sessions.
     shed_timer: Option<Box<Interval>>,
 }
 
@@ -93,7 +93,7 @@ impl Sends {
             conversations: BTreeMap::new(),
             batches: FuturesUnordered::new(),
             in_flight: 0,
-            shards: BTreeMap::new(),
+            in_flight_by_shard: BTreeMap::new(),
             shed_timer: None,
         }
     }
@@ -109,7 +109,7 @@ impl Sends {
             received_at: Instant::now(),
         };
         self.in_flight += 1;
-        *self.shards.entry(shard).or_default() += 1;
+        *self.in_flight_by_shard.entry(shard).or_default() += 1;
         metrics::IN_FLIGHT_SENDS.handle().increment(1.0);
         let conversation = self.conversations.entry(to.clone());
         let conversation = conversation.or_insert_with(|| Conversation::new(shard));
@@ -122,7 +122,7 @@ impl Sends {
         None
     }
 
-    /// Returns the next responses. Stays pending while nothing is in flight.
+    /// Returns the next responses. Does not complete while nothing is in flight.
     pub(super) async fn next(&mut self) -> Vec<SendResponse> {
         loop {
             let may_shed = self.in_flight > self.shard_share();
@@ -152,8 +152,8 @@ impl Sends {
             conversation.expect("a conversation stays in the map until its batch completes");
         let responses = responses.unwrap_or_else(|error| {
             if error.retryable {
-                // Messages queued behind a failed batch are rejected with it: proposed on their
-                // own, they would only get `POSITION_GAP`.
+                // Also reject the messages queued behind the failed batch. If they were proposed on
+                // their own, they would just fail with `POSITION_GAP`.
                 sent.extend(conversation.queued.drain(..).map(|queued| InFlightSend {
                     id: queued.item.id,
                     received_at: queued.received_at,
@@ -165,10 +165,10 @@ impl Sends {
         });
         conversation.in_flight -= sent.len();
         self.in_flight -= sent.len();
-        if let Some(shard_in_flight) = self.shards.get_mut(&conversation.shard) {
+        if let Some(shard_in_flight) = self.in_flight_by_shard.get_mut(&conversation.shard) {
             *shard_in_flight -= sent.len();
             if *shard_in_flight == 0 {
-                self.shards.remove(&conversation.shard);
+                self.in_flight_by_shard.remove(&conversation.shard);
             }
         }
         metrics::IN_FLIGHT_SENDS
@@ -181,7 +181,7 @@ impl Sends {
         responses
     }
 
-    /// Abandons messages to unresponsive shards that exceed those shards' combined share.
+    /// Abandons messages to unresponsive shards in excess of those shards' combined share.
     /// Conversations are abandoned as a whole, so that the remaining conversations are unaffected.
     fn shed_unresponsive(&mut self) {
         let mut in_flight = 0;
@@ -206,7 +206,7 @@ impl Sends {
     }
 
     fn is_shard_full(&self, shard: ShardId) -> bool {
-        let in_flight = self.shards.get(&shard).copied().unwrap_or(0);
+        let in_flight = self.in_flight_by_shard.get(&shard).copied().unwrap_or(0);
         in_flight >= self.shard_share() && self.context.router.placement().shards > 1
     }
 
@@ -282,8 +282,8 @@ impl Sends {
         }
     }
 
-    /// Performs every check that a message must pass to consume a position, and returns the
-    /// recipient and its shard.
+    /// Runs all the checks that a message must pass before it consumes a position. Returns the
+    /// recipient and their shard.
     fn admit(&self, send: &Send) -> Result<(UserId, ShardId), Error> {
         let to = parse_recipient(send)?;
         let existing = self.conversations.get(&to);
@@ -322,12 +322,12 @@ impl Sends {
                 >= max
     }
 
-    /// Converts a message to the form in which it is proposed. An out-of-range body or option is
-    /// rejected on apply, not here: a final rejection consumes its position and is recorded, so
-    /// that later messages can be accepted.
+    /// Converts a message to the form used in proposals. An out-of-range body or option is only
+    /// flagged here, and rejected when the command is applied. That way the permanent rejection is
+    /// recorded and consumes its position, so that later messages can be accepted.
     fn to_item(&self, send: Send) -> SendItem {
         let queue = &self.context.settings.queue;
-        // In a group, the message ref identifies the author.
+        // The author may be empty, because in a group the message ref identifies the author.
         let has_valid_author = |reference: &Reference| {
             reference.author.is_empty() || UserId::is_valid(&reference.author)
         };
@@ -370,8 +370,9 @@ impl Sends {
     }
 }
 
-/// In-flight batches are completed after the client has disconnected. Fan-out and lookups are
-/// charged from their outcomes, so a client could otherwise avoid the charges.
+/// Lets in-flight batches complete after the client has disconnected. Fan-out and lookups are
+/// charged based on the batches' outcomes, so a client could otherwise avoid the charges by
+/// disconnecting.
 impl Drop for Sends {
     fn drop(&mut self) {
         metrics::IN_FLIGHT_SENDS
@@ -396,7 +397,7 @@ async fn next_tick(shed_timer: &mut Option<Box<Interval>>) {
 }
 
 fn overloaded(message: &str) -> Error {
-    /// Capacity frees up when sends complete, which takes one commit.
+    /// Capacity frees up as soon as sends complete, which takes about one Raft commit.
     const RETRY_AFTER_MS: u64 = 50;
     client_errors::retryable(Code::Overloaded, message, RETRY_AFTER_MS)
 }
@@ -460,7 +461,7 @@ fn record_metrics(response: &SendResponse, received_at: Instant) {
     }
 }
 
-/// Returns the id of the file that a message refers to, if it is well-formed.
+/// Returns the id of the file that a message refers to, if the id is well-formed.
 fn file_id(kind: Kind, body: &bytes::Bytes) -> Option<String> {
     let file = match kind {
         Kind::File => File::decode(body.clone()).ok()?,

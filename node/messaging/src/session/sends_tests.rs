@@ -24,8 +24,8 @@ fn accepting_cluster() -> Arc<MockPeers> {
     accepting_unless(|_| false)
 }
 
-/// Returns a cluster that accepts every message, except that no node responds for recipients that
-/// match `is_unresponsive`.
+/// Returns a cluster that accepts every message, but never responds to messages whose recipient
+/// matches `is_unresponsive`.
 fn accepting_unless(
     is_unresponsive: impl Fn(&str) -> bool + std::marker::Send + Sync + 'static,
 ) -> Arc<MockPeers> {
@@ -59,7 +59,8 @@ fn sends_with_router(router: Arc<Router>) -> Sends {
     let mut config = Config::default();
     config.queue.body_bytes_max = 10;
     config.queue.ttl_max_ms = 60_000;
-    // Otherwise usage would be reported to the leader of the sender's shard, which would respond.
+    // Disable the rate limits. Otherwise usage reports would go to the leader of the sender's
+    // shard, and its responses would make that shard count as responsive.
     config.session.messages_per_second = 0;
     config.session.bytes_per_second = 0;
     let mut sends = Sends::new(context(router, "user.alice", 3, config));
@@ -89,19 +90,19 @@ fn send(to: &str, position: u64) -> Send {
 
 /// Returns the recipient and message ids of each batch proposed so far.
 fn batches(peers: &MockPeers) -> Vec<(String, Vec<String>)> {
-    let commands = peers.proposed().into_iter();
+    let commands = peers.proposed_commands().into_iter();
     let batches = commands.map(|command| match command {
         command::Command::Send(send) => {
             assert_eq!((send.from.as_str(), send.device), ("user.alice", 3));
             (send.to, send.items.into_iter().map(|i| i.id).collect())
         }
-        other => panic!("not a send: {other:?}"),
+        other => panic!("expected a Send command, got {other:?}"),
     });
     batches.collect()
 }
 
 fn rejection_code(response: Option<SendResponse>) -> Code {
-    let response = response.expect("an immediate response");
+    let response = response.expect("the response should be immediate");
     assert_eq!(response.status(), Status::Rejected);
     response.error.unwrap().code()
 }
@@ -140,11 +141,14 @@ async fn one_batch_in_flight_per_conversation() {
         .filter(|id| id.starts_with("bob"))
         .collect();
     assert_eq!(bob_ids, ["bob1", "bob2", "bob3"]);
-    assert!(sends.conversations.is_empty(), "no conversation is leaked");
+    assert!(
+        sends.conversations.is_empty(),
+        "finished conversations should be removed"
+    );
 }
 
-/// The user's other devices get copies. An attachment may report other devices while the session is
-/// sending.
+/// Batches request copies only while the user has other devices. An attachment may report a new
+/// device while the session is already sending.
 #[tokio::test(start_paused = true)]
 async fn requests_copies_while_user_has_other_devices() {
     let peers = accepting_cluster();
@@ -155,10 +159,13 @@ async fn requests_copies_while_user_has_other_devices() {
         assert_eq!(sends.push(send("bob", position)), None);
         drain_responses(&mut sends).await;
     }
-    let copies = peers.proposed().into_iter().map(|command| match command {
-        command::Command::Send(send) => send.copies,
-        other => panic!("not a send: {other:?}"),
-    });
+    let copies = peers
+        .proposed_commands()
+        .into_iter()
+        .map(|command| match command {
+            command::Command::Send(send) => send.copies,
+            other => panic!("expected a Send command, got {other:?}"),
+        });
     assert_eq!(copies.collect::<Vec<_>>(), [false, true]);
 }
 
@@ -177,8 +184,8 @@ async fn rejects_sends_over_in_flight_limit_until_one_completes() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A recipient whose shard does not respond can use only its share; the rest remains for other
-/// recipients.
+/// A recipient whose shard does not respond can use only their share of the in-flight limit. The
+/// rest stays available for other recipients.
 #[tokio::test(start_paused = true)]
 async fn one_recipient_cannot_exhaust_in_flight_limit() {
     let peers = accepting_cluster();
@@ -195,8 +202,8 @@ async fn one_recipient_cannot_exhaust_in_flight_limit() {
         rejection_code(sends.push(send("erin", 1))),
         Code::Overloaded
     );
-    // Responses free capacity, including within the conversation. A rejected message consumed no
-    // position, so it is resent.
+    // Responses free up capacity, including within the conversation. The rejected message did not
+    // consume its position, so it is resent with the same position.
     while sends
         .conversations
         .contains_key(&UserId::parse("bob").unwrap())
@@ -208,36 +215,39 @@ async fn one_recipient_cannot_exhaust_in_flight_limit() {
     }
     assert_eq!(rejection_code(sends.push(send("bob", 7))), Code::Overloaded);
     drain_responses(&mut sends).await;
-    assert!(sends.conversations.is_empty(), "no conversation is leaked");
+    assert!(
+        sends.conversations.is_empty(),
+        "finished conversations should be removed"
+    );
 }
 
 const SHARDS: u32 = 8;
-const PIPELINE: u32 = 16;
+const PIPELINE_DEPTH: u32 = 16;
 
 /// Returns users that belong to one shard.
-fn users_of(shard: u32) -> impl Iterator<Item = String> {
+fn users_in_shard(shard: u32) -> impl Iterator<Item = String> {
     let names = (0..).map(|number| format!("user-{number}"));
     names.filter(move |name| ShardId::of_str(name, SHARDS) == ShardId(shard))
 }
 
-/// Returns a session with capacity for four recipients' full pipelines, in a cluster whose first
-/// `unresponsive_shards` shards do not respond.
+/// Returns a session with enough capacity for full pipelines to four recipients, in a cluster whose
+/// first `unresponsive_shards` shards do not respond.
 fn sends_with_unresponsive_shards(unresponsive_shards: u32) -> Sends {
     let peers =
         accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(unresponsive_shards));
     let mut sends = sends_with_router(router_with_shards(SHARDS, &peers));
     let settings = settings(&mut sends);
-    settings.in_flight_max = 4 * PIPELINE;
-    settings.conversation_in_flight_max = PIPELINE;
+    settings.in_flight_max = 4 * PIPELINE_DEPTH;
+    settings.conversation_in_flight_max = PIPELINE_DEPTH;
     settings.request_timeout = Duration::from_secs(10);
     sends
 }
 
-/// Sends a full pipeline to every recipient, as far as the session accepts it, like a client that
-/// is unaware of shards.
+/// Tries to send a full pipeline of messages to every recipient and ignores rejections, like a
+/// client that is unaware of shards.
 fn flood(sends: &mut Sends, recipients: &[String]) {
     for to in recipients {
-        for position in 1..=PIPELINE {
+        for position in 1..=PIPELINE_DEPTH {
             sends.push(send(to, position.into()));
         }
     }
@@ -247,25 +257,29 @@ fn flood(sends: &mut Sends, recipients: &[String]) {
 /// meantime.
 async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
     let started = Instant::now();
-    assert_eq!(sends.push(send(to, position)), None, "at {position}");
+    assert_eq!(
+        sends.push(send(to, position)),
+        None,
+        "rejected at position {position}"
+    );
     while !sends.next().await.iter().any(|response| response.to == to) {}
     started.elapsed()
 }
 
-/// A single unresponsive shard never delays messages to other shards, however many of its users are
-/// recipients.
+/// A single unresponsive shard never delays messages to other shards, no matter how many of the
+/// recipients it hosts.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_shard_does_not_block_others() {
     let mut sends = sends_with_unresponsive_shards(1);
-    let unreachable_users: Vec<String> = users_of(0).take(10).collect();
-    let bob = users_of(1).next().unwrap();
+    let unreachable_users: Vec<String> = users_in_shard(0).take(10).collect();
+    let bob = users_in_shard(1).next().unwrap();
     let started = Instant::now();
     for position in 1..=300 {
         flood(&mut sends, &unreachable_users);
         let elapsed = send_latency(&mut sends, &bob, position).await;
         assert!(
             elapsed < Duration::from_millis(10),
-            "{elapsed:?} at {position}"
+            "position {position} took {elapsed:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -280,8 +294,10 @@ async fn unresponsive_shard_does_not_block_others() {
 #[tokio::test(start_paused = true)]
 async fn two_unresponsive_shards_block_others_for_about_one_second() {
     let mut sends = sends_with_unresponsive_shards(2);
-    let unreachable_users: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
-    let bob = users_of(2).next().unwrap();
+    let unreachable_users: Vec<String> = (0..2)
+        .flat_map(|shard| users_in_shard(shard).take(4))
+        .collect();
+    let bob = users_in_shard(2).next().unwrap();
 
     let started = Instant::now();
     flood(&mut sends, &unreachable_users);
@@ -292,14 +308,14 @@ async fn two_unresponsive_shards_block_others_for_about_one_second() {
         .collect();
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_millis(1_200), "{elapsed:?}");
-    assert_eq!(codes, [Code::Unavailable; PIPELINE as usize]);
+    assert_eq!(codes, [Code::Unavailable; PIPELINE_DEPTH as usize]);
 
     for position in 1..=300 {
         flood(&mut sends, &unreachable_users);
         let elapsed = send_latency(&mut sends, &bob, position).await;
         assert!(
             elapsed < Duration::from_millis(10),
-            "{elapsed:?} at {position}"
+            "position {position} took {elapsed:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -338,7 +354,8 @@ async fn rejects_invalid_id_producer_position_or_recipient_immediately() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A rejection that consumes a position goes through apply, without the body.
+/// A rejection that consumes a position goes through the state machine, but the message's body is
+/// dropped first.
 #[tokio::test(start_paused = true)]
 async fn out_of_range_messages_are_rejected_at_their_position() {
     let peers = accepting_cluster();
@@ -354,7 +371,7 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
     }
     drain_responses(&mut sends).await;
     let mut items = Vec::new();
-    for command in peers.proposed() {
+    for command in peers.proposed_commands() {
         if let command::Command::Send(send) = command {
             items.extend(send.items);
         }
@@ -370,7 +387,10 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
         ]
     );
     assert!(items[..3].iter().all(|item| item.body.is_empty()));
-    assert_eq!(items[3].ttl_ms, 60_000, "defaults to the maximum");
+    assert_eq!(
+        items[3].ttl_ms, 60_000,
+        "the TTL should default to the maximum"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -390,7 +410,7 @@ async fn all_sends_fail_retryably_without_leader() {
     assert_eq!(
         ids,
         ["bob1", "bob2", "bob3"],
-        "messages queued behind the first batch are also rejected"
+        "messages queued behind the first batch should also be rejected"
     );
     for response in &responses {
         let error = response.error.as_ref().unwrap();
@@ -449,16 +469,16 @@ async fn sending_to_missing_accounts_restricts_sender() {
     }
     assert_eq!(delays, [None, None, Some(60_000)]);
 
-    // Regression: replies to a user who had deleted their account kept a bot from replying to
-    // others.
-    let command_count = peers.proposed().len();
+    // Regression test: after replying to a user who had deleted their account, a bot could no
+    // longer reply to other users.
+    let command_count = peers.proposed_commands().len();
     let mut bot = Sends::new(context(router(&peers), "bot", 1, Config::default()));
     assert_eq!(bot.push(send("bob", 1)), None);
     drain_responses(&mut bot).await;
     assert_eq!(
-        peers.proposed().len(),
+        peers.proposed_commands().len(),
         command_count + 1,
-        "only the message is proposed"
+        "only the message should be proposed, without a lookup charge"
     );
 }
 
@@ -470,7 +490,7 @@ async fn disconnected_client_is_still_charged() {
     assert!(futures::poll!(std::pin::pin!(sends.next())).is_pending());
     drop(sends);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let last = peers.proposed().pop();
+    let last = peers.proposed_commands().pop();
     assert!(
         matches!(last, Some(command::Command::LookUp(_))),
         "{last:?}"

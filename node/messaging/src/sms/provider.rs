@@ -14,15 +14,19 @@ const TWILIO_URL: &str = "https://api.twilio.com";
 /// The reason why an SMS was not sent.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    /// Other nodes may have a provider, for example during a configuration change.
+    /// A provider may still be configured on other nodes, for example during a configuration
+    /// change.
     #[error("no SMS provider is configured on this node: sms.provider is empty")]
     NoProvider,
     #[error("the PIN has expired")]
     Expired,
-    /// The SMS may have been sent.
+    /// The SMS may or may not have been sent.
     #[error("the provider did not respond")]
     NoResponse(#[source] reqwest::Error),
-    #[error("the provider returned {status}{}", code.map_or_else(String::new, |code| format!(", error code {code}")))]
+    #[error(
+        "the provider returned {status}{}",
+        code.map_or_else(String::new, |code| format!(", error code {code}"))
+    )]
     Rejected {
         status: StatusCode,
         /// The provider's own error code.
@@ -31,7 +35,7 @@ pub(super) enum Error {
 }
 
 impl Error {
-    /// Whether the same SMS may succeed later.
+    /// Whether a retry of the same SMS may succeed.
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::NoProvider | Self::NoResponse(_) => true,
@@ -48,7 +52,7 @@ pub(super) struct SmsMessage {
     /// The phone number, with `+` and country code.
     pub(super) to: String,
     pub(super) body: String,
-    /// Identical for every attempt to send this SMS.
+    /// An id that is the same for every attempt to send this SMS.
     pub(super) id: String,
 }
 
@@ -66,7 +70,7 @@ enum Api {
 }
 
 impl Provider {
-    /// Returns the configured provider, if any, reading its secret from the file.
+    /// Creates the configured provider, if any, and reads its secret from `sms.secret_file`.
     ///
     /// # Errors
     /// See [`SetupError`].
@@ -129,8 +133,8 @@ fn twilio_endpoint(settings: &Sms) -> (String, Api) {
     (url, Api::Twilio { account, sender })
 }
 
-/// Returns the form field for the sender. A messaging service SID is `MG` followed by 32 digits;
-/// sender names have at most 11 characters.
+/// Returns the name of the form field for the sender. A messaging service SID is `MG` followed by
+/// 32 hex digits, so it cannot be confused with a sender name, which has at most 11 characters.
 fn sender_field(sender: &str) -> &'static str {
     if sender.starts_with("MG") && sender.len() == 34 {
         "MessagingServiceSid"

@@ -83,7 +83,7 @@ async fn sends_form_to_twilio() {
     let (head, body) = requests.recv().await.unwrap();
     assert_eq!(head.method, "POST");
     assert_eq!(head.uri, "/2010-04-01/Accounts/AC1/Messages.json");
-    // "AC1:secret"
+    // Base64 of "AC1:secret".
     assert_eq!(head.headers["authorization"], "Basic QUMxOnNlY3JldA==");
     assert_eq!(
         body,
@@ -111,12 +111,12 @@ async fn retries_only_transient_errors() {
         let (url, mut requests) = start_server(status).await;
         let (_directory, settings) = settings(SmsProvider::Webhook, &url);
         let error = provider(&settings).send(&test_sms(), NOON_MS).await;
-        let error = error.expect_err("rejected");
+        let error = error.expect_err("the SMS should be rejected");
         assert_eq!(error.is_retryable(), is_retryable, "{status}");
         let message = error.to_string();
         assert!(
             message.contains("21211") && !message.contains(PHONE),
-            "the error must contain only the code: {message}"
+            "the error should contain the code but not the phone number: {message}"
         );
         requests.recv().await.unwrap();
         assert!(
@@ -126,8 +126,8 @@ async fn retries_only_transient_errors() {
     }
 }
 
-/// The server accepts the connection but never responds. Time is paused until the call is waiting
-/// only for its timeout.
+/// The server accepts the connection but never responds. The clock is paused, and auto-advances
+/// once the call is only waiting for its timeout.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_provider_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -174,7 +174,7 @@ async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
     sender.send(job.clone()).await.unwrap();
     drop(sender);
     worker.run(jobs).await;
-    match &peers.proposed()[..] {
+    match &peers.proposed_commands()[..] {
         [command::Command::FinishJob(finish)] => {
             assert_eq!(finish.job, Some(job.id));
             finish.retry_at_ms

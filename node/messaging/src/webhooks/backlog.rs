@@ -1,8 +1,9 @@
-//! The entries pending for a webhook, and the scheduling of its calls. No I/O.
+//! Holds the entries that are pending for a webhook and schedules its calls. This module performs
+//! no I/O.
 //!
-//! A call carries messages from one chat, and a chat has one call at a time, which preserves
-//! per-chat order. Chats are served round-robin. The cursor advances only over finished entries, so
-//! a stuck chat delays the other chats' receipts, but not their calls.
+//! Each call carries messages from a single chat, and each chat has at most one call in progress,
+//! which preserves per-chat order. Chats are served round-robin. The cursor advances only past
+//! finished entries, so a stuck chat delays the other chats' receipts, but not their calls.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -17,8 +18,8 @@ const CALLS_MAX: usize = 16;
 /// Maximum number of concurrent retries per webhook, so that stuck chats leave capacity for other
 /// chats.
 const RETRIES_MAX: usize = CALLS_MAX / 2;
-/// Maximum number of concurrent calls that begin with a message from the same sender. Without it,
-/// one sender could occupy every call by writing in many groups.
+/// Maximum number of concurrent calls that begin with a message from the same sender. Without this
+/// limit, one sender could use up all calls by posting in many groups.
 const SENDER_CALLS_MAX: usize = 2;
 /// Maximum number of messages in one webhook call. Each failure divides the batch size by four,
 /// because the endpoint may be too slow for larger batches.
@@ -28,15 +29,16 @@ const BATCH_MESSAGES_MAX: usize = 100;
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 /// Delay after a chat's first failed call. It doubles with each failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum delay between two calls for one chat.
+/// Maximum retry delay for a chat.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Backlog {
     /// Cursor of the last received entry.
-    end: Cursor,
+    last_received: Cursor,
     chats: HashMap<String, Chat>,
-    /// Chats waiting for their turn, and chats waiting for a retry.
+    /// Chats that are waiting for their turn. `retries` holds the chats that are waiting for a
+    /// retry.
     ready: VecDeque<String>,
     retries: BTreeSet<(Instant, String)>,
     /// The sender of the first message in each call in progress, by chat.
@@ -44,7 +46,7 @@ pub(super) struct Backlog {
     /// Number of calls in progress that are retries.
     retries_in_progress: usize,
     unfinished: BTreeSet<u64>,
-    /// The read mark of each message, by seq, until its ack is committed.
+    /// The read mark for each message, by seq. It is kept until the message's ack is committed.
     unread: BTreeMap<u64, ReadMark>,
 }
 
@@ -60,7 +62,8 @@ impl Chat {
         self.pending.front().map_or("", |(_, first)| &first.from)
     }
 
-    /// Redacts the messages that `change` edits or deletes, as the queue has done with its entries.
+    /// Redacts the pending messages that `change` edits or deletes, just as the queue has already
+    /// redacted its own entries.
     fn redact(&mut self, change: &Envelope, incarnation: u64) {
         let Some(reference) = change
             .relates_to
@@ -91,20 +94,21 @@ impl Chat {
 }
 
 impl Backlog {
-    /// Adds the next entries from the queue. Notices and copies are finished immediately.
+    /// Adds the next entries from the queue. Notices and copies are not delivered, so they count as
+    /// finished immediately.
     pub(super) fn add(&mut self, entries: Entries) {
         let seqs = entries.entries.iter().map(|entry| entry.seq);
         let seqs = seqs.chain(entries.skipped.iter().map(|range| range.last));
         let incarnation = entries.incarnation;
-        let seq = seqs.fold(self.end.seq, u64::max);
-        self.end = Cursor { incarnation, seq };
+        let seq = seqs.fold(self.last_received.seq, u64::max);
+        self.last_received = Cursor { incarnation, seq };
         for entry in entries.entries {
             let is_received =
                 |candidate: &Envelope| candidate.kind() != Kind::Notice && candidate.to.is_empty();
             let (seq, Some(envelope)) = (entry.seq, entry.envelope.filter(is_received)) else {
                 continue;
             };
-            let name = payload::chat(&envelope).to_owned();
+            let name = payload::chat_id(&envelope).to_owned();
             let mark = ReadMark {
                 from: name.clone(),
                 up_to: Some(Cursor { incarnation, seq }),
@@ -121,9 +125,10 @@ impl Backlog {
         }
     }
 
-    /// Returns the next call that may start. The caller reports its result to [`Backlog::finish`].
-    pub(super) fn start(&mut self, now: Instant) -> Option<Batch> {
-        while self.retry_at().is_some_and(|at| at <= now) {
+    /// Returns the batch for the next call that may start. The caller must pass the call's result
+    /// to [`Backlog::finish_call`].
+    pub(super) fn start_call(&mut self, now: Instant) -> Option<Batch> {
+        while self.next_retry_at().is_some_and(|at| at <= now) {
             self.ready
                 .extend(self.retries.pop_first().map(|retry| retry.1));
         }
@@ -159,7 +164,7 @@ impl Backlog {
     }
 
     /// Records the result of a call.
-    pub(super) fn finish(&mut self, batch: Batch, has_succeeded: bool, now: Instant) {
+    pub(super) fn finish_call(&mut self, batch: Batch, has_succeeded: bool, now: Instant) {
         let chat = self.chats.get_mut(&batch.chat);
         let chat = chat.expect("a chat is retained while it has a call in progress");
         self.calls.remove(&batch.chat);
@@ -183,14 +188,20 @@ impl Backlog {
     }
 
     /// Returns when the next retry is due.
-    pub(super) fn retry_at(&self) -> Option<Instant> {
+    pub(super) fn next_retry_at(&self) -> Option<Instant> {
         self.retries.first().map(|(at, _)| *at)
     }
 
     /// Returns the cursor up to which all entries are finished.
     pub(super) fn finished_cursor(&self) -> Cursor {
-        let seq = self.unfinished.first().map_or(self.end.seq, |seq| seq - 1);
-        Cursor { seq, ..self.end }
+        let seq = self
+            .unfinished
+            .first()
+            .map_or(self.last_received.seq, |seq| seq - 1);
+        Cursor {
+            seq,
+            ..self.last_received
+        }
     }
 
     /// Returns a read mark for each chat that has messages covered by a committed ack.
@@ -249,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn one_senders_groups_do_not_starve_other_senders() {
+    fn sender_in_many_groups_does_not_starve_other_senders() {
         let groups =
             (0..2 * CALLS_MAX).map(|number| text_message("eve", &format!("group.{number}"), 1));
         let mut backlog = backlog_of(groups.chain([text_message("ann", "", 1)]));
-        let calls = std::iter::from_fn(|| backlog.start(Instant::now()));
+        let calls = std::iter::from_fn(|| backlog.start_call(Instant::now()));
         let chats: Vec<_> = calls.map(|batch| batch.chat).collect();
         assert_eq!(chats, ["group.0", "group.1", "ann"]);
     }
@@ -272,7 +283,7 @@ mod tests {
             };
             let (edit, deletion) = (change(2, Relation::Edit), change(3, Relation::Deletion));
             let mut backlog = backlog_of([message(0), message(1), edit, deletion]);
-            let envelopes = backlog.start(Instant::now()).unwrap().envelopes;
+            let envelopes = backlog.start_call(Instant::now()).unwrap().envelopes;
             let redacted_flags = envelopes
                 .iter()
                 .map(|envelope| envelope.is_redacted && envelope.body.is_empty());
@@ -287,15 +298,18 @@ mod tests {
     fn stuck_chat_blocks_cursor_but_not_other_chats() {
         let now = Instant::now();
         let mut backlog = backlog(["bob", "ann", "bob", "ann"].map(str::to_owned));
-        let (bob, ann) = (backlog.start(now).unwrap(), backlog.start(now).unwrap());
-        assert!(backlog.start(now).is_none());
-        backlog.finish(ann, false, now);
-        backlog.finish(bob, true, now);
+        let (bob, ann) = (
+            backlog.start_call(now).unwrap(),
+            backlog.start_call(now).unwrap(),
+        );
+        assert!(backlog.start_call(now).is_none());
+        backlog.finish_call(ann, false, now);
+        backlog.finish_call(bob, true, now);
         assert_eq!(backlog.finished_cursor().seq, 1);
         assert_eq!(backlog.take_read_marks(1).len(), 1);
-        assert!(backlog.start(now).is_none());
-        let ann = backlog.start(now + RETRY_DELAY).unwrap();
-        backlog.finish(ann, true, now);
+        assert!(backlog.start_call(now).is_none());
+        let ann = backlog.start_call(now + RETRY_DELAY).unwrap();
+        backlog.finish_call(ann, true, now);
         assert_eq!(backlog.finished_cursor().seq, 4);
         assert_eq!(backlog.take_read_marks(4).len(), 2);
         assert!(backlog.is_empty());
@@ -305,15 +319,15 @@ mod tests {
     fn failing_chats_use_at_most_half_of_calls() {
         let now = Instant::now();
         let mut backlog = backlog((0..2 * CALLS_MAX).map(|number| number.to_string()));
-        let first: Vec<_> = std::iter::from_fn(|| backlog.start(now)).collect();
+        let first: Vec<_> = std::iter::from_fn(|| backlog.start_call(now)).collect();
         assert_eq!(first.len(), CALLS_MAX);
         for batch in first {
-            backlog.finish(batch, false, now);
+            backlog.finish_call(batch, false, now);
         }
-        while let Some(new_batch) = backlog.start(now) {
-            backlog.finish(new_batch, true, now);
+        while let Some(new_batch) = backlog.start_call(now) {
+            backlog.finish_call(new_batch, true, now);
         }
-        let retries = std::iter::from_fn(|| backlog.start(now + RETRY_DELAY));
+        let retries = std::iter::from_fn(|| backlog.start_call(now + RETRY_DELAY));
         assert_eq!(retries.count(), RETRIES_MAX);
     }
 }

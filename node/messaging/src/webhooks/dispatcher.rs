@@ -1,13 +1,14 @@
 //! Delivers a service account's messages to its webhook.
 //!
-//! A delivery is a task that holds a session of the service account. It calls the webhook for
+//! A *delivery* is a task that holds a session of the service account. It calls the webhook for
 //! several chats concurrently, sends the replies, and only then acknowledges the entries. After any
 //! failure the same messages are therefore redelivered, and replies that were already sent are not
 //! duplicated.
 //!
-//! The account's job starts the delivery, and the job's attempts monitor it until the queue is
-//! empty. The delivery outlives each attempt, so that a slow call does not delay other calls. If
-//! another node starts a delivery, its session displaces this node's session.
+//! The account's webhook job starts the delivery, and successive attempts of that job monitor it
+//! until the queue is empty. The delivery keeps running between attempts, so that a slow call does
+//! not delay other calls. If another node starts a delivery, its session displaces this node's
+//! session.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::backlog::Backlog;
 use super::local_session::LocalSession;
 use super::payload::{Batch, Reply};
-use super::ssrf_guard::{WebhookClients, check_url};
+use super::ssrf_guard::{WebhookClients, validate_url};
 use crate::jobs::egress_proxy::EgressProxy;
 use crate::jobs::{AttemptOutcome, JobHandler, http_client};
 use crate::session::{LOCAL_WINDOW_MAX, Sessions};
@@ -40,17 +41,18 @@ use crate::session::{LOCAL_WINDOW_MAX, Sessions};
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Timeout for a webhook call, including sending its replies.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// Time for which one attempt monitors a delivery while occupying a worker slot.
+/// Maximum time that one job attempt monitors a delivery. The attempt counts against the worker's
+/// concurrency limit during this time.
 const MONITOR_DURATION: Duration = Duration::from_secs(5);
-/// Timeout for the first entries. None arrive if another node has acknowledged them in the
-/// meantime.
+/// Timeout for the first entries to arrive. There may not be any, if another node has acknowledged
+/// them in the meantime.
 const FIRST_ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time that one call's replies wait on group rate limits. Any user can make a reply
-/// expensive by adding the service account to a large group, and the cursor would be blocked behind
-/// it.
+/// Maximum time that one call's replies wait for the group fan-out rate limit. Any user can make a
+/// reply expensive by adding the service account to a large group, and waiting for that reply would
+/// keep the cursor from advancing.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Delay before restarting a delivery that has lost its session. It doubles with each attempt, up
-/// to three times.
+/// Delay before restarting a delivery that has lost its session. It doubles with each failed
+/// attempt, up to eight times this value.
 const RESTART_DELAY_MS: u64 = 1_000;
 
 /// Calls the webhooks of the service accounts whose shards this node leads.
@@ -74,8 +76,8 @@ struct Dispatcher {
 struct WebhookRemoved;
 
 impl Webhooks {
-    /// Returns one handle per worker, each with its metric label. The handles share their
-    /// deliveries.
+    /// Creates one handler per worker, each with its own metric label. The handlers share one set
+    /// of deliveries.
     #[must_use]
     pub fn new<const N: usize>(sessions: Arc<Sessions>, labels: [&'static str; N]) -> [Self; N] {
         // Initialize the counters, because Prometheus does not detect an increase in a counter
@@ -104,10 +106,14 @@ impl Dispatcher {
         };
         let session = LocalSession::open(&self.sessions, &service, Some(attach)).await;
         let mut session = session.map_err(to_anyhow)?;
-        let (mut calls, mut marks) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut calls, mut read_marks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
         let mut entries_deadline = Some(Instant::now() + FIRST_ENTRIES_TIMEOUT);
-        while entries_deadline.is_some() || is_acking || !backlog.is_empty() || !marks.is_empty() {
+        while entries_deadline.is_some()
+            || is_acking
+            || !backlog.is_empty()
+            || !read_marks.is_empty()
+        {
             tokio::select! {
                 frame = session.next_frame() => match frame.map_err(to_anyhow)? {
                     Frame::Entries(entries) => {
@@ -117,17 +123,20 @@ impl Dispatcher {
                     Frame::Ack(response) => {
                         response.error.map_or(Ok(()), Err).map_err(to_anyhow)?;
                         is_acking = false;
-                        marks.push(self.mark_read(&service, backlog.take_read_marks(acked_seq)));
+                        read_marks
+                            .push(self.mark_read(&service, backlog.take_read_marks(acked_seq)));
                     }
                     _ => {}
                 },
                 Some((batch, result)) = calls.next() => {
-                    backlog.finish(batch, record_result(&service, result)?, Instant::now());
+                    backlog.finish_call(batch, record_result(&service, result)?, Instant::now());
                 }
-                Some(()) = marks.next() => {}
-                () = sleep_until_or_forever(entries_deadline.or(backlog.retry_at())) => entries_deadline = None,
+                Some(()) = read_marks.next() => {}
+                () = sleep_until_or_forever(entries_deadline.or(backlog.next_retry_at())) => {
+                    entries_deadline = None;
+                }
             }
-            while let Some(batch) = backlog.start(Instant::now()) {
+            while let Some(batch) = backlog.start_call(Instant::now()) {
                 calls.push(self.deliver_batch(&service, batch));
             }
             let finished_cursor = backlog.finished_cursor();
@@ -144,7 +153,7 @@ impl Dispatcher {
         (
             batch,
             result
-                .context("the call and its replies timed out")
+                .context("timed out calling the webhook and sending its replies")
                 .flatten(),
         )
     }
@@ -155,7 +164,8 @@ impl Dispatcher {
             return Ok(());
         }
         let body = json!({"service": service.as_str(), "messages": messages});
-        let (replies, mut failed_count) = batch.replies(&self.call(service, &body).await?);
+        let (replies, mut failed_count) =
+            batch.parse_replies(&self.call_webhook(service, &body).await?);
         if !replies.is_empty() {
             let session = LocalSession::open(&self.sessions, service, None).await;
             let (mut session, mut wait_budget) = (session.map_err(to_anyhow)?, GROUP_WAIT_MAX);
@@ -180,27 +190,28 @@ impl Dispatcher {
 
     async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) {
         if let Err(error) = self.sessions.accounts.mark_read(service, marks).await {
-            // The messages were delivered, and their chat's next read mark will cover them.
+            // Not fatal: the messages were delivered, and the chat's next read mark will cover
+            // them.
             tracing::debug!(
                 code = error.code,
-                "a read mark of a service account was rejected"
+                "failed to record a read mark for a service account"
             );
         }
     }
 
     /// Calls the webhook, and returns the response body if the status is 2xx.
-    async fn call(&self, service: &UserId, body: &Value) -> anyhow::Result<Vec<u8>> {
+    async fn call_webhook(&self, service: &UserId, body: &Value) -> anyhow::Result<Vec<u8>> {
         let context = &self.sessions.router.context;
         let config = self
             .sessions
             .accounts
-            .service(service)
+            .get_service_account(service)
             .await
             .map_err(to_anyhow)?;
         let webhook = config.service.and_then(|service| service.webhook);
         let url = webhook.ok_or(WebhookRemoved)?.url;
-        let scope = check_url(&context.config.app, &url).map_err(|reason| anyhow!(reason))?;
-        let request = self.clients.get(scope)?.post(url);
+        let scope = validate_url(&context.config.app, &url).map_err(|reason| anyhow!(reason))?;
+        let request = self.clients.client_for(scope)?.post(url);
         let request = http_client::sign_request(
             request,
             &config.webhook_secret,
@@ -216,7 +227,7 @@ impl Dispatcher {
             response.context("the webhook's response exceeds 1 MiB")
         };
         let response = timeout(http_client::REQUEST_TIMEOUT, exchange).await;
-        response.context("the call timed out")?
+        response.context("the webhook call timed out")?
     }
 }
 
@@ -225,8 +236,8 @@ impl JobHandler for Webhooks {
         let Some(job::Job::CallWebhook(service)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
-        // A job's first attempt follows a change to the webhook, so restart the delivery instead of
-        // letting chats wait for their retries.
+        // A job's first attempt means that the webhook has changed. In that case, restart the
+        // delivery so that chats do not have to wait for their retries.
         let existing_delivery = self.deliveries.lock().remove(service);
         let mut delivery = existing_delivery
             .filter(|_| job.job.failures > 0)
@@ -259,7 +270,8 @@ impl JobHandler for Webhooks {
     }
 }
 
-/// Records a call's result and returns whether it succeeded. Fails if no further call can succeed.
+/// Records a call's result and returns whether the call succeeded. Fails if the webhook was
+/// removed, because no further call can succeed.
 fn record_result(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
     match &result {
         Ok(()) => metrics::WEBHOOK_CALLS.of("done").increment(1),
@@ -272,11 +284,11 @@ fn record_result(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result
 fn log_failure(service: &str, error: &anyhow::Error) {
     static FAILURES: Throttle = Throttle::new();
     metrics::WEBHOOK_CALLS.of("retried").increment(1);
-    if let Some(times) = FAILURES.record() {
+    if let Some(count) = FAILURES.record() {
         let error = format!("{error:#}");
         tracing::warn!(
             service,
-            times,
+            count,
             error,
             "webhook call failed; will retry later"
         );
@@ -317,7 +329,7 @@ async fn send_reply(
     }
 }
 
-/// Whether a final rejection concerns the session rather than a message.
+/// Whether a permanent error applies to the whole session rather than to one message.
 fn is_session_error(code: Code) -> bool {
     use Code::{BadCursor, Displaced, Internal, Suspended, Unauthenticated};
     matches!(

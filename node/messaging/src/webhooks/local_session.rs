@@ -16,18 +16,19 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::session::{FrameReadError, Frames, Sessions};
 
-/// A session that handles one request at a time and ends when it is dropped. Once the session has
-/// ended, every method fails with the reason.
+/// A session that handles one request at a time and ends when it is dropped. After the session has
+/// ended, every method fails with the error that ended it.
 pub struct LocalSession {
     tx: mpsc::Sender<Result<ClientFrame, FrameReadError>>,
     rx: Frames,
-    /// Server time at which the session began. These sessions are short-lived, so it serves as the
-    /// send time of all messages.
+    /// Server time at which the session began. These sessions are short-lived, so this is used as
+    /// the send time of all messages.
     opened_ms: u64,
 }
 
 impl LocalSession {
-    /// Logs in. With `attach`, the session receives the service account's queue.
+    /// Opens a session and logs in. If `attach` is set, the session receives the service account's
+    /// queue.
     pub async fn open(
         sessions: &Arc<Sessions>,
         service: &UserId,
@@ -64,8 +65,8 @@ impl LocalSession {
         text: &str,
         ttl_ms: u64,
     ) -> Result<SendResponse, Error> {
-        // Each message has its own producer id. Order is preserved because the next message waits
-        // for this response.
+        // Each message gets its own producer id. Order is still preserved, because the next message
+        // is not sent until this one has a response.
         let send = Send {
             producer_id: rand::random_range(1..=u64::MAX),
             position: 1,
@@ -111,7 +112,7 @@ impl LocalSession {
     }
 
     async fn send_frame(&self, frame: In) {
-        // If the session has ended, its last frame gives the reason.
+        // Ignore errors. If the session has ended, its last frame reports the reason.
         drop(self.tx.send(Ok(ClientFrame { frame: Some(frame) })).await);
     }
 

@@ -1,4 +1,4 @@
-//! Integration for bots and backends that send and reply to messages. A node acts for each
+//! Integration for bots and backends that send and reply to messages. A node acts on behalf of each
 //! application through an ordinary session of the application's service account, so the usual
 //! session limits, ordering and guarantees apply.
 //!
@@ -15,4 +15,4 @@ mod ssrf_guard;
 
 pub use dispatcher::Webhooks;
 pub use local_session::LocalSession;
-pub use ssrf_guard::check_url;
+pub use ssrf_guard::validate_url;

@@ -19,7 +19,7 @@ const REPLIES_MAX: usize = 500;
 /// Prefix of reply ids.
 const REPLY_ID_PREFIX: &str = "reply.";
 
-/// The messages of one call, all from the same chat.
+/// The messages of one webhook call, all from the same chat.
 pub(super) struct Batch {
     pub(super) chat: String,
     pub(super) envelopes: Vec<Envelope>,
@@ -35,8 +35,8 @@ pub(super) struct Reply {
     pub(super) text: String,
 }
 
-/// Each reply is parsed separately, so a bot that truncates a user's text in the middle of an emoji
-/// loses only that reply.
+/// The body of a webhook's response. Each reply is parsed separately, so a bot that truncates a
+/// user's text in the middle of an emoji loses only that reply.
 #[derive(Deserialize)]
 struct WebhookResponse {
     replies: Option<Vec<Box<RawValue>>>,
@@ -61,12 +61,12 @@ impl Batch {
     }
 
     /// Parses a webhook's response. Returns the replies and the number of dropped replies. A
-    /// malformed response counts as one dropped reply; plain text without brackets, such as `OK`,
-    /// does not count.
+    /// malformed response counts as one dropped reply, but plain text without brackets, such as
+    /// `OK`, is simply ignored.
     ///
-    /// A bot's reply cannot be replied to. Otherwise two bots in one group would reply to each
-    /// other forever.
-    pub(super) fn replies(&self, response: &[u8]) -> (Vec<Reply>, usize) {
+    /// Replies to another bot's reply are dropped. Otherwise two bots in one group would reply to
+    /// each other forever.
+    pub(super) fn parse_replies(&self, response: &[u8]) -> (Vec<Reply>, usize) {
         let text = String::from_utf8_lossy(response);
         let text = text.trim_start_matches('\u{feff}').trim();
         let Ok(WebhookResponse { replies }) = serde_json::from_str(text) else {
@@ -97,13 +97,13 @@ impl Batch {
     }
 }
 
-/// Returns the id under which a webhook receives a message: 32 hex digits.
+/// Returns the message id that is exposed to webhooks: 32 hex digits.
 fn public_id(envelope: &Envelope) -> String {
     hex::encode(message_id(envelope))
 }
 
 /// Returns the user or group that identifies a message's chat.
-pub(super) fn chat(envelope: &Envelope) -> &str {
+pub(super) fn chat_id(envelope: &Envelope) -> &str {
     if envelope.group.is_empty() {
         &envelope.from
     } else {
@@ -117,7 +117,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
         "from": app_ids::address(&envelope.from),
-        "chat": app_ids::address(chat(envelope)),
+        "chat": app_ids::address(chat_id(envelope)),
         "sent_at_ms": envelope.sent_at_ms,
     });
     let file = message_file(envelope);
@@ -193,7 +193,12 @@ mod tests {
 
     #[test]
     fn payload_uses_app_ids() {
-        let message = |id, from| json!({"id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text", "text": "Hello"});
+        let message = |id, from| {
+            json!({
+                "id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text",
+                "text": "Hello",
+            })
+        };
         let expected = [
             message(id_at(0), "user:Ann"),
             message(id_at(1), "+4915100000001"),
@@ -206,7 +211,7 @@ mod tests {
         let raw_replies = [id_at(1), id_at(0), id_at(1), "other".into()]
             .map(|id| json!({"message": id, "text": "Hi"}));
         let response = format!("\u{feff}{}", json!({"replies": raw_replies}));
-        let (replies, malformed_count) = batch().replies(response.as_bytes());
+        let (replies, malformed_count) = batch().parse_replies(response.as_bytes());
         assert!(
             replies
                 .iter()
@@ -221,7 +226,7 @@ mod tests {
     #[test]
     fn counts_malformed_response() {
         for response in ["", "OK", "[]", "{}"] {
-            assert_eq!(batch().replies(response.as_bytes()), (Vec::new(), 0));
+            assert_eq!(batch().parse_replies(response.as_bytes()), (Vec::new(), 0));
         }
         let utf16 = b"\xff\xfe{\0}\0";
         for response in [
@@ -231,20 +236,27 @@ mod tests {
             b"\x1f\x8b",
             utf16,
         ] {
-            assert_eq!(batch().replies(response), (Vec::new(), 1), "{response:?}");
+            assert_eq!(
+                batch().parse_replies(response),
+                (Vec::new(), 1),
+                "{response:?}"
+            );
         }
     }
 
     #[test]
     fn lone_surrogate_drops_only_its_own_reply() {
-        let response = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
+        let response = concat!(
+            r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, "#,
+            r#"{"message": "LAST", "text": "Hi"}]}"#,
+        );
         let response = response
             .replace("FIRST", &id_at(0))
             .replace("LAST", &id_at(1));
         let response = response.as_bytes();
-        let (replies, malformed_count) = batch().replies(response);
+        let (replies, malformed_count) = batch().parse_replies(response);
         assert_eq!((replies.len(), malformed_count), (1, 1));
-        assert_eq!(batch().replies(&response[..50]), (Vec::new(), 1));
+        assert_eq!(batch().parse_replies(&response[..50]), (Vec::new(), 1));
     }
 
     #[test]
@@ -259,7 +271,7 @@ mod tests {
             (envelope.from, envelope.id) = (from.into(), id.into());
             let response =
                 json!({"replies": [{"message": super::public_id(envelope), "text": "Hi"}]});
-            let (replies, _) = batch.replies(response.to_string().as_bytes());
+            let (replies, _) = batch.parse_replies(response.to_string().as_bytes());
             assert_eq!(replies.len(), expected_replies, "{from} {id}");
         }
     }

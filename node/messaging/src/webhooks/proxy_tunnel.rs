@@ -1,8 +1,9 @@
 //! HTTPS requests through an HTTP proxy to an IP address that the caller has validated.
 //!
-//! `reqwest` passes the proxy a host name, which the proxy resolves. A name that resolves to a
-//! public address for the node could then resolve to a private one for the proxy (DNS rebinding).
-//! Here `CONNECT` uses the validated address, while TLS and `Host` still use the name.
+//! `reqwest` would send the proxy a host name and let the proxy resolve it. A name that resolves to
+//! a public address for the node could then resolve to a private one for the proxy (DNS rebinding).
+//! This module uses the validated address in `CONNECT` instead, while TLS and the `Host` header
+//! still use the name.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ async fn open_tunnel(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Res
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
     }
-    let mut last_error = anyhow!("the host has no address");
+    let mut last_error = anyhow!("the host did not resolve to any address");
     for address in addresses {
         let target = format!("https://{address}").parse()?;
         match timeout(http_client::CONNECT_TIMEOUT, tunnel.call(target)).await {

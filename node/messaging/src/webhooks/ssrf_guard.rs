@@ -1,9 +1,9 @@
 //! SSRF protection: restricts the hosts that a webhook may point to.
 //!
 //! A webhook must not reach the cluster's own network unless its host is listed in
-//! `app.private_hosts`. A name's addresses are checked when they are resolved for the connection
-//! itself, which defeats DNS rebinding. Redirects are not followed. Behind an HTTP proxy, the node
-//! still resolves the name itself and has the proxy connect to a validated address
+//! `app.private_hosts`. A host name's addresses are validated in the same DNS lookup that the
+//! connection uses, which defeats DNS rebinding. Redirects are not followed. Behind an HTTP proxy,
+//! the node still resolves the name itself and has the proxy connect to a validated address
 //! ([`proxy_tunnel`]).
 
 use std::collections::HashMap;
@@ -27,8 +27,8 @@ use crate::limiter::is_public;
 /// Maximum length of a webhook URL, in bytes.
 const URL_BYTES_MAX: usize = 2048;
 
-const PRIVATE_HOST_ERROR: &str =
-    "a webhook needs https:// and a public address, unless its host is listed in app.private_hosts";
+const PRIVATE_HOST_ERROR: &str = "a webhook URL must use https:// and a public address, unless its \
+     host is listed in app.private_hosts";
 
 /// Whether a webhook's host is public or an allowed private host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -37,8 +37,8 @@ pub enum HostScope {
     Private { is_encrypted: bool },
 }
 
-/// HTTP clients for webhooks. Each is created on first use, because a system may have no root
-/// certificates.
+/// HTTP clients for webhooks. Each client is created on first use, because the system may not have
+/// any root certificates.
 pub(super) struct WebhookClients {
     clients: Mutex<HashMap<HostScope, Client>>,
     egress: EgressProxy,
@@ -49,12 +49,12 @@ pub(super) struct WebhookClients {
 ///
 /// # Errors
 /// Returns the reason to report to the administrator.
-pub fn check_url(app: &App, text: &str) -> Result<HostScope, &'static str> {
+pub fn validate_url(app: &App, text: &str) -> Result<HostScope, &'static str> {
     let url = Url::parse(text)
         .ok()
         .filter(|_| text.len() <= URL_BYTES_MAX);
     let url = url.filter(|url| ["http", "https"].contains(&url.scheme()));
-    let url = url.ok_or("a webhook must be a URL such as https://example.com/roost")?;
+    let url = url.ok_or("invalid webhook URL; expected a URL such as https://example.com/roost")?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_encrypted = url.scheme() == "https";
     if app.private_hosts.iter().any(|allowed| allowed == host) {
@@ -77,7 +77,7 @@ impl WebhookClients {
         }
     }
 
-    /// Sends a request to a URL for which [`check_url`] returned `scope`.
+    /// Sends a request to a URL for which [`validate_url`] returned `scope`.
     pub(super) async fn send(
         &self,
         scope: HostScope,
@@ -89,7 +89,7 @@ impl WebhookClients {
             HostScope::Private { .. } => None,
         };
         let Some(proxy) = proxy else {
-            let response = self.get(scope)?.execute(request).await;
+            let response = self.client_for(scope)?.execute(request).await;
             return Ok(response.map_err(reqwest::Error::without_url)?);
         };
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -102,7 +102,7 @@ impl WebhookClients {
         proxy_tunnel::send(&proxy, &addresses, tls.await?, request).await
     }
 
-    pub(super) fn get(&self, scope: HostScope) -> reqwest::Result<Client> {
+    pub(super) fn client_for(&self, scope: HostScope) -> reqwest::Result<Client> {
         if let Some(client) = self.clients.lock().get(&scope) {
             return Ok(client.clone());
         }
@@ -118,7 +118,7 @@ impl WebhookClients {
     }
 }
 
-/// Resolves names to their public addresses only.
+/// A DNS resolver that returns only public addresses.
 struct PublicOnlyResolver;
 
 impl Resolve for PublicOnlyResolver {
@@ -152,7 +152,7 @@ mod tests {
             private_hosts: vec!["bots.internal".to_owned()],
             ..App::default()
         };
-        let scope = |url| check_url(&app, url).ok();
+        let scope = |url| validate_url(&app, url).ok();
         assert_eq!(scope("https://example.com/roost"), Some(HostScope::Public));
         let is_encrypted = false;
         let private_scope = Some(HostScope::Private { is_encrypted });
@@ -175,23 +175,34 @@ mod tests {
         }
     }
 
-    /// The test skips [`check_url`], so each IP address in a URL stands in for a host name that
-    /// resolves to that address.
+    /// The test bypasses [`validate_url`], so the IP address in each URL stands in for a host name
+    /// that resolves to that address.
     #[tokio::test]
     async fn proxy_is_used_only_for_public_addresses() {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
-            .expect("a port");
-        let proxy_url = format!("http://{}", proxy.local_addr().expect("an address"));
-        let variable = |name: &str| (name == "HTTPS_PROXY").then(|| proxy_url.clone());
-        let clients = WebhookClients::new(EgressProxy::from_variables(variable));
+            .expect("failed to bind a port");
+        let proxy_url = format!(
+            "http://{}",
+            proxy
+                .local_addr()
+                .expect("the listener should have an address")
+        );
+        let lookup_variable = |name: &str| (name == "HTTPS_PROXY").then(|| proxy_url.clone());
+        let clients = WebhookClients::new(EgressProxy::from_variables(lookup_variable));
         for (url, is_proxied) in [("https://10.0.0.1/", false), ("https://192.0.2.1/", true)] {
-            let request = Request::new(reqwest::Method::POST, url.parse().expect("a URL"));
+            let request = Request::new(
+                reqwest::Method::POST,
+                url.parse().expect("the URL should be valid"),
+            );
             tokio::select! {
                 _ = proxy.accept() => assert!(is_proxied, "{url}"),
                 result = clients.send(HostScope::Public, request) => {
                     assert!(!is_proxied, "{url}: {result:?}");
-                    assert_eq!(result.expect_err("rejected").to_string(), PRIVATE_HOST_ERROR);
+                    assert_eq!(
+                        result.expect_err("a private host should be rejected").to_string(),
+                        PRIVATE_HOST_ERROR
+                    );
                 }
             }
         }
@@ -199,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn resolver_rejects_private_addresses() {
-        let name = "localhost".parse().expect("a name");
+        let name = "localhost".parse().expect("the hostname should be valid");
         let rejection = PublicOnlyResolver.resolve(name).await.err();
         assert_eq!(
             rejection.map(|error| error.to_string()),

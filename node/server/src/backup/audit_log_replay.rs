@@ -1,8 +1,8 @@
 //! Reapplies account changes made after a backup, so that a restore does not undo them.
 //!
 //! The input is each node's [audit log](roost_base::audit_log). An operator can add lines for
-//! changes that users made themselves, with no `time` and with a phone number as `account`. Log
-//! positions, not clocks, determine whether the backup includes a change. Every line gets a
+//! changes that users made themselves; such lines omit `time` and use a phone number as `account`.
+//! Log positions, not clocks, determine whether the backup includes a change. Every line gets a
 //! [`Verdict`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -81,20 +81,22 @@ impl Verdict {
                 "skipped: already in the backup, a duplicate, or not a completed account change"
             }
             Self::TokenRevoked => {
-                "PARTLY replayed: the log has no tokens, so grant it again; an older token of \
-                 this name is revoked"
+                "PARTLY replayed: the log contains no tokens, so grant the token again; any \
+                 older token with this name has been revoked"
             }
             Self::WebhookRemoved => {
-                "PARTLY replayed: the log has no URLs, so set the webhook again; it is disabled \
-                 until then"
+                "PARTLY replayed: the log does not contain URLs, so set the webhook again; it is \
+                 disabled until then"
             }
-            Self::DeviceLost => "NOT replayed: the log has no keys, so add the device again",
-            Self::NoAccount => "NOT replayed: the restored cluster has no such account",
+            Self::DeviceLost => {
+                "NOT replayed: the log does not contain keys, so add the device again"
+            }
+            Self::NoAccount => "NOT replayed: the account does not exist in the restored cluster",
             Self::NoDevice => {
                 "NOT replayed: the account has no device with this name; it may have had a \
                  different name"
             }
-            Self::Rejected => "NOT replayed: the restored account rejected the change",
+            Self::Rejected => "NOT replayed: the restored cluster rejected the change",
             Self::UnknownOutcome => {
                 "NOT replayed: the log does not record whether it succeeded; run the command \
                  again if you still need it"
@@ -136,7 +138,7 @@ impl Replay {
                     requests.push(self.0.len());
                     Verdict::UnknownOutcome
                 }
-                // Provisional, until the account is found in a shard.
+                // This verdict is provisional: it changes if the account is found in a shard.
                 Some(Outcome::Done(_)) | None => Verdict::NoAccount,
             };
             let file = file.to_owned();
@@ -150,14 +152,15 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns all lines, in the order in which they were added.
+    /// Returns all lines, in the order they were added.
     #[must_use]
     pub fn entries(&self) -> &[Entry] {
         &self.0
     }
 
-    /// Replays the lines for the accounts of one shard, whose backup ends at `end`. `apply`
-    /// modifies the state that `shard` reads, and returns `false` if the command is rejected.
+    /// Replays the lines for the accounts of one shard, whose backup ends at log position `end`.
+    /// `apply` applies a command to the state that `shard` reads, and returns `false` if the
+    /// command is rejected.
     ///
     /// Returns the applied lines in order, with accounts named as in the audit log.
     ///
@@ -219,8 +222,8 @@ impl Replay {
         Ok(applied)
     }
 
-    /// Returns the undecided lines that may be missing from a shard's backup, and sets the verdict
-    /// of the lines that must not be replayed.
+    /// Returns the lines that have no final verdict yet and whose changes may be missing from a
+    /// shard's backup. Also sets the verdict of the lines that must not be replayed.
     fn pending_entries(&mut self, end: &Position) -> Vec<&mut Entry> {
         let (mut pending, mut seen) = (Vec::new(), HashSet::new());
         for entry in self
@@ -294,20 +297,19 @@ fn find_users<'a>(
 fn parse(text: &str) -> Result<AuditRecord> {
     let line: AuditRecord =
         serde_json::from_str(text).context("fix the line, or delete it if a crash truncated it")?;
-    let takes_no_name = matches!(
+    let applies_to_whole_account = matches!(
         line.command,
         Action::RemoveAccount | Action::Suspend | Action::Resume | Action::Unlock
     );
     ensure!(
-        line.name.is_empty() || !takes_no_name,
-        "this command applies to the whole account and takes no `name`; for one device, use \
-         remove-device"
+        line.name.is_empty() || !applies_to_whole_account,
+        "this command applies to the whole account and does not take a `name`; to remove a \
+         single device, use remove-device"
     );
     if replay_command(&line, "", &ClusterSecret::default()).is_some() {
         ensure!(
             line.account.starts_with('#') || UserId::is_valid(&line.account),
-            "`account` is neither a phone number like +4915112345678 nor the name of a service \
-             account"
+            "`account` must be a phone number like +4915112345678 or the name of a service account"
         );
     }
     if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {
@@ -323,7 +325,8 @@ fn parse(text: &str) -> Result<AuditRecord> {
 /// Returns the command that replays a line, if any, and the verdict if it succeeds. Returns `None`
 /// if the line does not change an account.
 ///
-/// The log contains no secrets, so a line that replaced a secret revokes the old one instead.
+/// The log does not contain secrets, so a line that replaced a secret is replayed by revoking the
+/// old secret.
 fn replay_command(
     line: &AuditRecord,
     user: &str,
@@ -344,7 +347,10 @@ fn replay_command(
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),
         Action::RemoveDevice => Command::RemoveDevice(RemoveDevice { user, name, by_device: 0 }),
-        Action::RemoveAccount => Command::RemoveAccount(RemoveAccount { user, ..RemoveAccount::default() }),
+        Action::RemoveAccount => Command::RemoveAccount(RemoveAccount {
+            user,
+            ..RemoveAccount::default()
+        }),
         Action::Suspend | Action::Resume => Command::Suspend(Suspend {
             user,
             suspended: line.command == Action::Suspend,
@@ -357,14 +363,17 @@ fn replay_command(
             blocked: true,
         }),
         Action::RevokeToken => change_service(Change::Revoke(name)),
-        Action::GrantToken => return Some((Some(change_service(Change::Revoke(name))), Verdict::TokenRevoked)),
+        Action::GrantToken => {
+            return Some((Some(change_service(Change::Revoke(name))), Verdict::TokenRevoked));
+        }
         Action::RemoveWebhook => remove_webhook(),
         Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
         // These are read-only.
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
         // A restored cluster has new nodes and a new admin token, and raises its feature level
         // automatically.
-        | Action::SetNodeState | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
+        | Action::SetNodeState | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves
+        | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };
     Some((Some(command), Verdict::Replayed))
 }

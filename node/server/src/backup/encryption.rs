@@ -96,7 +96,7 @@ impl Encryptor {
     pub(super) fn encrypt(&mut self, plaintext: &[u8]) -> Result<Bytes> {
         ensure!(
             plaintext.len() <= FRAME_BYTES_MAX,
-            "a chunk is too large for a backup"
+            "chunk exceeds the maximum backup frame size"
         );
         let mut frame = Vec::with_capacity(4 + plaintext.len() + TAG_BYTES);
         frame.extend((plaintext.len() as u32).to_be_bytes());
@@ -165,8 +165,11 @@ mod tests {
     /// Returns the header and the frames of an encrypted object.
     fn encrypted_parts() -> Vec<Bytes> {
         let (mut encryptor, header) = Encryptor::new(&KEY, "name");
-        let frames = ["one", "two", ""]
-            .map(|plaintext| encryptor.encrypt(plaintext.as_bytes()).expect("small"));
+        let frames = ["one", "two", ""].map(|plaintext| {
+            encryptor
+                .encrypt(plaintext.as_bytes())
+                .expect("the chunk should fit in a frame")
+        });
         std::iter::once(header).chain(frames).collect()
     }
 
@@ -182,7 +185,9 @@ mod tests {
     async fn decryption_requires_matching_key_and_name() {
         let object = encrypted_parts().concat();
         assert_eq!(
-            decrypt(&KEY, "name", &object).await.expect("whole"),
+            decrypt(&KEY, "name", &object)
+                .await
+                .expect("an intact object should decrypt"),
             ["one", "two"]
         );
         assert!(!object.windows(3).any(|bytes| bytes == b"one"));

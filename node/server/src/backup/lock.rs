@@ -1,9 +1,9 @@
-//! The lock that gives one command at a time write access to a repository.
+//! The repository lock, which ensures that only one command at a time writes to a repository.
 //!
 //! Its holder can assume that every incomplete backup is left over from a failed run. In a
-//! directory, the lock is an `flock` on the file `lock`, which needs no free space and is released
-//! when the process exits. In a bucket, it is a lease: an object under `locks/` that the holder
-//! rewrites periodically. Another command deletes a lease that it observes unchanged for
+//! directory, the lock is an `flock` on the file `lock`, which does not require free space and is
+//! released when the process exits. In a bucket, it is a lease: an object under `locks/` that the
+//! holder rewrites periodically. Another command deletes the lease if it sees no change to it for
 //! [`LEASE_TIMEOUT`], so clocks are never compared.
 
 use std::cell::Cell;
@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep};
 use super::Repository;
 
 const LOCK_FILE: &str = "lock";
-const LEASES: &str = "locks";
+const LEASES_PREFIX: &str = "locks";
 
-/// Maximum time that a command waits for another one to release the repository.
+/// Maximum time that a command waits for another command to release the repository lock.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Interval between attempts to acquire the lock.
@@ -35,7 +35,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which an unchanged lease is assumed to belong to a dead command.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const WAITING_MESSAGE: &str = "waiting for another command to release the repository";
+const WAITING_MESSAGE: &str = "waiting for another command to release the repository lock";
 const BUSY_MESSAGE: &str =
     "another backup or prune is still using this repository; try again later";
 
@@ -71,7 +71,7 @@ impl Repository {
             let _file = self.lock_file(directory, deadline).await?;
             return work(&lock).await;
         }
-        let lease = Path::from(format!("{LEASES}/{:032x}", rand::random::<u128>()));
+        let lease = Path::from(format!("{LEASES_PREFIX}/{:032x}", rand::random::<u128>()));
         lock.renewed_at
             .set(self.acquire_lease(&lease, deadline).await?);
         let result = tokio::select! {
@@ -84,7 +84,7 @@ impl Repository {
     }
 
     async fn lock_file(&self, directory: &FilePath, deadline: Instant) -> Result<File> {
-        let context = || format!("cannot lock {}", directory.display());
+        let context = || format!("failed to lock {}", directory.display());
         let file = open_file(directory).with_context(context)?;
         loop {
             match file.try_lock() {
@@ -155,9 +155,12 @@ impl Repository {
         };
         let leases = self
             .store
-            .list(Some(&Path::from(LEASES)))
+            .list(Some(&Path::from(LEASES_PREFIX)))
             .try_filter(is_lease);
-        leases.try_collect().await.context("cannot list the locks")
+        leases
+            .try_collect()
+            .await
+            .context("failed to list the repository locks")
     }
 }
 

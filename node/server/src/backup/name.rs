@@ -17,7 +17,7 @@ const TIME_MAX_S: u64 = 253_402_300_799;
 /// The name of a backup. Names sort in creation order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// One more than the highest sequence number in the repository when the backup started.
+    /// The sequence number: one more than the highest in the repository when the backup started.
     pub sequence: u64,
     /// Seconds since the Unix epoch, according to the cluster's clock.
     pub time_s: u64,
@@ -56,7 +56,8 @@ impl Name {
         self.time_s / 86_400
     }
 
-    /// Returns the number of the week. Weeks start on Monday; the epoch was a Thursday.
+    /// Returns the week, counted from the Unix epoch. Weeks start on Monday; the epoch was a
+    /// Thursday.
     pub(super) fn week(&self) -> u64 {
         (self.day() + 3) / 7
     }

@@ -3,7 +3,7 @@
 //! Retention applies to each cluster separately. It counts back from the cluster's newest intact
 //! backup, which is verified by reading it in full. If the cluster has no intact backup, none of
 //! its backups are deleted. The complete [`Plan`] is computed before anything is deleted, and
-//! executing it needs no free space.
+//! executing it does not require free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,10 +20,11 @@ use super::repository::{
 };
 use super::{Lock, Name, PART_CONCURRENCY};
 
-/// The retention policy for one cluster's backups. A backup is kept if any rule selects it; the
-/// default keeps all.
+/// The retention policy for one cluster's backups. A backup is kept if any rule selects it. The
+/// default policy keeps all backups.
 ///
-/// Only days and weeks (UTC) that have a backup count. No rule depends on the current time.
+/// Days and weeks are in UTC, and those without a backup are not counted. None of the rules depend
+/// on the current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
     /// Number of most recent backups to keep.
@@ -37,7 +38,7 @@ pub struct Retention {
 /// The backups that a prune may delete.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope<'a> {
-    /// Backups that the retention policy does not keep, for one cluster or for all.
+    /// Backups that the retention policy does not keep, for one cluster or for all clusters.
     Expired(Retention, Option<&'a str>),
     /// Like `Expired`, but limited to the cluster of the given backup, which was already verified
     /// when it was written.
@@ -66,7 +67,7 @@ pub struct Plan {
     /// The decision for each backup, oldest first.
     pub backups: BTreeMap<Name, Verdict>,
     /// Number of user files that no remaining backup references.
-    pub files: usize,
+    pub file_count: usize,
     /// Total size of the deleted objects, in bytes.
     pub bytes: u64,
     objects: Vec<String>,
@@ -90,11 +91,11 @@ impl Plan {
         }
         let mut backups = decide(repository, &manifests, scope).await?;
         let (mut plan, markers) = Self::for_backups(repository, &mut backups).await?;
-        // A repository with neither backups nor failed runs may be the target of a copy that has
-        // just started, so keep its files.
+        // If a repository has neither backups nor failed runs, someone may have just started
+        // copying another repository into it, so keep its files.
         let files = unused_files(repository, &manifests, &backups).await?;
         let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
-        plan.files = files.len();
+        plan.file_count = files.len();
         plan.bytes += files.values().sum::<u64>();
         plan.objects.extend(files.into_keys().chain(markers));
         Ok(Self { backups, ..plan })
@@ -147,7 +148,8 @@ impl Plan {
     pub async fn execute(&self, repository: &Repository, lock: &Lock) -> Result<()> {
         repository.progress.start("deleting", None);
         for path in &self.temporary_files {
-            fs::remove_file(path).with_context(|| format!("cannot delete {}", path.display()))?;
+            fs::remove_file(path)
+                .with_context(|| format!("failed to delete {}", path.display()))?;
             // Fails harmlessly unless the directory is now empty.
             drop(path.parent().map(fs::remove_dir));
         }
@@ -214,14 +216,14 @@ async fn decide(
             Some(retention) if retention == Retention::default() => {}
             Some(retention) => {
                 let index = first_intact(repository, manifests, &cluster_backups, verified).await?;
-                let (corrupt, rest) =
+                let (corrupt, remaining_backups) =
                     cluster_backups.split_at(index.unwrap_or(cluster_backups.len()));
                 verdicts.extend(
                     corrupt
                         .iter()
                         .map(|&name| (name.clone(), Verdict::KeepCorrupt)),
                 );
-                expire(retention, rest, &mut verdicts);
+                expire(retention, remaining_backups, &mut verdicts);
             }
             None => {
                 let newer_backups: Vec<&Name> = newest_first
@@ -313,8 +315,8 @@ async fn first_intact(
     Ok(None)
 }
 
-/// Maps permanent corruption to `None`. Other errors may be transient, so no decision may be based
-/// on them.
+/// Maps permanent corruption to `None`. Other errors are propagated, because they may be transient
+/// and must not influence what is deleted.
 pub(super) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is::<Corruption>() => Ok(None),

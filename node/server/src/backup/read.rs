@@ -28,7 +28,7 @@ pub struct Part {
     object: String,
     frames: Decryptor<BufReader>,
     /// Number of bytes still expected according to the manifest.
-    remaining: u64,
+    remaining_bytes: u64,
     progress: Arc<Progress>,
 }
 
@@ -149,7 +149,7 @@ impl<'r> Backup<'r> {
     /// Fails if the object is missing or corrupt.
     pub async fn open_shard(&self, shard: u32) -> Result<Part> {
         let bytes = self.manifest.shard_bytes.get(shard as usize);
-        let bytes = *bytes.context("the backup has no such shard")?;
+        let bytes = *bytes.context("the backup does not contain this shard")?;
         Part::open(self.repository, shard_object(&self.name, shard), bytes).await
     }
 
@@ -163,14 +163,14 @@ impl<'r> Backup<'r> {
 }
 
 impl Part {
-    async fn open(repository: &Repository, object: String, remaining: u64) -> Result<Self> {
+    async fn open(repository: &Repository, object: String, remaining_bytes: u64) -> Result<Self> {
         Ok(Self {
             frames: repository
                 .read(&object)
                 .await
                 .with_context(|| object.clone())?,
             object,
-            remaining,
+            remaining_bytes,
             progress: Arc::clone(&repository.progress),
         })
     }
@@ -184,10 +184,10 @@ impl Part {
         let chunk = self.frames.next().await.with_context(|| object.clone())?;
         self.progress.add(chunk.as_ref().map_or(0, Bytes::len));
         let remaining = match &chunk {
-            Some(chunk) => self.remaining.checked_sub(chunk.len() as u64),
-            None => (self.remaining == 0).then_some(0),
+            Some(chunk) => self.remaining_bytes.checked_sub(chunk.len() as u64),
+            None => (self.remaining_bytes == 0).then_some(0),
         };
-        self.remaining = remaining
+        self.remaining_bytes = remaining
             .ok_or(Corruption::Length)
             .with_context(|| object.clone())?;
         Ok(chunk)

@@ -23,8 +23,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::encryption::{Corruption, Decryptor, Encryptor, Key};
 use super::{Name, Progress, lock};
 
-/// Size of the buffers in which objects are written and read. S3 requires upload parts of at least
-/// 5 MiB.
+/// Buffer size for writing and reading objects. S3 requires upload parts of at least 5 MiB.
 const BUFFER_BYTES: usize = 5 << 20;
 
 /// Frame size for the manifest.
@@ -36,8 +35,8 @@ const MANIFEST: &str = "contents";
 const UNFINISHED: &str = "unfinished";
 const CONFIG: &str = "config";
 
-const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name and that its disk is mounted; `roost backup \
-     init` creates a new one";
+const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the location and that its disk \
+     is mounted, or create a new repository with `roost backup init`";
 
 /// A directory or S3 bucket path that stores backups, together with their encryption key.
 pub struct Repository {
@@ -70,7 +69,8 @@ pub(super) fn backup_of(object: &str) -> Option<Name> {
     Name::parse(object.strip_prefix(BACKUPS)?.split('/').nth(1)?)
 }
 
-/// Returns whether a backup could have written this object. Nothing else is ever deleted.
+/// Returns whether this object could have been written by a backup. Other objects are never
+/// deleted.
 fn is_backup_object(object: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     match object.split('/').collect::<Vec<_>>()[..] {
@@ -106,7 +106,7 @@ impl Repository {
     pub async fn init(location: &str, key: Key) -> Result<()> {
         if !is_bucket(location)? && !std::path::Path::new(location).is_dir() {
             let result = fs::DirBuilder::new().mode(0o700).create(location);
-            result.with_context(|| format!("cannot create the directory {location}"))?;
+            result.with_context(|| format!("failed to create directory {location}"))?;
         }
         let repository = Self::connect(location, key)?;
         let has_config = match repository.store.head(&CONFIG.into()).await {
@@ -118,7 +118,7 @@ impl Repository {
             "{location} is already a repository"
         );
         if let Some(directory) = &repository.directory {
-            lock::open_file(directory).with_context(|| format!("cannot write to {location}"))?;
+            lock::open_file(directory).with_context(|| format!("failed to write to {location}"))?;
         }
         repository.write_config().await
     }
@@ -171,7 +171,8 @@ impl Repository {
         }
     }
 
-    /// Returns the completed backups, oldest first. Their manifests may have been lost since.
+    /// Returns the completed backups, oldest first. This includes backups whose manifest has since
+    /// been lost.
     ///
     /// # Errors
     /// Fails if the repository cannot be read.
@@ -226,7 +227,7 @@ impl Repository {
             .await;
         result
             .map(drop)
-            .with_context(|| format!("cannot write {object}"))
+            .with_context(|| format!("failed to write {object}"))
     }
 
     /// Rewrites `config` if it is missing or corrupt.
@@ -248,7 +249,7 @@ impl Repository {
             .map_ok(|object| (object.location.to_string(), object.size))
             .try_filter(|(object, _)| std::future::ready(is_backup_object(object)))
             .try_collect();
-        names.await.context("cannot list the backups")
+        names.await.context("failed to list the backups")
     }
 
     /// Encrypts and atomically writes an object. Returns the plaintext size in bytes.
@@ -259,13 +260,13 @@ impl Repository {
     ) -> Result<u64> {
         let writer = BufWriter::with_capacity(Arc::clone(&self.store), object.into(), BUFFER_BYTES);
         let mut writer = writer.with_max_concurrency(1);
-        let context = || format!("cannot write {object}");
+        let context = || format!("failed to write {object}");
         let (mut frames, mut bytes) = (std::pin::pin!(frames), 0);
         let upload = async {
             let (mut encryptor, header) = Encryptor::new(&self.key, object);
             writer.put(header).await.with_context(context)?;
             while let Some(frame) = frames.try_next().await? {
-                ensure!(!frame.is_empty(), "a chunk is empty");
+                ensure!(!frame.is_empty(), "unexpected empty chunk");
                 bytes += frame.len() as u64;
                 self.progress.add(frame.len());
                 writer
@@ -331,7 +332,7 @@ impl Repository {
     pub(super) async fn delete(&self, object: &str) -> Result<()> {
         match self.store.delete(&object.into()).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("cannot delete {object}")),
+            Err(error) => Err(error).with_context(|| format!("failed to delete {object}")),
         }
     }
 }

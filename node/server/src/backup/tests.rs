@@ -19,7 +19,7 @@ use super::repository::{BACKUPS, FILES, file_object, manifest_object, shard_obje
 use super::*;
 
 const DAY_MS: u64 = 86_400_000;
-/// A Monday.
+/// A Monday, in days since the Unix epoch.
 const MONDAY: u64 = 20_003;
 const ORIGINAL_CLUSTER: &str = "11111111-real";
 const CLONED_CLUSTER: &str = "22222222-copy";
@@ -32,7 +32,7 @@ fn repository() -> Repository {
     Repository::new(Arc::new(InMemory::new()), key())
 }
 
-fn keep(last: usize, daily: usize, weekly: usize) -> Scope<'static> {
+fn retention_scope(last: usize, daily: usize, weekly: usize) -> Scope<'static> {
     Scope::Expired(
         Retention {
             last,
@@ -112,9 +112,11 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
     repository.mark_unfinished(&failed).await.unwrap();
     repository.delete(&manifest_object(&failed)).await.unwrap();
 
-    let plan = Plan::new(&repository, keep(2, 0, 0)).await.unwrap();
+    let plan = Plan::new(&repository, retention_scope(2, 0, 0))
+        .await
+        .unwrap();
     assert_eq!(
-        (plan.backups[&failed], plan.files),
+        (plan.backups[&failed], plan.file_count),
         (Verdict::DeleteIncomplete, 2)
     );
     assert_eq!(
@@ -122,8 +124,11 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
         4,
         "planning must not delete anything"
     );
-    assert_eq!(prune(&repository, keep(0, 0, 0)).await, [1, 2, 3]);
-    assert_eq!(prune(&repository, keep(2, 0, 0)).await, [2, 3]);
+    assert_eq!(
+        prune(&repository, retention_scope(0, 0, 0)).await,
+        [1, 2, 3]
+    );
+    assert_eq!(prune(&repository, retention_scope(2, 0, 0)).await, [2, 3]);
     assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 4);
     assert_eq!(list_files(&repository).await, ["b", "d"]);
 }
@@ -135,7 +140,10 @@ async fn retries_do_not_evict_daily_or_weekly_backups() {
         write_backup(&repository, ORIGINAL_CLUSTER, day, &[]).await;
     }
     // Keeps the last backup from each of the two Sundays, the final Monday and the final Tuesday.
-    assert_eq!(prune(&repository, keep(0, 2, 3)).await, [7, 14, 15, 23]);
+    assert_eq!(
+        prune(&repository, retention_scope(0, 2, 3)).await,
+        [7, 14, 15, 23]
+    );
 }
 
 #[tokio::test]
@@ -145,7 +153,7 @@ async fn misdated_backup_neither_hides_nor_outlives_later_ones() {
         write_backup(&repository, ORIGINAL_CLUSTER, day, &[]).await;
     }
     assert_eq!(repository.select(None, None).await.unwrap()[0].sequence, 4);
-    assert_eq!(prune(&repository, keep(0, 2, 0)).await, [3, 4]);
+    assert_eq!(prune(&repository, retention_scope(0, 2, 0)).await, [3, 4]);
 }
 
 #[tokio::test]
@@ -161,10 +169,10 @@ async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
             file_object(&file("b")),
         ];
         corrupt(&repository, &objects[part]).await;
-        assert_eq!(prune(&repository, keep(1, 0, 0)).await, [2, 3]);
+        assert_eq!(prune(&repository, retention_scope(1, 0, 0)).await, [2, 3]);
         assert!(list_files(&repository).await.contains(&"a".to_owned()));
         write_backup(&repository, ORIGINAL_CLUSTER, 4, &[]).await;
-        assert_eq!(prune(&repository, keep(1, 0, 0)).await, [4]);
+        assert_eq!(prune(&repository, retention_scope(1, 0, 0)).await, [4]);
     }
 }
 
@@ -175,18 +183,21 @@ async fn prune_deletes_nothing_without_intact_backup() {
         let name = write_backup(&repository, ORIGINAL_CLUSTER, day, &["a"]).await;
         corrupt(&repository, &shard_object(&name, 0)).await;
     }
-    assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2, 3]);
+    assert_eq!(
+        prune(&repository, retention_scope(1, 0, 0)).await,
+        [1, 2, 3]
+    );
 }
 
 #[tokio::test]
 async fn partially_copied_repository_keeps_and_lists_all_backups() {
     let repository = repository();
     put(&repository, &file_object(&file("c"))).await;
-    prune(&repository, keep(1, 0, 0)).await;
+    prune(&repository, retention_scope(1, 0, 0)).await;
     write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
     let newest = write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;
     repository.delete(&manifest_object(&newest)).await.unwrap();
-    assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2]);
+    assert_eq!(prune(&repository, retention_scope(1, 0, 0)).await, [1, 2]);
     assert_eq!(list_files(&repository).await, ["a", "b", "c"]);
     assert_eq!(repository.select(None, None).await.unwrap(), [newest]);
 }
@@ -233,8 +244,8 @@ async fn lease_is_exclusive_until_released_or_stale() {
     let (first, second) = tokio::join!(repository.with_lock(hold), repository.with_lock(hold));
     first.and(second).unwrap();
 
-    let killed = timeout(Duration::from_secs(1), repository.with_lock(hold)).await;
-    assert!(killed.is_err());
+    let interrupted_result = timeout(Duration::from_secs(1), repository.with_lock(hold)).await;
+    assert!(interrupted_result.is_err());
     holders.set(0);
     repository.with_lock(hold).await.unwrap();
 }
@@ -289,7 +300,7 @@ async fn prune_ignores_unrelated_files_in_shared_directory() {
         std::fs::File::create(path).unwrap();
     }
     write_backup(&repository, ORIGINAL_CLUSTER, 1, &[]).await;
-    prune(&repository, keep(1, 0, 0)).await;
+    prune(&repository, retention_scope(1, 0, 0)).await;
     for name in names {
         assert_eq!(
             directory.path().join(name).exists(),

@@ -51,8 +51,8 @@ pub struct CompletedBackup {
     pub manifest: BackupManifest,
     /// Total size of the files that were missing or corrupt in the repository, in bytes.
     pub new_file_bytes: u64,
-    /// Number of files that the cluster could not read and that were not already missing from its
-    /// last backup.
+    /// Number of files that the cluster could not read, excluding those that were already missing
+    /// from its previous backup.
     pub newly_missing: usize,
 }
 
@@ -94,7 +94,8 @@ pub async fn write(
     };
     let result = writer.write(&cluster_id, secret_file).await;
     if result.is_err() {
-        // Frees space in a full repository. If this also fails, the next command cleans up.
+        // Clean up to free space in a full repository. If this also fails, the next command cleans
+        // up.
         let cleanup = async {
             Plan::for_failed_runs(repository)
                 .await?
@@ -112,7 +113,7 @@ impl Writer<'_> {
         let previous_backups = repository.list_backups().await?;
         let sequence = previous_backups
             .last()
-            .map_or(1, |last_manifest| last_manifest.sequence.saturating_add(1));
+            .map_or(1, |last_backup| last_backup.sequence.saturating_add(1));
         let (last_manifest, mismatch_message) = match latest_manifest(
             repository,
             previous_backups,
@@ -159,8 +160,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Runs `work` up to `attempts` times if a part is unreadable, and retries for [`OUTAGE_MAX`]
-    /// if the cluster is unavailable.
+    /// Runs `work` with retries: up to `attempts` times if a part is unreadable, and for up to
+    /// [`OUTAGE_MAX`] if the cluster is unavailable.
     async fn with_retries<T>(&self, attempts: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
         let (mut unreadable_count, mut unavailable_count, mut outage_start) = (0, 0, None);
         loop {
@@ -263,10 +264,10 @@ impl Writer<'_> {
         let repository = self.repository;
         let (existing_files, lost_files) =
             (repository.list(FILES).await?, missing_files(last_manifest));
-        // A new file is written and then read back.
-        let passes =
+        // A new file counts twice, because it is written and then read back.
+        let pass_count =
             |file: &ListedFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
-        let total = files.iter().map(|file| file.size * passes(file)).sum();
+        let total = files.iter().map(|file| file.size * pass_count(file)).sum();
         repository
             .progress
             .start("copying and verifying files", Some(total));
@@ -343,7 +344,8 @@ fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
     let secret = std::fs::read(secret_file).with_context(|| {
         let file = secret_file.display();
         format!(
-            "the first backup in a repository needs {file}, which is in each node's data directory"
+            "the first backup in a repository requires {file}, which can be found in each node's \
+             data directory"
         )
     })?;
     Ok(BackupManifest {
@@ -422,7 +424,7 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
                 owner: owner.to_owned(),
                 id: id.to_owned(),
                 size: row.size,
-                // Copied because the row shares its entire chunk's buffer.
+                // Copy the digest, because the row shares its buffer with the entire chunk.
                 digest: Bytes::copy_from_slice(&row.digest),
                 is_in_bucket: row.is_in_bucket,
                 copy: FileCopy::Stored.into(),

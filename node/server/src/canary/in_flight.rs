@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// Maximum number of in-flight messages. No more are sent to an unresponsive shard.
+/// Maximum number of in-flight messages. At the limit, the canary stops sending to the unresponsive
+/// shard.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// The in-flight messages of one conversation, oldest first.
@@ -30,7 +31,7 @@ enum MessageState {
     Overtaken,
 }
 
-/// The result of an arrival.
+/// The result of recording a message's arrival.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
     pub(super) sent_at: Instant,
@@ -102,7 +103,7 @@ mod tests {
         std::array::from_fn(|_| {
             tracker
                 .record_send(Instant::now())
-                .expect("below the in-flight limit")
+                .expect("the in-flight limit should not be reached")
         })
     }
 

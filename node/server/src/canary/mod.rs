@@ -4,7 +4,7 @@
 //! The canary is an ordinary client of the node's own client port, so its messages take the same
 //! path as users' messages. It uses one service account per shard as the recipient. Messages in a
 //! conversation arrive in order and without gaps, so an accepted message counts as lost when a
-//! later one arrives first ([`in_flight`]). No timeout is involved.
+//! later one arrives first ([`in_flight`]). Loss detection does not rely on a timeout.
 
 mod in_flight;
 
@@ -42,11 +42,11 @@ pub(crate) struct Canary {
     time_to_live: Duration,
     servers: Vec<String>,
     /// URL of the node's admin port.
-    admin: String,
+    admin_url: String,
     trust: Trust,
     data_dir: PathBuf,
     /// Prefix of the canary's account names.
-    name: String,
+    account_prefix: String,
     shards: u32,
 }
 
@@ -68,10 +68,10 @@ impl Canary {
             interval,
             time_to_live: TIME_TO_LIVE_MAX.min(Duration::from_millis(config.queue.ttl_max_ms)),
             servers: vec![format!("{scheme}://{server}")],
-            admin: format!("http://{}", config.listen.admin),
+            admin_url: format!("http://{}", config.listen.admin),
             trust,
             data_dir: config.data_dir.clone(),
-            name: format!("{CANARY_PREFIX}{}", &context.node_id.to_string()[..8]),
+            account_prefix: format!("{CANARY_PREFIX}{}", &context.node_id.to_string()[..8]),
             shards: context.placement().shards,
         })
     }
@@ -87,7 +87,7 @@ impl Canary {
             if has_arrived.into_inner() {
                 last_arrival = Instant::now();
             }
-            // No message arrives until an attempt succeeds. Keep the metric growing in the
+            // Nothing arrives until an attempt succeeds. Keep increasing the wait metric in the
             // meantime, so that its alert fires.
             for shard in 0..self.shards {
                 let wait_secs = last_arrival.elapsed().as_secs_f64();
@@ -102,16 +102,16 @@ impl Canary {
         let token = self.data_dir.join("admin.token");
         let token = tokio::fs::read_to_string(&token)
             .await
-            .with_context(|| format!("cannot read {}", token.display()))?;
-        let admin = Admin::new(vec![self.admin.clone()], token.trim())?;
-        let sender = self.register_device(&admin, &self.name).await?;
+            .with_context(|| format!("failed to read {}", token.display()))?;
+        let admin = Admin::new(vec![self.admin_url.clone()], token.trim())?;
+        let sender = self.register_device(&admin, &self.account_prefix).await?;
         let sender = Client::connect(sender)?;
         let shards =
             (0..self.shards).map(|shard| self.probe(&admin, &sender, ShardId(shard), has_arrived));
         try_join_all(shards).await.map(drop)
     }
 
-    /// Sends to and receives from one shard until either client terminates.
+    /// Sends messages through one shard and receives them, until either client terminates.
     async fn probe(
         &self,
         admin: &Admin,
@@ -139,7 +139,7 @@ impl Canary {
                 Some((id, response)) = responses.next() => {
                     let response = response?;
                     if let Some(error) = &response.error {
-                        tracing::warn!(%shard, %error, "a message of the canary is rejected");
+                        tracing::warn!(%shard, %error, "canary message was rejected");
                     }
                     count_lost(shard, tracker.record_response(&id, response.is_accepted()));
                 }
@@ -171,9 +171,9 @@ impl Canary {
 
     /// Returns an account name that maps to this shard.
     fn user_for_shard(&self, shard: ShardId) -> String {
-        let mut names = (0_u64..).map(|number| format!("{}-{number}", self.name));
+        let mut names = (0_u64..).map(|number| format!("{}-{number}", self.account_prefix));
         let account_name = names.find(|name| ShardId::of_str(name, self.shards) == shard);
-        account_name.expect("the hash reaches every shard")
+        account_name.expect("every shard has a name that hashes to it")
     }
 
     /// Registers a device for this account, creating the account if necessary, and returns the

@@ -28,8 +28,8 @@ use tonic::{Request, Response, Status};
 
 use super::to_status;
 
-/// Maximum size of an account request, enough for a profile with an avatar. Any client may send
-/// this much.
+/// Maximum size of an accounts request, enough for a profile with an avatar. Even unauthenticated
+/// clients may send this much.
 pub(crate) const ACCOUNT_BYTES_MAX: usize = 68 * 1024;
 
 /// The accounts service.
@@ -288,7 +288,7 @@ impl Accounts for AccountsService {
         request: Request<GetGroupRequest>,
     ) -> Result<Response<Group>, Status> {
         let (accounts, caller, request) = self.authenticate(request).await?;
-        to_response(accounts.group(&caller, &request.group).await)
+        to_response(accounts.get_group(&caller, &request.group).await)
     }
 
     async fn get_group_receipts(
@@ -296,7 +296,7 @@ impl Accounts for AccountsService {
         request: Request<GetGroupReceiptsRequest>,
     ) -> Result<Response<GroupReceipts>, Status> {
         let (accounts, caller, request) = self.authenticate(request).await?;
-        to_response(accounts.group_receipts(&caller, request).await)
+        to_response(accounts.get_group_receipts(&caller, request).await)
     }
 
     async fn list_groups(

@@ -18,11 +18,11 @@ use tonic::service::Routes;
 /// rejected.
 const STREAMS_MAX: u32 = 512;
 
-/// Time after which a connection that has not responded to a ping is closed. It allows for a phone
-/// that is switching networks.
+/// Time after which a connection that has not responded to a ping is closed. It is long enough for
+/// a phone to switch networks.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves clients, with TLS if configured, until `stopping` is cancelled, and then waits for all
+/// Serves clients, with TLS if configured, until `stopping` is canceled, and then waits for all
 /// open calls to finish.
 pub(crate) async fn serve(
     listener: Listener,
@@ -39,24 +39,24 @@ pub(crate) async fn serve(
         // Disable the header table: it only compresses the headers of later calls, and a session is
         // a single call.
         .header_table_size(0);
-    let stopped = stopping.child_token();
+    let accept_stop = stopping.child_token();
     let http2 = Http2Server::new(http2, routes, tls, stopping);
     let connections = TaskTracker::new();
-    let (tasks, stop) = (connections.clone(), stopped.clone());
+    let (tasks, stop) = (connections.clone(), accept_stop.clone());
     let accept_loop = async move {
         let serve = move |stream, permit| http2.clone().serve_connection(stream, permit);
         listener.accept(tasks, stop, serve).await;
     };
     // Also stop accepting if this future is dropped, because a runtime waits for its blocking
     // threads on shutdown.
-    let _stop_guard = stopped.drop_guard();
+    let _stop_guard = accept_stop.drop_guard();
     // Accept on a dedicated thread, which allocates the connection buffers and little else. The
     // buffers therefore land in fresh memory, where pages become resident only when written. Memory
     // that other tasks have used and freed would already be fully resident.
     let runtime = Handle::current();
     let accept_loop = tokio::task::spawn_blocking(move || runtime.block_on(accept_loop));
     if let Err(error) = accept_loop.await {
-        tracing::error!(%error, "the node stopped accepting clients");
+        tracing::error!(%error, "client accept loop exited unexpectedly");
     }
     connections.close();
     connections.wait().await;

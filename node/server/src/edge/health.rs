@@ -39,7 +39,7 @@ impl HealthPort {
     ) -> anyhow::Result<Self> {
         let (start_tx, start_rx) = oneshot::channel();
         let (bind_tx, bind_rx) = mpsc::channel();
-        // The socket belongs to the runtime in which it is bound.
+        // Bind on the new thread, because a socket belongs to the runtime in which it is bound.
         let run = async move {
             let listener = match bind() {
                 Ok(listener) => listener,
@@ -59,11 +59,11 @@ impl HealthPort {
         )?;
         bind_rx
             .recv()
-            .context("the health port's thread exited")??;
+            .context("health port thread exited unexpectedly")??;
         Ok(Self { start_tx })
     }
 
-    /// Serves requests until `stopping` is cancelled. Must be called from the node's runtime.
+    /// Serves requests until `stopping` is canceled. Must be called from the node's runtime.
     pub(crate) fn serve(self, services: Arc<ServiceHandle>, stopping: CancellationToken) {
         drop(self.start_tx.send((routes(services), stopping)));
     }
@@ -132,7 +132,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
         })
 }
 
-/// Serves until `stopping` is cancelled. The node has stopped by then, so in-flight requests are
+/// Serves until `stopping` is canceled. The node has stopped by then, so in-flight requests are
 /// dropped.
 async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) {
     let mut http1 = Builder::new();

@@ -25,8 +25,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::http_request;
-use super::http_request::HttpError;
+use super::http_auth_and_errors;
+use super::http_auth_and_errors::HttpError;
 
 /// Maximum size of an HTTP API request body. Larger requests fail with `TOO_LARGE`.
 const API_REQUEST_BYTES_MAX: usize = 2 << 20;
@@ -65,7 +65,7 @@ impl FromRequestParts<Arc<ServiceHandle>> for Caller {
         let parts = header.and_then(|value| value.to_str().ok()?.split_once(' '));
         let bearer = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         Ok(Self {
-            sessions: Arc::clone(http_request::sessions(services)?),
+            sessions: Arc::clone(http_auth_and_errors::sessions(services)?),
             connection,
             token: bearer.map_or("", |(_, token)| token.trim()).to_owned(),
         })
@@ -75,7 +75,7 @@ impl FromRequestParts<Arc<ServiceHandle>> for Caller {
 impl Caller {
     async fn authorize(&self, scope: Scope) -> Result<Identity, HttpError> {
         let accounts = &self.sessions.accounts;
-        let login = accounts.log_in_service(&self.connection, &self.token, scope);
+        let login = accounts.log_in_service_account(&self.connection, &self.token, scope);
         Ok(login.await?)
     }
 }
@@ -125,7 +125,7 @@ async fn send_message(caller: Caller, body: Body) -> ApiResult {
     } = read_json(body).await?;
     let to = parse_recipient(&to, &id)?;
     if text.is_empty() {
-        return Err(invalid("`text` is empty"));
+        return Err(invalid("`text` must not be empty"));
     }
     let mut session = LocalSession::open(&caller.sessions, &identity.user, None).await?;
     let response = session.send(&to, &id, &text, ttl_ms).await?;
@@ -188,10 +188,11 @@ async fn put_group(
 /// Reads the body as a JSON object. The token is verified first, so unauthenticated clients cannot
 /// make a node buffer a body.
 async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, HttpError> {
-    let reason = "the request exceeds 2 MiB or was interrupted";
+    let reason = "the request body exceeds 2 MiB or was interrupted";
     let bytes = to_bytes(body, API_REQUEST_BYTES_MAX).await;
     let bytes = bytes.map_err(|_| client_errors::permanent(Code::TooLarge, reason))?;
-    // Serde would otherwise also accept an array in place of an object.
+    // Parse into a map first, because serde would otherwise also accept an array in place of an
+    // object.
     let object: Map<String, Value> = serde_json::from_slice(&bytes).map_err(invalid)?;
     T::deserialize(Value::Object(object)).map_err(invalid)
 }

@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::http_request::{HttpError, authenticate, media_service};
+use super::http_auth_and_errors::{HttpError, authenticate, media_service};
 
 const TUS_VERSION: &str = "1.0.0";
 const TUS_RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
@@ -41,7 +41,7 @@ const UPLOAD_CONTENT_TYPE: &str = "application/offset+octet-stream";
 /// Number of upload bytes buffered before they are sent to the nodes.
 const UPLOAD_BUFFER_BYTES: usize = BLOCK_BYTES / 2;
 /// Number of blocks that a download reads concurrently.
-const READ_AHEAD: usize = 2;
+const READ_AHEAD_BLOCKS: usize = 2;
 /// Idle time after which a client must resume its upload with a new request.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -54,7 +54,7 @@ struct BasePath(Arc<str>);
 
 /// Builds the `/media` routes for all client-facing ports. Upload locations start with `base_path`.
 pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Router {
-    let create = post(create).layer(Extension(BasePath(base_path.into())));
+    let create = post(create_upload).layer(Extension(BasePath(base_path.into())));
     let file = get(download)
         .head(upload_status)
         .patch(append)
@@ -65,24 +65,26 @@ pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Rou
         .route("/media/{owner}/{id}", file)
         .route("/media/{owner}/{id}/release", post(release))
         .route(
-            "/files/{owner}/{id}/{until_ms}/{proof}/{name}",
-            get(download_by_link).put(upload_by_link).options(preflight),
+            "/files/{owner}/{id}/{expires_at_ms}/{signature}/{name}",
+            get(download_by_signed_url)
+                .put(upload_by_signed_url)
+                .options(preflight),
         )
         .with_state(services)
 }
 
-/// The path parameters of a link created by [`Media::link`].
+/// The path parameters of a signed URL created by [`Media::signed_url`].
 #[derive(Deserialize)]
-struct Link {
+struct SignedUrl {
     owner: String,
     id: String,
-    until_ms: u64,
-    proof: String,
+    expires_at_ms: u64,
+    signature: String,
 }
 
-impl Link {
-    /// Returns the file and its owner's identity. The proof in a valid link counts as a login on
-    /// the connection, so that the transfer can take as long as it needs.
+impl SignedUrl {
+    /// Returns the file and its owner's identity. A valid URL signature authenticates the
+    /// connection, so that the transfer can take as long as it needs.
     async fn resolve(
         &self,
         media: &Media,
@@ -92,16 +94,16 @@ impl Link {
         let parts = (
             &self.owner[..],
             &self.id[..],
-            self.until_ms,
-            &self.proof[..],
+            self.expires_at_ms,
+            &self.signature[..],
         );
-        let file_and_owner = media.resolve_link(purpose, parts).await?;
+        let file_and_owner = media.resolve_signed_url(purpose, parts).await?;
         connection.record_login();
         Ok(file_and_owner)
     }
 }
 
-/// Pages from any origin may use links, because a link contains its own proof.
+/// Pages from any origin may use signed URLs, because a signed URL carries its own authorization.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn preflight() -> impl IntoResponse {
@@ -113,33 +115,37 @@ async fn preflight() -> impl IntoResponse {
     (StatusCode::NO_CONTENT, headers)
 }
 
-async fn download_by_link(
+async fn download_by_signed_url(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
-    Path(link): Path<Link>,
+    Path(signed_url): Path<SignedUrl>,
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, _) = link.resolve(media, Purpose::Download, &connection).await?;
-    let transfer = media.start_link_transfer(&link.owner, &connection)?;
+    let (file, _) = signed_url
+        .resolve(media, Purpose::Download, &connection)
+        .await?;
+    let transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
     let content = file_response(media, file, transfer, &headers).await?;
     Ok(([ALLOW_ANY_ORIGIN], content))
 }
 
 /// Receives an entire file in one request.
-async fn upload_by_link(
+async fn upload_by_signed_url(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
-    Path(link): Path<Link>,
+    Path(signed_url): Path<SignedUrl>,
     body: Body,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, caller) = link.resolve(media, Purpose::Upload, &connection).await?;
+    let (file, caller) = signed_url
+        .resolve(media, Purpose::Upload, &connection)
+        .await?;
     if file.row.is_complete {
         return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));
     }
-    let _transfer = media.start_link_transfer(&link.owner, &connection)?;
-    let mut writer = media.write(caller, file, 0);
+    let _transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
+    let mut writer = media.open_writer(caller, file, 0);
     store_body(&mut writer, body).await?;
     if !writer.is_complete() {
         return Err(invalid("the body is shorter than the declared size"));
@@ -174,7 +180,7 @@ async fn tus_options(State(services): AppState) -> impl IntoResponse {
 
 /// Creates an upload. `Upload-Metadata` may contain `filetype`, `to` (the user or group that may
 /// read the file) and `sha256` (in hexadecimal).
-async fn create(
+async fn create_upload(
     State(services): AppState,
     Extension(BasePath(base_path)): Extension<BasePath>,
     Extension(connection): Extension<Connection>,
@@ -221,8 +227,8 @@ async fn upload_status(
     Ok((StatusCode::OK, headers))
 }
 
-/// Appends to an upload. The request that completes the upload gets its response only once the file
-/// is on disk on a majority of replicas.
+/// Appends to an upload. The response to the request that completes the upload is sent only once
+/// the file is on disk on a majority of replicas.
 async fn append(
     State(services): AppState,
     Extension(connection): Extension<Connection>,
@@ -248,7 +254,7 @@ async fn append(
             .into_response());
     }
     let _transfer = media.start_transfer(caller.user.to_string(), &connection)?;
-    let mut writer = media.write(caller, file, stored_bytes);
+    let mut writer = media.open_writer(caller, file, stored_bytes);
     store_body(&mut writer, body).await?;
     let offset = writer.offset;
     if writer.is_complete() {
@@ -396,8 +402,8 @@ async fn file_response(
     })
 }
 
-/// Returns a media type that is safe to serve to a browser. Links share the web app's origin, where
-/// user-supplied scripts must not run.
+/// Returns a media type that is safe to serve to a browser. Signed URLs share the web app's origin,
+/// where user-supplied scripts must not run.
 fn safe_content_type(declared_type: &str) -> &str {
     // A browser would treat the text after a comma as a second media type.
     let is_safe = |kind: &&str| {
@@ -417,8 +423,8 @@ async fn stream_range(
     transfer: Transfer,
     range: Range<u64>,
 ) -> Result<impl futures::Stream<Item = std::io::Result<Bytes>> + use<>, Error> {
-    let block = BLOCK_BYTES as u64;
-    let (first, end) = (range.start / block, range.end.div_ceil(block));
+    let block_bytes = BLOCK_BYTES as u64;
+    let (first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
     let (media, file, transfer) = (Arc::clone(media), Arc::new(file), Arc::new(transfer));
     let reserve = move |number| {
         let permit = Arc::clone(&transfer).reserve_block();
@@ -428,7 +434,7 @@ async fn stream_range(
         let (media, file, range) = (Arc::clone(&media), Arc::clone(&file), range.clone());
         async move {
             let bytes = media.read_block(&file, number).await?;
-            let start = number * block;
+            let start = number * block_bytes;
             let block_offset =
                 |offset: u64| usize::try_from(offset.saturating_sub(start)).unwrap_or(usize::MAX);
             let end = block_offset(range.end).min(bytes.len());
@@ -437,17 +443,17 @@ async fn stream_range(
     };
     let first_block = read(reserve(first).await).await?;
     let rest = stream::iter(first + 1..end).then(reserve);
-    let rest = rest.map(read).buffered(READ_AHEAD);
+    let rest = rest.map(read).buffered(READ_AHEAD_BLOCKS);
     let blocks = stream::iter([Ok(first_block)]).chain(rest);
     let blocks = blocks.map_err(|error| std::io::Error::other(error.message));
-    // A separate task reads the blocks, because the server polls a body only while its client is
-    // reading. The task exits when the body is dropped, or when the connection drops the blocks
-    // that it is waiting for.
+    // Read the blocks in a separate task, because the server polls a body only while its client is
+    // reading. The task exits when the body is dropped. If it is waiting for a block permit at that
+    // point, it exits once the closed connection frees its buffered blocks.
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut blocks = std::pin::pin!(blocks);
-        while let Some(block) = blocks.next().await {
-            if sender.send(block).await.is_err() {
+        while let Some(block_bytes) = blocks.next().await {
+            if sender.send(block_bytes).await.is_err() {
                 return;
             }
         }
@@ -455,8 +461,8 @@ async fn stream_range(
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Parses a `Range` header with a single range. Returns `None` for any other header, which is
-/// ignored, and an empty range if it is unsatisfiable.
+/// Parses a `Range` header that has a single range. Returns an empty range if the range is
+/// unsatisfiable, and `None` for any other form of the header, which is then ignored.
 fn parse_range(range: &str, size: u64) -> Option<Range<u64>> {
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     if first.is_empty() {

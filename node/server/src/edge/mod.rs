@@ -1,12 +1,12 @@
-//! The node's listeners. Each translates one protocol and contains no business logic.
+//! The node's listeners. Each is a thin adapter for one protocol, without business logic.
 
 pub mod accounts;
 pub mod admin;
 pub(crate) mod client_port;
-pub mod grpc;
+pub mod grpc_session;
 pub mod health;
 mod http_api;
-mod http_request;
+mod http_auth_and_errors;
 pub(crate) mod media;
 mod public_url;
 pub(crate) mod web_port;

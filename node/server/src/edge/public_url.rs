@@ -19,7 +19,8 @@ pub(super) fn mount(routes: Router, base_path: String) -> Router {
     }
     let strip = middleware::from_fn(move |mut request: Request, next: Next| {
         let uri = request.uri();
-        // The web app loads its assets by relative URLs, which need the trailing slash.
+        // Redirect to add the trailing slash, because the web app loads its assets by relative
+        // URLs.
         let redirect = (uri.path() == base_path).then(|| {
             let query = uri.query().map(|query| format!("?{query}"));
             Redirect::temporary(&format!("{base_path}/{}", query.unwrap_or_default()))

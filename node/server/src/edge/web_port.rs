@@ -41,13 +41,13 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use super::http_request::HttpError;
-use super::{http_api, http_request, media, public_url, websocket};
+use super::http_auth_and_errors::HttpError;
+use super::{http_api, http_auth_and_errors, media, public_url, websocket};
 
 /// The base content security policy: pages may load only what this node serves.
-const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; style-src 'self' \
-     'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; form-action 'self'; connect-src \
-     'self'";
+const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
+     style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; form-action \
+     'self'; connect-src 'self'";
 
 /// Path of the WebSocket for native sessions.
 const SESSION_PATH: &str = "/session";
@@ -69,8 +69,8 @@ struct WebState {
     push_key: Arc<str>,
 }
 
-/// The WebSockets of one connection. They run as separate tasks, but count as that connection and
-/// close with it.
+/// The WebSockets of one connection. They run as separate tasks, but count as part of that
+/// connection and close with it.
 #[derive(Clone, Default)]
 struct Sockets {
     closed: CancellationToken,
@@ -87,9 +87,9 @@ impl Sockets {
         self.tracker.token()
     }
 
-    /// Wraps `stream` to close the WebSockets of a client that sends too many bytes before login. A
-    /// message is buffered until it is complete, and its size limit can only be set once per
-    /// connection.
+    /// Wraps `stream` so that a client's WebSockets are closed if it sends too many bytes before
+    /// login. This is needed because a message is buffered until it is complete, and the message
+    /// size limit can only be set once per connection.
     fn limit_pre_auth_bytes<S>(
         &self,
         stream: S,
@@ -113,7 +113,7 @@ impl Sockets {
     }
 }
 
-/// Serves until `stopping` is cancelled.
+/// Serves until `stopping` is canceled.
 pub(crate) async fn serve(
     listener: Listener,
     services: Arc<ServiceHandle>,
@@ -121,8 +121,9 @@ pub(crate) async fn serve(
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) {
-    // An unreadable key file would already have prevented the node from starting.
-    let push_key = push::browser_key(&services.context.config.push).unwrap_or_default();
+    // The error can be ignored: an unreadable key file would already have prevented the node from
+    // starting.
+    let push_key = push::web_push_public_key(&services.context.config.push).unwrap_or_default();
     let routes = routes(WebState {
         services,
         xmpp,
@@ -131,7 +132,7 @@ pub(crate) async fn serve(
     let routes = Routes::from(routes).prepare();
     let tls = tls.map(TlsAcceptor::from);
     let connections = TaskTracker::new();
-    let stopped = stopping.clone();
+    let accept_stop = stopping.clone();
     let serve = move |stream, permit| {
         let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
         // Boxed, because the cancellation wrapper would otherwise reserve space for this future
@@ -149,7 +150,9 @@ pub(crate) async fn serve(
             stopping.run_until_cancelled(connection_task).await;
         }
     };
-    listener.accept(connections.clone(), stopped, serve).await;
+    listener
+        .accept(connections.clone(), accept_stop, serve)
+        .await;
     connections.close();
     connections.wait().await;
 }
@@ -162,7 +165,8 @@ where
     let _close_guard = sockets.closed.clone().drop_guard();
     let stream = sockets.limit_pre_auth_bytes(Backpressure::new(stream));
     let requests = listener::request_service(routes, Arc::clone(&permit), None);
-    // A layer on the router would copy every route for each connection.
+    // Insert the extension here, because a layer on the router would copy every route for each
+    // connection.
     let request_sockets = sockets.clone();
     let requests = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(request_sockets.clone());
@@ -174,7 +178,7 @@ where
     if let Err(error) = connection.with_upgrades().await {
         tracing::debug!(%error, "connection failed");
     }
-    // A WebSocket outlives the last HTTP response.
+    // Wait for the WebSockets, which outlive the last HTTP response.
     sockets.tracker.close();
     sockets.tracker.wait().await;
 }
@@ -185,7 +189,7 @@ fn routes(web: WebState) -> Router {
     let service = AccountsService::new(Arc::clone(&services));
     let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
     // Endpoints that the web app calls, including from pages served by other nodes.
-    let calls = Router::new()
+    let api_routes = Router::new()
         .route("/chat.json", get(web_app_config))
         .with_state(web.clone())
         .route_service(
@@ -213,7 +217,7 @@ fn routes(web: WebState) -> Router {
             request
         }))
         .with_state(web)
-        .merge(calls)
+        .merge(api_routes)
         .merge(http_api::routes(Arc::clone(&services)))
         .layer(middleware::map_response(move |response: Response| {
             std::future::ready(with_security_headers(&services, response))
@@ -255,7 +259,8 @@ fn origins(services: &ServiceHandle) -> BTreeSet<String> {
 }
 
 fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Response {
-    // A page fails over to another node if its own node dies.
+    // Allow connections to all nodes, because a page fails over to another node if its own node
+    // dies.
     let mut policy = BASE_CSP.to_owned();
     for url in origins(services) {
         // Sessions use the same origin with `ws` or `wss`.
@@ -274,8 +279,8 @@ fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Re
 }
 
 /// Lets browsers cache files that have a content hash in their name. All other files must be
-/// revalidated. Modification times are ignored, because the files of an older build would appear
-/// unmodified. The web app's service worker caches each build as a unit.
+/// revalidated. Modification times are ignored, because after a switch to an older build its files
+/// would appear unmodified. The web app's service worker caches each build as a unit.
 async fn set_cache_control(mut request: Request, next: middleware::Next) -> Response {
     let name = request.uri().path().trim_end_matches(".js");
     let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
@@ -297,8 +302,8 @@ async fn set_cache_control(mut request: Request, next: middleware::Next) -> Resp
 }
 
 async fn web_app_missing() -> (StatusCode, &'static str) {
-    let message = "This node does not serve the web app: build it with `cargo xtask web` and put it next \
-         to the binary as `web`, or set web.static_dir.\n";
+    let message = "This node does not serve the web app: build it with `cargo xtask web` and put \
+         it next to the binary as `web`, or set web.static_dir.\n";
     (StatusCode::NOT_FOUND, message)
 }
 
@@ -318,7 +323,7 @@ async fn open_session(
     Extension(sockets): Extension<Sockets>,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response, HttpError> {
-    let sessions = Arc::clone(http_request::sessions(&web.services)?);
+    let sessions = Arc::clone(http_auth_and_errors::sessions(&web.services)?);
     let bytes_max = websocket::frame_bytes_max(&web.services.context.config.queue);
     let token = sockets.register(&connection);
     Ok(
@@ -357,7 +362,7 @@ fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade 
 
 /// Link relation for the XMPP WebSocket (XEP-0156).
 const XMPP_LINK_RELATION: &str = "urn:xmpp:alt-connections:websocket";
-/// Clients on pages from any origin may fetch the host metadata.
+/// Allows clients on pages from any origin to fetch the host metadata.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {

@@ -20,7 +20,7 @@ use super::client_port::KEEP_ALIVE_TIMEOUT;
 /// Maximum size of the first frame, which unauthenticated clients may send.
 const HELLO_BYTES_MAX: usize = 4 * 1024;
 
-/// Allowance for a frame's fields other than its two bodies.
+/// Allowance for all fields of a frame other than its two bodies.
 const OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// Returns the maximum size of a client frame. A larger frame closes the session, whereas a frame
@@ -30,7 +30,7 @@ pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
     queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
 }
 
-/// Serves a session until either side closes it or `closed` is cancelled. A client that does not
+/// Serves a session until either side closes it or `closed` is canceled. A client that does not
 /// respond to pings or stops reading is disconnected.
 pub(super) async fn serve(
     socket: WebSocket,
@@ -51,7 +51,8 @@ pub(super) async fn serve(
         }
         std::future::ready(frame)
     });
-    // The session runs in a separate task, which would otherwise keep reading.
+    // End the input on close, because the session runs in a separate task that would otherwise keep
+    // reading.
     let incoming = Box::pin(incoming.take_until(closed.cancelled_owned()));
     let mut frames = sessions.spawn(incoming, connection);
     let idle_timer = sleep(KEEP_ALIVE_INTERVAL);
@@ -87,7 +88,7 @@ pub(super) async fn serve(
 /// Timeout for sending the close message to a client that may have stopped reading.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Decodes a WebSocket message. Returns `None` for messages that carry no frame.
+/// Decodes a WebSocket message. Returns `None` for messages that do not carry a frame.
 fn decode(
     message: Option<Message>,
     bytes_max: usize,
@@ -103,7 +104,8 @@ fn decode(
         Some(Message::Binary(bytes)) if bytes.len() > bytes_max => {
             invalid("the first frame must be a hello")
         }
-        // The decoder's error may contain bytes from the frame, so the client gets a generic one.
+        // The decoder's error may contain bytes from the frame, so send the client a generic error
+        // instead.
         Some(Message::Binary(bytes)) => {
             ClientFrame::decode(bytes).or_else(|_| invalid("the message is not a valid frame"))
         }

@@ -43,8 +43,8 @@ fn write(data_dir: &Path, placement: &Placement) -> anyhow::Result<()> {
     {
         token.replace(&path(data_dir))?;
     }
-    // No sync is needed: bad contents are detected by their fingerprint and rewritten at the next
-    // start.
+    // No sync is needed: a corrupt secret is detected by its fingerprint, and the file is rewritten
+    // at the next startup.
     let (file, secret) = (data_dir.join(SECRET_FILE), placement.secret.reveal());
     if !secret.is_empty() && !fs::read(&file).is_ok_and(|existing| existing == secret) {
         let mut options = OpenOptions::new();

@@ -2,7 +2,7 @@
 //! sessions, and the tasks that supervise them.
 //!
 //! [`run`](super::run) builds it on RocksDB, gRPC and the system clock. The simulation builds it in
-//! memory, with several nodes on one thread and many restarts of each, and so tests the same
+//! memory, with several nodes on one thread and many restarts of each, and therefore tests the same
 //! wiring.
 
 use std::sync::Arc;

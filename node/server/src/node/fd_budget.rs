@@ -6,17 +6,18 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The limit assumed if the process has none. This is the usual value of `fs.nr_open`.
 const FALLBACK_LIMIT: usize = 1 << 20;
 
-/// Table files that the store keeps open.
+/// Descriptors for the table files that the store keeps open.
 const STORE_FDS: usize = 512;
-/// Inbound peer links, three per node. Outbound links get the same number.
+/// Descriptors for inbound peer links, three per node. Outbound links get the same number.
 const LINK_FDS: usize = 2048;
-/// Connections from health probes and metrics scrapers. Admin connections get the same number.
+/// Descriptors for connections from health probes and metrics scrapers. Admin connections get the
+/// same number.
 const PROBE_FDS: usize = 64;
-/// Log files, files that the store is writing, and the runtime's own descriptors.
+/// Descriptors for log files, files that the store is writing, and the runtime itself.
 const OTHER_FDS: usize = 128;
 
-/// Connections without a session: clients that are logging in, or being rejected because the node
-/// is full.
+/// Descriptors for connections without a session: clients that are logging in, or being rejected
+/// because the node is full.
 const SESSIONLESS_FDS: usize = 1024;
 
 /// The number of file descriptors for each purpose.
@@ -31,8 +32,8 @@ pub(crate) struct FdBudget {
 }
 
 impl FdBudget {
-    /// Raises the soft limit on open files, which often defaults to 1,024, to the hard limit and
-    /// splits it.
+    /// Raises the soft limit on open files, which often defaults to 1,024, to the hard limit, and
+    /// divides it into shares.
     pub(crate) fn allocate(sessions_max: usize) -> Self {
         let hard_limit = getrlimit(Resource::Nofile).maximum;
         let limit = Rlimit {

@@ -13,13 +13,13 @@ use roost_cluster::syncer::Stats;
 use roost_state::storage::Store;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Interval between checks of the disk and the store.
+/// Interval between disk and store health checks.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
 const LOG_PURGES_PER_RETENTION: u32 = 8;
-/// Number of purges of deleted rows within `storage.purge_deadline_ms`. A log may retain a message
-/// for a third of the deadline. The message may then just miss one purge, and the next purge may
-/// have to wait for a snapshot to finish.
+/// Number of purges of deleted rows within `storage.purge_deadline_ms`. This leaves room for the
+/// worst case: a log retains a message for a third of the deadline, the message then just misses
+/// one purge, and the next purge has to wait for a snapshot to finish.
 const PURGES_PER_DEADLINE: u32 = 6;
 
 /// Spawns all tasks. They run until shutdown.
@@ -35,9 +35,9 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
 /// Periodically runs the metrics recorder's upkeep to limit its memory use, and records that the
 /// node's tasks are alive. Runs from process start, even while the node is waiting for its cluster.
 pub(crate) async fn run(context: Arc<NodeContext>, metrics: Exposition) {
-    let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
+    let mut interval = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
-        tick.tick().await;
+        interval.tick().await;
         context.health.record_progress();
         metrics.upkeep();
     }
@@ -45,9 +45,9 @@ pub(crate) async fn run(context: Arc<NodeContext>, metrics: Exposition) {
 
 /// Sends heartbeats for all replicas, unless this node is unable to acknowledge anything.
 async fn send_heartbeats(replicas: Arc<Replicas>) {
-    let mut tick = ticker(replicas.timing.heartbeat);
+    let mut interval = ticker(replicas.timing.heartbeat);
     loop {
-        tick.tick().await;
+        interval.tick().await;
         if replicas.check_node() {
             replicas.send_heartbeats().await;
         }
@@ -56,10 +56,10 @@ async fn send_heartbeats(replicas: Arc<Replicas>) {
 
 async fn monitor_disk(replicas: Arc<Replicas>) {
     let context = &replicas.context;
-    let mut tick = ticker(DISK_CHECK_INTERVAL);
+    let mut interval = ticker(DISK_CHECK_INTERVAL);
     let mut previous_stats = context.syncer.stats();
     loop {
-        tick.tick().await;
+        interval.tick().await;
         match disk_space(&context.config.data_dir) {
             Ok(space) => record_disk_space(context, &space),
             Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
@@ -75,11 +75,11 @@ async fn monitor_disk(replicas: Arc<Replicas>) {
 }
 
 fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
-    let reserve = f64::from(context.settings().storage.disk_reserve_percent) / 100.0;
-    let low = space.free_ratio() < reserve;
+    let reserve_ratio = f64::from(context.settings().storage.disk_reserve_percent) / 100.0;
+    let low = space.free_ratio() < reserve_ratio;
     context
         .health
-        .set_file_space_low(space.free_ratio() < 2.0 * reserve);
+        .set_file_space_low(space.free_ratio() < 2.0 * reserve_ratio);
     if context.health.set_disk_low(low) {
         tracing::warn!(
             low,
@@ -94,11 +94,12 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
     metrics::DISK_FREE_RATIO.handle().set(space.free_ratio());
 }
 
-/// Runs in its own task and thread, because it blocks for as long as the disk hangs.
+/// Periodically records the store's metrics. Runs in its own task and thread, because it blocks for
+/// as long as the disk hangs.
 async fn record_store_metrics(store: Arc<dyn Store>) {
-    let mut tick = ticker(DISK_CHECK_INTERVAL);
+    let mut interval = ticker(DISK_CHECK_INTERVAL);
     loop {
-        tick.tick().await;
+        interval.tick().await;
         let store = Arc::clone(&store);
         match tokio::task::spawn_blocking(move || store.usage()).await {
             Ok(Ok(usage)) => {
@@ -124,9 +125,9 @@ async fn record_store_metrics(store: Arc<dyn Store>) {
 
 async fn purge_logs(replicas: Arc<Replicas>) {
     let retention = replicas.context.config.storage.log_retention();
-    let mut tick = ticker(retention / LOG_PURGES_PER_RETENTION);
+    let mut interval = ticker(retention / LOG_PURGES_PER_RETENTION);
     loop {
-        tick.tick().await;
+        interval.tick().await;
         let all_replicas = replicas.all();
         let lengths = all_replicas
             .iter()
@@ -151,13 +152,13 @@ async fn purge_logs(replicas: Arc<Replicas>) {
 /// Purges deleted rows from all files within the deadline stated in contract C5.
 async fn purge_deleted_rows(context: Arc<NodeContext>) {
     let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
-    let mut tick = ticker(deadline / PURGES_PER_DEADLINE);
+    let mut interval = ticker(deadline / PURGES_PER_DEADLINE);
     // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
     // corruption, because only that replica is then replaced. If a compaction hits it, RocksDB
     // rejects all further writes and the whole node must exit.
-    tick.reset();
+    interval.reset();
     loop {
-        tick.tick().await;
+        interval.tick().await;
         let store = Arc::clone(&context.store);
         let started_at = std::time::Instant::now();
         let purge_result = tokio::task::spawn_blocking(move || store.purge()).await;
@@ -180,7 +181,12 @@ async fn purge_deleted_rows(context: Arc<NodeContext>) {
                 // makes even an idle node detect that and exit.
                 context.syncer.request(Box::new(|| ()));
             }
-            Err(error) => tracing::error!(%error, "purge of deleted rows exited unexpectedly"),
+            Err(error) => {
+                tracing::error!(
+                    %error,
+                    "purge of deleted rows failed: its task exited unexpectedly"
+                )
+            }
         }
     }
 }
@@ -212,9 +218,9 @@ fn record_sync_metrics(previous: &Stats, current: &Stats) {
 }
 
 fn ticker(period: Duration) -> Interval {
-    let mut tick = tokio::time::interval(period);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    tick
+    let mut interval = tokio::time::interval(period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! The node's identity, stored both in a row of the store and in the `identity` file next to the
 //! store.
 //!
-//! The file is durable before any of the node's replicas votes or responds. A node that lost its
-//! store can therefore detect the loss: it rebuilds under the same node id, and never poses as a
-//! new node or as its former replicas. If the file is absent, no replica in this data directory has
-//! responded to anything yet.
+//! The file is made durable before any of the node's replicas votes or responds. A node that lost
+//! its store can therefore detect the loss: it rebuilds under the same node id, and never poses as
+//! a new node or as its former replicas. If the file is absent, none of the replicas in this data
+//! directory have responded to anything yet.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use roost_base::ids::NodeId;
 use roost_cluster::context::{NodeContext, Placement, system_wall_clock};
-use roost_cluster::rocks::crash_points;
+use roost_cluster::rocks::disk_step_hooks;
 use roost_proto::storage::{IdentityFile, NodeIdentity};
 use roost_state::placement::keeps_majority;
 use roost_state::storage;
@@ -65,7 +65,7 @@ pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
         match task.await {
             Ok(Ok(task)) => current = Some(task),
             Ok(Err(error)) => tracing::warn!(%error, "failed to update the identity file"),
-            Err(error) => tracing::warn!(%error, "identity file update exited unexpectedly"),
+            Err(error) => tracing::warn!(%error, "identity file update task exited unexpectedly"),
         }
         if placements.changed().await.is_err() {
             return;
@@ -77,7 +77,7 @@ pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
 /// node id, but the store id is always new.
 ///
 /// # Errors
-/// Fails if the store fails.
+/// Fails on a storage error.
 pub(crate) fn load_or_create(
     store: &dyn Store,
     identity_file: Option<&IdentityFile>,
@@ -94,9 +94,9 @@ pub(crate) fn load_or_create(
     let mut batch = Batch::default();
     batch.put_row(&Key::Identity, &identity);
     store.write(batch)?;
-    crash_points::passed("the identity is written");
+    disk_step_hooks::reached("the identity is written");
     store.sync()?;
-    crash_points::passed("the identity is durable");
+    disk_step_hooks::reached("the identity is durable");
     Ok(identity)
 }
 

@@ -33,14 +33,14 @@ use super::core::Core;
 use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::AdminService;
-use crate::edge::grpc::MessagingService;
+use crate::edge::grpc_session::MessagingService;
 use crate::edge::{client_port, health, media, web_port, websocket};
 
 /// Maximum size of an admin request. These requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
-/// Maximum request size for the standard services, whose requests contain one name. A connection
-/// may have many such calls open.
+/// Maximum request size for the standard gRPC services (health and reflection), whose requests
+/// contain a single name. A connection may have many such calls open.
 const NAME_BYTES_MAX: usize = 1024;
 
 /// Name of the server reflection service.
@@ -73,7 +73,7 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// Binds all ports or none.
+    /// Binds all ports. If any bind fails, all ports are released.
     ///
     /// # Errors
     /// Fails if a port is in use. The error names the port and its setting.
@@ -83,7 +83,7 @@ impl Ports {
         // All client protocols share one file descriptor budget.
         let (proxy, trusted_networks) = (&config.proxy, config.proxy.trusted_networks()?);
         let bind_shared = |port, address, forwarding| {
-            let listener = client.bind_another(address);
+            let listener = client.bind_additional(address);
             let listener = listener.with_context(|| bind_error_message(port, address))?;
             anyhow::Ok(listener.with_proxies(Proxies::new(&trusted_networks, forwarding)))
         };
@@ -126,13 +126,13 @@ fn bind(
 }
 
 fn bind_error_message(port: &str, address: SocketAddr) -> String {
-    format!("cannot listen on {address} (listen.{port}); is another process using the port?")
+    format!("failed to listen on {address} (listen.{port}); is another process using the port?")
 }
 
 /// The listeners' tasks.
 pub(crate) struct Listeners {
     pub(crate) peers: Server,
-    pub(crate) clients: Arc<ServiceHandle>,
+    pub(crate) services: Arc<ServiceHandle>,
     tasks: JoinSet<()>,
 }
 
@@ -147,7 +147,7 @@ impl Listeners {
     ) -> Self {
         let context = &bootstrap.context;
         let shutdown = &context.shutdown;
-        let clients = Arc::new(ServiceHandle::new(Arc::clone(context)));
+        let service_handle = Arc::new(ServiceHandle::new(Arc::clone(context)));
         let mut tasks = JoinSet::new();
         let peers = Server::new(
             Arc::clone(bootstrap) as Arc<_>,
@@ -159,13 +159,13 @@ impl Listeners {
 
         let (reporter, health_service) = tonic_health::server::health_reporter();
         report_readiness(&reporter, false).await;
-        let (stopped, services) = (shutdown.clone(), Arc::clone(&clients));
+        let (stopped, task_services) = (shutdown.clone(), Arc::clone(&service_handle));
         tasks.spawn(async move {
-            let follow = follow_readiness(&reporter, &services);
-            stopped.run_until_cancelled(follow).await;
+            let watch_future = watch_readiness(&reporter, &task_services);
+            stopped.run_until_cancelled(watch_future).await;
         });
-        let admin_routes = admin_routes(&clients, health_service.clone());
-        let routes = client_routes(&clients, health_service);
+        let admin_routes = admin_routes(&service_handle, health_service.clone());
+        let routes = client_routes(&service_handle, health_service);
         let context = Arc::clone(context);
         let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
         if let Some(port) = ports.canary {
@@ -182,7 +182,7 @@ impl Listeners {
         });
 
         let tls = |protocol| certificate.map(|certificate| certificate.server_config(&[protocol]));
-        let xmpp = XmppServer::new(Arc::clone(&clients));
+        let xmpp = XmppServer::new(Arc::clone(&service_handle));
         let encryption = match tls(XMPP_ALPN) {
             Some(tls) => Encryption::Required(tls.into()),
             None => Encryption::Offered(Arc::clone(&bootstrap.trust.local).into()),
@@ -193,10 +193,10 @@ impl Listeners {
                 tls(XMPP_ALPN).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
             tasks.spawn(Arc::clone(&xmpp).serve(port, encryption));
         }
-        let (services, stopping) = (Arc::clone(&clients), shutdown.clone());
+        let (task_services, stopping) = (Arc::clone(&service_handle), shutdown.clone());
         tasks.spawn(web_port::serve(
             ports.web,
-            services,
+            task_services,
             xmpp,
             tls("http/1.1"),
             stopping,
@@ -205,10 +205,12 @@ impl Listeners {
         let admin = client_port::serve(ports.admin, admin_routes, None, shutdown.clone());
         tasks.spawn(admin);
 
-        ports.http.serve(Arc::clone(&clients), shutdown.clone());
+        ports
+            .http
+            .serve(Arc::clone(&service_handle), shutdown.clone());
         Self {
             peers,
-            clients,
+            services: service_handle,
             tasks,
         }
     }
@@ -217,8 +219,8 @@ impl Listeners {
     pub(crate) fn serve(&self, core: &Core, bucket: Option<Bucket>) {
         self.peers.serve(Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
-        self.clients.initialize(Arc::clone(&core.sessions), media);
-        self.clients.context.health.set_joined();
+        self.services.initialize(Arc::clone(&core.sessions), media);
+        self.services.context.health.set_joined();
     }
 
     /// Waits for the listeners to stop, for at most [`CLOSE_TIMEOUT`], because a peer may keep its
@@ -229,23 +231,23 @@ impl Listeners {
     }
 }
 
-fn client_routes(clients: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
-    let frame_bytes_max = websocket::frame_bytes_max(&clients.context.config.queue);
-    let messaging = MessagingServer::new(MessagingService::new(Arc::clone(clients)))
+fn client_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
+    let frame_bytes_max = websocket::frame_bytes_max(&services.context.config.queue);
+    let messaging = MessagingServer::new(MessagingService::new(Arc::clone(services)))
         .max_decoding_message_size(frame_bytes_max);
-    let accounts = AccountsServer::new(AccountsService::new(Arc::clone(clients)))
+    let accounts = AccountsServer::new(AccountsService::new(Arc::clone(services)))
         .max_decoding_message_size(ACCOUNT_BYTES_MAX);
     let names = [
         MessagingServer::<MessagingService>::NAME,
         AccountsServer::<AccountsService>::NAME,
     ];
-    let files = media::routes(Arc::clone(clients), "");
+    let files = media::routes(Arc::clone(services), "");
     let routes = Routes::from(files).add_service(messaging);
     with_standard_services(routes.add_service(accounts), &names, health)
 }
 
-fn admin_routes(clients: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
-    let admin = AdminServer::new(AdminService::new(Arc::clone(clients)))
+fn admin_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
+    let admin = AdminServer::new(AdminService::new(Arc::clone(services)))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let names = [AdminServer::<AdminService>::NAME];
     with_standard_services(Routes::new(admin), &names, health)
@@ -272,21 +274,21 @@ fn with_standard_services(
         )
     };
     let health = health.max_decoding_message_size(NAME_BYTES_MAX);
-    let invariant = "the descriptors are compiled into the binary";
+    let expect_message = "the descriptors are compiled into the binary";
     routes
         .add_service(InterceptedService::new(health, mark_request_received))
         .add_service(InterceptedService::new(
             reflection()
                 .build_v1()
-                .expect(invariant)
+                .expect(expect_message)
                 .max_decoding_message_size(NAME_BYTES_MAX),
             mark_request_received,
         ))
-        // Older generic clients use this version.
+        // Older generic gRPC clients use the `v1alpha` version of reflection.
         .add_service(InterceptedService::new(
             reflection()
                 .build_v1alpha()
-                .expect(invariant)
+                .expect(expect_message)
                 .max_decoding_message_size(NAME_BYTES_MAX),
             mark_request_received,
         ))
@@ -302,7 +304,7 @@ fn mark_request_received(request: tonic::Request<()>) -> Result<tonic::Request<(
 
 /// Reports the node's readiness to the standard health service. The start of a shutdown is reported
 /// immediately.
-async fn follow_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
+async fn watch_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
     let mut last_reported = None;
     loop {
         // Report only changes, because every report is sent to all watching clients.
@@ -311,7 +313,8 @@ async fn follow_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
             report_readiness(reporter, ready).await;
         }
         // A phase change, such as the start of a drain, ends the wait early.
-        let _ = tokio::time::timeout(READINESS_INTERVAL, services.context.health.changed()).await;
+        let _ =
+            tokio::time::timeout(READINESS_INTERVAL, services.context.health.phase_changed()).await;
     }
 }
 

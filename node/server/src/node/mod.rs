@@ -62,7 +62,7 @@ pub const ADMIN_SERVERS_FILE: &str = "admin.servers";
 /// Name of the file, next to the admin token, that holds the cluster secret.
 pub const SECRET_FILE: &str = "cluster.secret";
 
-/// The reason a node exited.
+/// The reason why a node exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
     /// Shutdown was requested.
@@ -72,21 +72,26 @@ pub enum ExitReason {
 }
 
 /// Runs a node until shutdown is requested (SIGTERM, Ctrl-C or, if configured, EOF on standard
-/// input). Calls `load` on SIGHUP to reload the settings. `version` is the binary's version, as
-/// shown by `roost status`.
+/// input). Calls `load_config` on SIGHUP to reload the settings. `version` is the binary's version,
+/// as shown by `roost status`.
 ///
 /// # Errors
-/// Fails if the node cannot start: a port is in use, or the data belongs to another cluster, has
-/// another format or is corrupt.
-pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::Result<ExitReason> {
-    // The files contain messages, so they must be private even in a world-readable directory.
+/// Fails if the node cannot start: a port is in use, or the data belongs to another cluster, has an
+/// unsupported format or is corrupt.
+pub async fn run(
+    config: Config,
+    version: &str,
+    load_config: ConfigLoader,
+) -> anyhow::Result<ExitReason> {
+    // The node's files contain messages, so they must be private even in a world-readable
+    // directory.
     umask(Mode::from_raw_mode(0o077));
     let hangups = signal(SignalKind::hangup()).context("failed to install a signal handler")?;
     let (metrics, filter) = configure(&config)?;
-    let descriptors = FdBudget::allocate(config.session.sessions_max);
-    let ports = Ports::bind(&config, &descriptors)?;
+    let fd_budget = FdBudget::allocate(config.session.sessions_max);
+    let ports = Ports::bind(&config, &fd_budget)?;
     let drain_delay = Duration::from_millis(config.drain_after_ms);
-    let stop = shutdown::listen(config.exit_with_stdin, drain_delay)
+    let stop_requested = shutdown::listen(config.exit_with_stdin, drain_delay)
         .context("failed to install a signal handler")?;
 
     let Resources {
@@ -96,7 +101,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
         bucket,
     } = preflight(&config).await?;
     create_data_dir(&config.data_dir)?;
-    let (store, identity_file) = rebuild::open(&config, descriptors.store)?;
+    let (store, identity_file) = rebuild::open(&config, fd_budget.store)?;
     let admin_servers = config.data_dir.join(ADMIN_SERVERS_FILE);
     std::fs::write(&admin_servers, format!("{}\n", config.listen.admin))
         .with_context(|| format!("failed to write {}", admin_servers.display()))?;
@@ -113,7 +118,12 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
     .inspect_err(mark_if_corrupt)?;
     let context = &bootstrap.context;
     context.spawn(housekeeping::run(Arc::clone(context), metrics));
-    context.spawn(reload::run(Arc::clone(context), hangups, load, filter));
+    context.spawn(reload::run(
+        Arc::clone(context),
+        hangups,
+        load_config,
+        filter,
+    ));
     tracing::info!(node = %context.node_id, name = config.name, "node starting");
 
     let local_client = ports.local_client;
@@ -125,7 +135,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
     }
     let node = tokio::select! {
         node = join(&bootstrap) => Some(node.inspect_err(mark_if_corrupt)?),
-        () = stop.cancelled() => None,
+        () = stop_requested.cancelled() => None,
         () = context.store_failed.cancelled() => None,
     };
     if let Some(node) = &node {
@@ -136,7 +146,7 @@ pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::R
         }
     }
     tokio::select! {
-        () = stop.cancelled() => {}
+        () = stop_requested.cancelled() => {}
         () = context.store_failed.cancelled() => {}
     }
     Ok(drain(context, node, listeners).await)
@@ -170,8 +180,8 @@ async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) 
         && !has_failed()
     {
         context.health.set_stopping();
-        // Keep serving while load balancers notice the shutdown, since they still route clients
-        // here.
+        // Keep serving until load balancers have noticed the shutdown, because they still route
+        // clients here.
         let drain_delay = Duration::from_millis(context.config.drain_after_ms);
         let failure = context.store_failed.cancelled();
         if tokio::time::timeout(drain_delay, failure).await.is_err() {
@@ -196,9 +206,12 @@ fn configure(config: &Config) -> anyhow::Result<(Exposition, logging::Filter)> {
     let metrics = metrics::install()?;
     metrics::export_limits(config);
     if let Some(address) = config.plaintext_listener() {
-        tracing::warn!(%address, "serving clients beyond loopback without encryption (insecure = true)");
+        tracing::warn!(
+            %address,
+            "serving clients on a non-loopback address without encryption (insecure = true)"
+        );
     }
-    if let Some(failpoint) = failpoints::chosen() {
+    if let Some(failpoint) = failpoints::enabled_failpoint() {
         tracing::error!(
             name = failpoint.name(),
             "failpoint enabled for a test: this node deliberately violates one of its guarantees"
@@ -220,8 +233,8 @@ pub fn check_cpu_features() -> anyhow::Result<()> {
 
 /// Binds all ports as [`run`] does, then releases them.
 pub fn check_ports(config: &Config) -> anyhow::Result<()> {
-    let descriptors = FdBudget::allocate(config.session.sessions_max);
-    Ports::bind(config, &descriptors).map(drop)
+    let fd_budget = FdBudget::allocate(config.session.sessions_max);
+    Ports::bind(config, &fd_budget).map(drop)
 }
 
 /// Creates the data directory, or restricts an existing one to its owner.
@@ -232,7 +245,8 @@ fn create_data_dir(path: &Path) -> anyhow::Result<()> {
         .mode(0o700)
         .create(path)
         .with_context(|| format!("failed to create the data directory {}", path.display()))?;
-    // Fails if another user owns the directory, as is the case for Kubernetes volumes.
+    // Ignore errors: this fails if another user owns the directory, as is the case for Kubernetes
+    // volumes.
     let _ = std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700));
     Ok(())
 }
@@ -259,7 +273,7 @@ fn open(
         node_id: NodeId::parse(&record.id)?,
         record,
         config: config.clone(),
-        reloaded: watch::Sender::new(Arc::new(config.clone())),
+        current_config: watch::Sender::new(Arc::new(config.clone())),
         request_timeout: REQUEST_TIMEOUT,
         syncer: start_syncer(Arc::clone(&store), store_failed.clone())?,
         sync_counts: Arc::new(sync_counts),

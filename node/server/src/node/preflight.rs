@@ -1,7 +1,7 @@
 //! Loads and validates everything that the config refers to, before the node opens its store.
 //!
-//! `roost doctor` runs the same code, so it rejects what a node would reject. Add new startup
-//! checks here. Nothing in this module may write to the host.
+//! `roost doctor` runs the same code, so it rejects the same configs as a node would. Add new
+//! startup checks here. Nothing in this module may modify the host.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
         certificate: load_certificate(config).await?,
         sms_provider: sms::Provider::load(&config.sms)?,
         push_services: push::PushClients::load(&config.push)?,
-        bucket: Bucket::open(&config.media).context("cannot use media.bucket")?,
+        bucket: Bucket::open(&config.media).context("failed to open media.bucket")?,
     })
 }
 
@@ -43,5 +43,7 @@ async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certific
     }
     let (certificate_path, key_path) = (tls.certificate.clone(), tls.key.clone());
     let result = Certificate::load(certificate_path, key_path, &config.cluster.tokens).await;
-    result.map(Some).context("tls.certificate and tls.key")
+    result
+        .map(Some)
+        .context("failed to load tls.certificate and tls.key")
 }

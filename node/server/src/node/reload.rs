@@ -8,7 +8,8 @@ use roost_base::{config, metrics};
 use roost_cluster::context::NodeContext;
 use tokio::signal::unix::Signal;
 
-/// Reloads the settings from their original source, given the current settings. Blocks.
+/// A blocking function that reloads the settings from their original source, given the current
+/// settings.
 pub type ConfigLoader = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + Send + Sync>;
 
 /// Runs until shutdown. Rejected settings, and settings that need a restart, are reported as a node
@@ -16,14 +17,14 @@ pub type ConfigLoader = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + S
 pub(super) async fn run(
     context: Arc<NodeContext>,
     mut hangups: Signal,
-    load: ConfigLoader,
+    load_config: ConfigLoader,
     filter: Filter,
 ) {
     while hangups.recv().await.is_some() {
-        let warning = match reload(&context, Arc::clone(&load), &filter).await {
+        let warning = match reload(&context, Arc::clone(&load_config), &filter).await {
             Ok(pending_restart) if pending_restart.is_empty() => None,
             Ok(pending_restart) => Some(format!(
-                "these settings take effect only with a restart: {}",
+                "these settings require a restart to take effect: {}",
                 pending_restart.join(", ")
             )),
             Err(error) => Some(format!(
@@ -40,11 +41,11 @@ pub(super) async fn run(
 /// Applies the new settings and returns those that need a restart.
 async fn reload(
     context: &NodeContext,
-    load: ConfigLoader,
+    load_config: ConfigLoader,
     filter: &Filter,
 ) -> anyhow::Result<Vec<String>> {
     let current_config = context.settings();
-    let new_config = tokio::task::spawn_blocking(move || load(&current_config)).await?;
+    let new_config = tokio::task::spawn_blocking(move || load_config(&current_config)).await?;
     let (new_config, placement) = (new_config.map_err(redact_parse_error)?, context.placement());
     if !placement.cluster_id.is_empty() {
         new_config
@@ -54,7 +55,9 @@ async fn reload(
     let reloaded = context.settings().apply_reload(&new_config)?;
     filter.set(&reloaded.config.log)?;
     metrics::export_limits(&reloaded.config);
-    context.reloaded.send_replace(Arc::new(reloaded.config));
+    context
+        .current_config
+        .send_replace(Arc::new(reloaded.config));
     tracing::info!(changed = reloaded.changed.join(", "), "settings reloaded");
     Ok(reloaded.pending_restart)
 }

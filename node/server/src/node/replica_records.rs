@@ -9,7 +9,7 @@ use roost_state::storage::{Batch, Column, Store, keys, value};
 /// Returns all replicas on this node's disk, in any state.
 ///
 /// # Errors
-/// Fails if the store fails.
+/// Fails on a storage error.
 pub(crate) fn all(store: &dyn Store) -> Result<Vec<LocalReplica>, storage::Error> {
     let rows = store.scan(Column::Node, keys::replicas());
     rows.map(|row| {
@@ -40,7 +40,7 @@ pub(crate) fn needs_replacement(local: &LocalReplica) -> bool {
 /// Writes rows durably.
 ///
 /// # Errors
-/// Fails if the store fails.
+/// Fails on a storage error.
 pub(crate) fn write(store: &dyn Store, rows: &[LocalReplica]) -> Result<(), storage::Error> {
     let mut batch = Batch::default();
     for row in rows {
@@ -53,7 +53,7 @@ pub(crate) fn write(store: &dyn Store, rows: &[LocalReplica]) -> Result<(), stor
 /// Durably marks a replica as failed, so that it is not reopened after a restart.
 ///
 /// # Errors
-/// Fails if the store fails.
+/// Fails on a storage error.
 pub(crate) fn mark_failed(
     store: &dyn Store,
     shard: ShardId,
@@ -71,7 +71,7 @@ pub(crate) fn mark_failed(
 /// retired.
 ///
 /// # Errors
-/// Fails if the store fails.
+/// Fails on a storage error.
 pub(crate) fn retire(store: &dyn Store, row: &mut LocalReplica) -> Result<(), storage::Error> {
     let id = ReplicaId(row.replica);
     let mut batch = Batch::default();

@@ -62,7 +62,7 @@ pub struct RestoreSummary {
     pub entries: u64,
 }
 
-/// Rejects a data directory whose restore was interrupted.
+/// Fails if the data directory contains an interrupted restore.
 pub(super) fn check_no_incomplete_restore(data_dir: &Path) -> Result<()> {
     ensure!(
         !data_dir.join(IN_PROGRESS_MARKER).exists(),
@@ -77,8 +77,8 @@ pub(super) fn check_no_incomplete_restore(data_dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Fails without writing anything if the directory is not empty, or if the backup is corrupt or
-/// incompatible with this version or these settings. Fails later on disk, bucket or repository
-/// errors, after which no node can start from the directory.
+/// incompatible with this version or these settings. May also fail partway through on a disk,
+/// bucket or repository error, in which case a node cannot start from the directory.
 pub async fn restore(
     config: &Config,
     backup: &mut Backup<'_>,
@@ -95,8 +95,8 @@ pub async fn restore(
     }
     if let (Some(first_error), false) = (errors.files.into_iter().next(), allow_missing_files) {
         return Err(first_error.context(format!(
-            "nothing was restored, because {lost_file_count} media files are lost; see \
-             --without-lost-files"
+            "nothing was restored, because {lost_file_count} media files are missing or corrupt; \
+             use --without-lost-files to restore without them"
         )));
     }
     let result = write_data_dir(config, backup, replay, bucket).await;
@@ -139,7 +139,7 @@ async fn write_data_dir(
     };
     for shard in 0..plan.shards {
         let shard = RestoredShard::import(backup, &store, &plan, shard, Leap::restore(id)).await?;
-        shard.catch_up(config, backup, replay, &mut summary)?;
+        shard.apply_post_backup_changes(config, backup, replay, &mut summary)?;
     }
     let bucket = bucket.map(|bucket| bucket.for_cluster(&plan.cluster_id));
     restore_files(backup, Arc::new(super::blobs(config)), bucket.as_ref()).await?;
@@ -149,7 +149,7 @@ async fn write_data_dir(
     batch.put_row(&Key::Plan, &plan);
     store.write(batch)?;
     replica_records::write(&*store, &[meta])?;
-    token.write_new(&admin_secrets::path(directory))?;
+    token.write_new_file(&admin_secrets::path(directory))?;
     fs::remove_file(directory.join(IN_PROGRESS_MARKER))?;
     File::open(directory)?.sync_all()?;
     Ok(summary)
@@ -171,7 +171,7 @@ fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucke
         manifest.shard_bytes.len() as u32,
         manifest.replication_factor,
     )?;
-    let bucket = Bucket::open(&config.media).context("cannot use media.bucket")?;
+    let bucket = Bucket::open(&config.media).context("failed to open media.bucket")?;
     ensure!(
         bucket.is_some() || !manifest.files.iter().any(|file| file.is_in_bucket),
         "the backed-up cluster stored files in a bucket: set media.bucket"
@@ -246,9 +246,9 @@ struct RestoredShard {
     machine: UserShard,
     view: View,
     /// The end of the shard's log in the backup.
-    end: Position,
+    backup_end: Position,
     /// The start of the shard's log in the new cluster.
-    start: Position,
+    restored_start: Position,
 }
 
 impl RestoredShard {
@@ -285,14 +285,14 @@ impl RestoredShard {
         Ok(Self {
             machine,
             view,
-            end: position(&backup.manifest.cluster_id, term),
-            start: position(&plan.cluster_id, term + leap.distance),
+            backup_end: position(&backup.manifest.cluster_id, term),
+            restored_start: position(&plan.cluster_id, term + leap.distance),
         })
     }
 
     /// Deletes the rows of files that are missing from the backup, and replays later changes. This
     /// happens before the node runs, so that a removed device can never log in again.
-    fn catch_up(
+    fn apply_post_backup_changes(
         &self,
         config: &Config,
         backup: &Backup<'_>,
@@ -312,8 +312,12 @@ impl RestoredShard {
             self.apply(config, Command::ChangeMedia(delete))?;
         }
         let apply = |command| self.apply(config, command);
-        let applied_lines =
-            replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
+        let applied_lines = replay.run(
+            &reader(&self.view),
+            &self.backup_end,
+            &self.machine.secret,
+            apply,
+        )?;
         // Copy the replayed lines to the new audit log, because the new cluster may be lost before
         // its first backup and the old logs may be gone by then. Lines that block a user are
         // omitted because they contain a phone number.
@@ -323,7 +327,7 @@ impl RestoredShard {
             .filter(|line| line.command != Action::Block)
         {
             let line = AuditRecord {
-                replayed_at: Some(self.start.clone()),
+                replayed_at: Some(self.restored_start.clone()),
                 ..line
             };
             log.append(&line).context("failed to write admin.log")?;
@@ -356,7 +360,8 @@ impl RestoredShard {
     }
 }
 
-/// Writes each file to the location in its row: the disk, or the new cluster's part of the bucket.
+/// Writes each file to the location recorded in its row: the disk, or the new cluster's part of the
+/// bucket.
 async fn restore_files(
     backup: &Backup<'_>,
     blobs: Arc<Blobs>,
@@ -402,7 +407,7 @@ async fn restore_file(
     let digest = tokio::task::spawn_blocking(move || blobs.seal(shard, id, size)).await??;
     ensure!(
         digest == file.digest,
-        "a file has changed while being written to disk"
+        "a restored file does not match its digest"
     );
     Ok(())
 }

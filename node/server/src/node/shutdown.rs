@@ -1,6 +1,6 @@
 //! Listens for shutdown requests, and forces an exit if shutdown hangs.
 //!
-//! Both run on a dedicated thread that never waits for the disk, because a hung disk can block
+//! Both jobs run on a dedicated thread that never waits for the disk, because a hung disk can block
 //! every runtime thread, prevent the replicas and the store from closing, and even stall startup.
 
 use std::time::Duration;
@@ -10,15 +10,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Time allowed for a stopping node to redirect its sessions and transfer leadership of its shards.
-/// Any remaining clients reconnect on their own. The service files in `deploy/` kill the process
-/// later, after 30 s.
+/// Any remaining clients reconnect on their own. The service files in `deploy/` allow longer, 30 s,
+/// before they kill the process.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(10);
 /// Time allowed, after [`DRAIN_MAX`], for closing the replicas, listeners and store.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
 /// Exit code for an internal error, the same as the CLI's.
 const EXIT_CODE: i32 = 2;
 
-/// Returns a token that is cancelled when shutdown is requested by SIGTERM, Ctrl-C or, if
+/// Returns a token that is canceled when shutdown is requested by SIGTERM, Ctrl-C or, if
 /// configured, EOF on standard input. The process then keeps serving clients for `drain_delay`, and
 /// has a further [`DRAIN_MAX`] plus [`CLOSE_MAX`] to exit.
 ///
@@ -54,7 +54,7 @@ pub(super) fn listen(
     })?;
     if exit_with_stdin {
         let stop_token = stop.clone();
-        // Standard input gets its own thread, because a read cannot be cancelled and must not delay
+        // Standard input gets its own thread, because a read cannot be canceled and must not delay
         // the runtime's shutdown.
         thread::spawn(move || {
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
@@ -66,9 +66,9 @@ pub(super) fn listen(
 
 /// Exits the process. No acknowledged data is lost, because requests that are still waiting for a
 /// sync have not received a response.
-fn force_exit(after: Duration) {
+fn force_exit(timeout: Duration) {
     tracing::error!(
-        after_s = after.as_secs(),
+        after_s = timeout.as_secs(),
         "shutdown timed out, most likely waiting for the disk; exiting now. All acknowledged \
          data is synced. Check the disk before the next start"
     );

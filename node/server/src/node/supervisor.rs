@@ -32,7 +32,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// the remaining replicas. `plan` is the cluster's bootstrap plan.
 ///
 /// # Errors
-/// Fails if the store fails or was written by another version.
+/// Fails on a storage error, or if the store was written by another version.
 pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
     let context = &replicas.context;
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
@@ -97,9 +97,13 @@ impl Supervisor {
     /// Runs until the node shuts down.
     pub(crate) async fn run(self) {
         let shutdown = &self.context.shutdown;
-        let mut tick = tokio::time::interval(ROUND_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
+        let mut interval = tokio::time::interval(ROUND_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while shutdown
+            .run_until_cancelled(interval.tick())
+            .await
+            .is_some()
+        {
             if let Err(error) = self.run_round().await {
                 tracing::error!(%error, "replica supervision failed");
                 if rebuild::mark_if_corrupt(&self.context.config, &error) {
@@ -116,14 +120,15 @@ impl Supervisor {
     /// 3. Records lost replicas, and reports both lost and failed ones.
     /// 4. Opens new replicas assigned to this node, and changes the membership of shards that it
     ///    leads.
-    /// 5. Requests any missing replacements. Once none is needed, deletes the previous store.
+    /// 5. Requests any replacements that are still needed. Once no replica needs replacing, deletes
+    ///    the previous store.
     async fn run_round(&self) -> anyhow::Result<()> {
         self.check_replicas().await?;
         let mut replica_rows = replica_records::all(&*self.context.store)?;
         self.moves.retire_moved(&mut replica_rows).await?;
         let placement = self.context.placement();
         replica_rows.extend(self.record_lost(&placement, &replica_rows).await?);
-        self.report(&placement, &replica_rows);
+        self.report_health(&placement, &replica_rows);
         for replica_move in placement.moves() {
             if let Some(row) = self.moves.incoming_replica(replica_move, &replica_rows) {
                 replica_records::write(&*self.context.store, std::slice::from_ref(&row))?;
@@ -159,7 +164,11 @@ impl Supervisor {
                     self.remove_corrupt(&replica, reason).await?
                 }
                 Some(GroupFailure::Store(reason)) => {
-                    tracing::error!(shard = %replica.shard(), reason, "the store failed; shutting down");
+                    tracing::error!(
+                        shard = %replica.shard(),
+                        reason,
+                        "the store failed; shutting down"
+                    );
                     self.context.store_failed.cancel();
                 }
                 Some(GroupFailure::Crashed(reason)) => self.restart(&replica, &reason).await?,
@@ -180,7 +189,7 @@ impl Supervisor {
         if lost_rows.is_empty() {
             return Ok(lost_rows);
         }
-        if failpoints::on(Failpoint::IdReused) {
+        if failpoints::is_enabled(Failpoint::IdReused) {
             for row in &mut lost_rows {
                 *row = replica_records::active(row.shard, row.replica);
                 open(&self.replicas, row, None).await?;
@@ -194,7 +203,7 @@ impl Supervisor {
         Ok(lost_rows)
     }
 
-    fn report(&self, placement: &Placement, replica_rows: &[LocalReplica]) {
+    fn report_health(&self, placement: &Placement, replica_rows: &[LocalReplica]) {
         let in_state = |state| replica_rows.iter().filter(move |row| row.state() == state);
         let corrupt_replicas: Vec<String> = in_state(ReplicaState::Failed)
             .map(|row| format!("shard {}: {}", ShardId(row.shard), row.reason))
@@ -206,7 +215,7 @@ impl Supervisor {
         metrics::LOST_REPLICAS.handle().set(lost_count as f64);
         let warning = (!corrupt_replicas.is_empty())
             .then(|| format!("corrupt replicas: {}", corrupt_replicas.join("; ")));
-        self.context.health.set_warning("damage", warning);
+        self.context.health.set_warning("corruption", warning);
         let progress = rebuild::progress(self.context.node_id, placement, replica_rows);
         self.context.health.set_rebuild_progress(progress);
     }
@@ -228,7 +237,7 @@ impl Supervisor {
                 tracing::warn!(%error, "failed to delete the quarantined store")
             }
             Err(error) => {
-                tracing::warn!(%error, "deletion of the quarantined store exited unexpectedly")
+                tracing::warn!(%error, "quarantined store deletion task exited unexpectedly")
             }
         }
     }
@@ -236,14 +245,23 @@ impl Supervisor {
     /// Stops a corrupt replica first, because its responses cannot be trusted, and then marks it as
     /// failed.
     async fn remove_corrupt(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
-        tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "replica is corrupt; stopping it");
+        tracing::error!(
+            shard = %replica.shard(),
+            replica = %replica.id(),
+            reason,
+            "replica is corrupt; stopping it"
+        );
         self.replicas.close(replica.shard()).await;
         replica_records::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;
         Ok(())
     }
 
     async fn restart(&self, replica: &Replica, reason: &str) -> anyhow::Result<()> {
-        tracing::error!(shard = %replica.shard(), reason, "a replica's Raft task died; restarting the replica");
+        tracing::error!(
+            shard = %replica.shard(),
+            reason,
+            "a replica's Raft task died; restarting the replica"
+        );
         metrics::RESTARTS.handle().increment(1);
         self.replicas.close(replica.shard()).await;
         let row = replica_records::active(replica.shard().0, replica.id().0);

@@ -43,7 +43,9 @@ const SHARD: ShardId = ShardId(0);
 
 /// Returns the seed of this test run: 0 unless the environment overrides it.
 fn run_seed() -> u64 {
-    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| {
+        seed.parse().expect("PROPTEST_RNG_SEED is a number")
+    })
 }
 
 /// One process applies the commands one at a time. The other replicates batches to three replicas,
@@ -52,13 +54,13 @@ fn run_seed() -> u64 {
 #[test]
 fn same_log_produces_same_state_across_processes() {
     for seed in SEEDS.map(|seed| seed + run_seed()) {
-        let plain = run_child(seed, "plain");
-        let replicated = run_child(seed, "replicated");
-        let [user, meta] = &plain[..] else {
-            panic!("seed {seed}: {plain:?}");
+        let plain_digests = run_child(seed, "plain");
+        let replicated_digests = run_child(seed, "replicated");
+        let [user, meta] = &plain_digests[..] else {
+            panic!("seed {seed}: {plain_digests:?}");
         };
         let expected = [user, user, user, meta].map(String::as_str);
-        assert_eq!(replicated, expected, "seed {seed}");
+        assert_eq!(replicated_digests, expected, "seed {seed}");
     }
 }
 
@@ -85,7 +87,7 @@ fn different_log_produces_different_digest() {
     let accepted = accepted.len();
     assert!(
         accepted * 3 > COMMAND_COUNT,
-        "{accepted} commands were accepted"
+        "only {accepted} commands were accepted"
     );
     let (time_ms, _) = log.pop().expect("the log is not empty");
     let add = AddDevice {
@@ -105,8 +107,10 @@ fn child() {
     let Ok(task) = std::env::var(TASK_ENV) else {
         return;
     };
-    let (seed, mode) = task.split_once(' ').expect("a seed and a mode");
-    let seed = seed.parse().expect("a seed");
+    let (seed, mode) = task
+        .split_once(' ')
+        .expect("the task has the form `seed mode`");
+    let seed = seed.parse().expect("the seed is a number");
     let mut digests = match mode {
         "plain" => vec![apply(&command_generator::machine(), &generate_log(seed)).0],
         _ => replicate(seed),
@@ -143,18 +147,21 @@ fn run_child(seed: u64, mode: &str) -> Vec<String> {
 /// commands.
 fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant<Kind>>) {
     let store = MemoryStore::new();
-    let home = StatePrefix {
+    let prefix = StatePrefix {
         replica: ReplicaId(1),
         generation: 1,
     };
     let (mut accepted, mut rest) = (Vec::new(), log);
     for (_, kind) in log {
         let batch = command_generator::next_batch(&mut rest, 1).expect("each command is a batch");
-        let mut txn = Txn::new(&store, home);
+        let mut txn = Txn::new(&store, prefix);
         let applied = machine.apply(&mut txn, &batch);
         let outcomes = applied.expect("the store is healthy").outcomes;
         let is_accepted = match &outcomes[0].outcome {
-            Some(outcome::Outcome::Send(send)) => send.responses.iter().any(|a| a.error.is_none()),
+            Some(outcome::Outcome::Send(send)) => send
+                .responses
+                .iter()
+                .any(|response| response.error.is_none()),
             Some(outcome::Outcome::Rejected(_)) | None => false,
             Some(_) => true,
         };
@@ -162,7 +169,7 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
         let write_result = store.write(WriteBatch(txn.into_ops()));
         write_result.expect("the store is healthy");
     }
-    let digest = Reader::new(&store, home).digest();
+    let digest = Reader::new(&store, prefix).digest();
     (digest.expect("the store is healthy"), accepted)
 }
 
@@ -177,7 +184,7 @@ fn replicate(seed: u64) -> Vec<u128> {
     let runtime = runtime.expect("the runtime builds");
     runtime.block_on(async {
         roost_cluster::raft::seed(seed);
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("a temporary directory can be created");
         let network = Network::new(seed, LinkLimits::default());
         let mut rng = StdRng::seed_from_u64(seed);
         let log = generate_log(seed);
@@ -288,7 +295,7 @@ impl RunningReplica {
         let applied = state.wait_for(|state| state.last_applied >= index);
         let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
         applied
-            .expect("the leader replicates")
+            .expect("the replica catches up before the timeout")
             .expect("the group is running");
         self.group.catch_up().await.expect("the store is healthy");
     }
@@ -351,8 +358,8 @@ async fn open_rocks(dir: &Path) -> Arc<dyn Store> {
     Arc::new(result.expect("the store can be opened"))
 }
 
-/// Proposes commands in randomly sized batches, each exactly once, since this test injects no
-/// failures.
+/// Proposes commands in randomly sized batches. Each batch is proposed exactly once, since this
+/// test does not inject failures.
 async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut StdRng) {
     let mut rest = log;
     while let Some(batch) =

@@ -1,6 +1,7 @@
-//! Integration tests: the same log produces the same bytes, a small single-threaded cluster upholds
-//! its guarantees for each seed, a violated guarantee is detected, and unbounded channels document
-//! their limits. They share one binary because linking is slow.
+//! Integration tests. They check that the same log produces the same bytes, that a small
+//! single-threaded cluster upholds its guarantees for each seed, that a violated guarantee is
+//! detected, and that unbounded channels document their limits. They share one binary because
+//! linking is slow.
 
 mod determinism;
 mod mutation_tests;

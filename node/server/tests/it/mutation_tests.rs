@@ -6,7 +6,7 @@ use std::time::Instant;
 use roost_base::failpoints::Failpoint;
 
 use crate::simulation::run::{FaultBias, Plan, RunResult};
-use crate::simulation::{plan, subprocess};
+use crate::simulation::{plan, process_per_seed};
 
 /// Seeds to try for each failpoint.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=300;
@@ -49,7 +49,7 @@ fn every_failpoint_is_detected() {
         let mut plans: Vec<Plan> = SEEDS.map(|seed| plan_for(failpoint, seed)).collect();
         plans.sort_by_key(|plan| plan.seed < first_seed_to_try(failpoint));
         let (mut runs, mut other_violations, mut detection) = (0, Vec::new(), None);
-        subprocess::run_all(&plans, Some(name), |result| {
+        process_per_seed::run_all(&plans, Some(name), |result| {
             runs += 1;
             match result {
                 Ok(result) => {
@@ -71,11 +71,11 @@ fn every_failpoint_is_detected() {
                     other_violations.join(", ")
                 );
                 println!("    {description}");
-                let baseline = subprocess::run_one(plan_for(failpoint, seed), None)
+                let baseline = process_per_seed::run_one(plan_for(failpoint, seed), None)
                     .expect("the run completes");
                 assert!(
                     baseline.findings.is_empty(),
-                    "{name}: without the failpoint, seed {seed} finds {:?}",
+                    "{name}: seed {seed} has violations even without the failpoint: {:?}",
                     baseline.findings
                 );
             }
@@ -88,7 +88,10 @@ fn every_failpoint_is_detected() {
             }
         }
     }
-    assert!(undetected.is_empty(), "not detected: {undetected:?}");
+    assert!(
+        undetected.is_empty(),
+        "undetected failpoints: {undetected:?}"
+    );
 }
 
 /// Returns all failpoints, or the one named by `ROOST_FAILPOINTS`.
@@ -101,9 +104,9 @@ fn selected_failpoints() -> Vec<Failpoint> {
     selected
 }
 
-/// Returns the first seed to try. For a failpoint that few seeds expose, this is a seed known to
-/// expose it. That seed and later ones are tried first to save time. Any code change may alter what
-/// a seed exposes.
+/// Returns the first seed to try. For a failpoint that only a few seeds expose, this is a seed
+/// known to expose it. That seed and later ones are tried first to save time. Any code change may
+/// alter which seeds expose a failpoint.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
         Failpoint::AnyClock => 55,

@@ -18,7 +18,7 @@ fn unbounded_channels_document_their_limit() {
         .filter(|path| path.is_dir())
         .chain([root.join("client")])
     {
-        visit(&package.join("src"), &mut |path, text| {
+        visit_sources(&package.join("src"), &mut |path, text| {
             let (count, undocumented) = scan_source(text);
             channel_count += count;
             let lines = undocumented.into_iter();
@@ -28,7 +28,7 @@ fn unbounded_channels_document_their_limit() {
     assert!(channel_count >= 5, "the scan found too few channels");
     assert!(
         violations.is_empty(),
-        "no documented limit:\n{}",
+        "unbounded channels without a documented limit:\n{}",
         violations.join("\n")
     );
 }
@@ -42,7 +42,7 @@ fn detects_undocumented_channel() {
         scan_source(&format!("// Why not.\n{constructor}")),
         (1, vec![2])
     );
-    let documented = format!("// Bounded by the window,\n// as said there.\n{constructor}");
+    let documented = format!("// Bounded by the window,\n// see its definition.\n{constructor}");
     assert_eq!(scan_source(&documented), (1, vec![]));
     assert_eq!(
         scan_source(&format!("#[cfg(test)]\nmod tests {{\n{constructor}")),
@@ -85,18 +85,21 @@ fn scan_source(text: &str) -> (usize, Vec<usize>) {
     )
 }
 
-fn visit(directory: &Path, callback: &mut impl FnMut(&Path, &str)) {
+fn visit_sources(directory: &Path, callback: &mut impl FnMut(&Path, &str)) {
     for entry in fs::read_dir(directory).expect("the sources are readable") {
-        let path = entry.expect("readable").path();
+        let path = entry.expect("the sources are readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_test = name == "tests" || name == "tests.rs" || name.ends_with("_tests.rs");
         if is_test || name == "testing.rs" {
             continue;
         }
         if path.is_dir() {
-            visit(&path, callback);
+            visit_sources(&path, callback);
         } else if name.ends_with(".rs") {
-            callback(&path, &fs::read_to_string(&path).expect("readable"));
+            callback(
+                &path,
+                &fs::read_to_string(&path).expect("the sources are readable"),
+            );
         }
     }
 }

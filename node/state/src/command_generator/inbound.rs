@@ -21,7 +21,7 @@ impl Generator<'_> {
 
     pub(super) fn inbound_item(&mut self) -> InboundItem {
         self.inbound_number += 1;
-        let to = self.individual();
+        let to = self.account();
         let (content, to) = match self.choose(&CONTENTS) {
             Content::Receipt(_) => (Content::Receipt(self.receipt()), to),
             Content::Copy(_) => (Content::Copy(self.message_copy(&to)), to),
@@ -33,7 +33,7 @@ impl Generator<'_> {
             }
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
-            Content::Recovered(_) => (Content::Recovered(self.mostly(0) as u32), to),
+            Content::Recovered(_) => (Content::Recovered(self.usually(0) as u32), to),
         };
         InboundItem {
             // Occasionally repeat the previous row number.
@@ -49,15 +49,15 @@ impl Generator<'_> {
         let is_exact = self.rarely();
         Receipt {
             revision: 0,
-            peer: self.user(),
+            peer: self.user_or_group(),
             status: self
                 .choose(&[Status::Delivered, Status::Read, Status::Expired])
                 .into(),
-            incarnation: self.mostly(1),
+            incarnation: self.usually(1),
             up_to_seq: if is_exact {
                 0
             } else {
-                self.below(self.message_count + 8)
+                self.number_below(self.message_count + 8)
             },
             ranges: if is_exact {
                 vec![self.range()]
@@ -69,7 +69,7 @@ impl Generator<'_> {
     }
 
     pub(super) fn message_copy(&mut self, from: &str) -> MessageCopy {
-        let to = self.user();
+        let to = self.user_or_group();
         MessageCopy {
             envelope: Some(self.envelope(from, &to, "")),
             expires_ms: self.now_ms + DAY_MS,
@@ -78,14 +78,14 @@ impl Generator<'_> {
 
     pub(super) fn subscription(&mut self) -> SubscriptionChange {
         SubscriptionChange {
-            from: self.individual(),
+            from: self.account(),
             action: i32::from(self.byte() % 5),
         }
     }
 
     pub(super) fn contact_check(&mut self) -> v1::Contact {
         v1::Contact {
-            user: self.individual(),
+            user: self.account(),
             is_subscribed: self.flag(),
             is_subscriber: self.flag(),
             is_pending_out: self.flag(),
@@ -97,7 +97,7 @@ impl Generator<'_> {
     /// Generates a group message or a change notice. Without change notices, no user would ever
     /// join a group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
-        let (from, group, to) = (self.individual(), self.group(), vec![self.member()]);
+        let (from, group, to) = (self.account(), self.group(), vec![self.member()]);
         let mut envelope = self.envelope(&from, "", &group);
         if self.flag() {
             let mut users = vec![to[0].user.clone()];
@@ -129,7 +129,7 @@ impl Generator<'_> {
     pub(super) fn group_response(&mut self) -> GroupResponse {
         GroupResponse {
             incarnation: 1,
-            message_ref: self.below(self.message_count + 8),
+            message_ref: self.number_below(self.message_count + 8),
             joined: vec![self.member()],
             absent: vec![self.member()],
         }
@@ -149,7 +149,7 @@ impl Generator<'_> {
         UndeliveredNotice {
             group: self.group(),
             id: self.name(),
-            members: self.individuals(),
+            members: self.accounts(),
         }
     }
 

@@ -42,7 +42,7 @@ impl Generator<'_> {
             from: self.replica(),
             node: self.node().id,
             reason: String::new(),
-            store: self.below(2),
+            store: self.number_below(2),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Generates commands of every kind from arbitrary bytes, for the state machine tests: the
-//! `commands` fuzz target, the property tests of `shard`, and `tests/it/determinism.rs`.
+//! `commands` fuzz target, the property tests for `shard`, and `tests/it/determinism.rs`.
 //!
 //! Most generated commands are valid, because a rejected command exercises little code. A new
 //! command kind or field causes a compile error until this module generates it.
@@ -97,15 +97,15 @@ pub fn kinds() -> Vec<Kind> {
 }
 
 /// Generates a log of commands from `bytes`, each with its proposal time. The log starts by
-/// creating accounts, a group and a cluster, and ends when the bytes run out or at `commands_max`
-/// commands.
+/// creating accounts, a group and a cluster, and ends when the bytes run out or it has
+/// `commands_max` commands.
 #[must_use]
 pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
     let mut generator = Generator {
         bytes: bytes.iter(),
         now_ms: NOON_MS,
         state: MemoryStore::new(),
-        row: User::default(),
+        user_row: User::default(),
         positions: BTreeMap::new(),
         message_count: 0,
         inbound_number: 0,
@@ -157,18 +157,18 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
 /// Returns every variant of a message's only `oneof`, with default content. Relies on protobuf
 /// decoding an empty field as its default.
 fn variants<M: Message + Default, V>(variant: fn(M) -> Option<V>) -> Vec<V> {
-    /// Covers the field numbers of all our messages.
+    /// A range that covers the field numbers of all of Roost's protobuf messages.
     const FIELDS: Range<usize> = 1..256;
     const VARINT: usize = 0;
     const LENGTH_DELIMITED: usize = 2;
     let keys = FIELDS.flat_map(|field| [VARINT, LENGTH_DELIMITED].map(|kind| field << 3 | kind));
-    let decoded = keys.filter_map(|key| {
+    let decoded_variants = keys.filter_map(|key| {
         let mut message = Vec::new();
         prost::encode_length_delimiter(key, &mut message).ok()?;
         message.push(0);
         variant(M::decode(&message[..]).ok()?)
     });
-    decoded.collect()
+    decoded_variants.collect()
 }
 
 fn weight(kind: &Kind) -> usize {
@@ -184,7 +184,7 @@ fn weight(kind: &Kind) -> usize {
 /// Returns commands that create accounts for all but the last user, a group containing them, and a
 /// single-node cluster.
 fn initial_commands() -> Vec<Kind> {
-    let device = |user: &&str| {
+    let add_device = |user: &&str| {
         Kind::AddDevice(AddDevice {
             user: (*user).to_owned(),
             name: NAMES[0].to_owned(),
@@ -201,7 +201,7 @@ fn initial_commands() -> Vec<Kind> {
         })),
     });
     let cluster = Kind::Bootstrap(Bootstrap { plan: Some(plan()) });
-    let devices = USERS[..USER_COUNT - 1].iter().map(device);
+    let devices = USERS[..USER_COUNT - 1].iter().map(add_device);
     devices.chain([group, cluster]).collect()
 }
 
@@ -213,7 +213,7 @@ struct Generator<'a> {
     /// State after applying the commands so far.
     state: MemoryStore,
     /// Row of the most recently chosen user.
-    row: User,
+    user_row: User,
     /// Last position per (sender, device, recipient, producer).
     positions: BTreeMap<(String, u32, String, u64), u64>,
     /// Number of messages generated so far.
@@ -230,9 +230,9 @@ impl Generator<'_> {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
         let mut txn = Txn::new(&self.state, STATE_PREFIX);
         let apply_result = machine().apply(&mut txn, &batch.unwrap_or_default());
-        apply_result.expect("the store is not corrupt");
+        apply_result.expect("the store should not be corrupt");
         let result = self.state.write(WriteBatch(txn.into_ops()));
-        result.expect("the store is not corrupt");
+        result.expect("the store should not be corrupt");
     }
 
     /// Returns the next input byte, or 0 once the input is exhausted.
@@ -252,7 +252,7 @@ impl Generator<'_> {
         self.byte() >= 224
     }
 
-    /// Returns `value` with probability 1/8, otherwise the default.
+    /// Returns the result of `value` with probability 1/8, otherwise the default.
     fn rarely_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.rarely() {
             value(self)
@@ -261,7 +261,7 @@ impl Generator<'_> {
         }
     }
 
-    /// Returns `value` with probability 1/4, otherwise the default.
+    /// Returns the result of `value` with probability 1/4, otherwise the default.
     fn sometimes_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.byte().is_multiple_of(4) {
             value(self)
@@ -271,12 +271,12 @@ impl Generator<'_> {
     }
 
     /// Returns a number below `limit`, which should not be much greater than 256.
-    fn below(&mut self, limit: u64) -> u64 {
+    fn number_below(&mut self, limit: u64) -> u64 {
         u64::from(self.byte()) * limit / 256
     }
 
     /// Returns `usual_value` most of the time, otherwise a small or very large number.
-    fn mostly(&mut self, usual_value: u64) -> u64 {
+    fn usually(&mut self, usual_value: u64) -> u64 {
         match self.byte() {
             0..=239 => usual_value,
             small @ 240..=247 => u64::from(small % 8),
@@ -284,15 +284,17 @@ impl Generator<'_> {
         }
     }
 
-    fn individual(&mut self) -> String {
+    fn account(&mut self) -> String {
         let name = self.choose(&USERS[..USER_COUNT]);
         let row = Reader::new(&self.state, STATE_PREFIX).user(name);
-        self.row = row.expect("the store is not corrupt").unwrap_or_default();
+        self.user_row = row
+            .expect("the store should not be corrupt")
+            .unwrap_or_default();
         name.to_owned()
     }
 
-    fn individuals(&mut self) -> Vec<String> {
-        (0..self.byte() % 3).map(|_| self.individual()).collect()
+    fn accounts(&mut self) -> Vec<String> {
+        (0..self.byte() % 3).map(|_| self.account()).collect()
     }
 
     fn group(&mut self) -> String {
@@ -300,10 +302,10 @@ impl Generator<'_> {
             .to_owned()
     }
 
-    fn user(&mut self) -> String {
+    fn user_or_group(&mut self) -> String {
         match self.byte() % 4 {
             0 => self.group(),
-            _ => self.individual(),
+            _ => self.account(),
         }
     }
 
@@ -312,7 +314,7 @@ impl Generator<'_> {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
             user: USERS[index].to_owned(),
-            number: self.mostly(index as u64 + 1),
+            number: self.usually(index as u64 + 1),
             joined_at: self.rarely_with(Self::cursor),
         }
     }
@@ -320,7 +322,7 @@ impl Generator<'_> {
     /// Returns a device, usually one that belongs to the most recently chosen user.
     fn device(&mut self) -> u32 {
         let devices: Vec<_> = self
-            .row
+            .user_row
             .devices
             .iter()
             .map(|device| device.device)
@@ -342,7 +344,7 @@ impl Generator<'_> {
 
     fn device_name(&mut self) -> DeviceName {
         DeviceName {
-            user: self.individual(),
+            user: self.account(),
             device: self.device(),
         }
     }
@@ -376,35 +378,35 @@ impl Generator<'_> {
     /// Returns a plausible queue cursor, assuming that the messages so far were spread evenly
     /// across users.
     fn cursor(&mut self) -> Option<Cursor> {
-        let likely_seq = self.below(self.message_count / USER_COUNT as u64 + 8);
+        let likely_seq = self.number_below(self.message_count / USER_COUNT as u64 + 8);
         Some(Cursor {
-            incarnation: self.mostly(1),
-            seq: self.mostly(likely_seq),
+            incarnation: self.usually(1),
+            seq: self.usually(likely_seq),
         })
     }
 
     /// Returns a cursor up to `last_seq` in the queue of the most recently chosen user.
     fn own_cursor(&mut self, last_seq: u64) -> Option<Cursor> {
-        let likely_seq = self.below(last_seq + 1);
+        let likely_seq = self.number_below(last_seq + 1);
         Some(Cursor {
-            incarnation: self.mostly(self.row.incarnation),
-            seq: self.mostly(likely_seq),
+            incarnation: self.usually(self.user_row.incarnation),
+            seq: self.usually(likely_seq),
         })
     }
 
     fn range(&mut self) -> v1::Range {
-        let first = 1 + self.below(self.message_count + 8);
+        let first = 1 + self.number_below(self.message_count + 8);
         v1::Range {
             first,
-            last: first + self.below(4),
+            last: first + self.number_below(4),
         }
     }
 
     /// Returns the next scheduled jobs, some of which may not be due yet.
     fn jobs(&mut self) -> Vec<JobId> {
-        let until_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
-        let jobs = Reader::new(&self.state, STATE_PREFIX).due_jobs(until_ms, None, 32);
-        let jobs = jobs.expect("the store is not corrupt").into_iter();
+        let due_by_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
+        let jobs = Reader::new(&self.state, STATE_PREFIX).due_jobs(due_by_ms, None, 32);
+        let jobs = jobs.expect("the store should not be corrupt").into_iter();
         jobs.map(|(id, _)| id).collect()
     }
 }
@@ -423,19 +425,21 @@ impl Generator<'_> {
             Kind::Expire(_) => Kind::Expire(Expire {
                 users: USERS.map(str::to_owned).to_vec(),
             }),
-            Kind::Trim(_) => Kind::Trim(Trim { user: self.user() }),
+            Kind::Trim(_) => Kind::Trim(Trim {
+                user: self.user_or_group(),
+            }),
             Kind::Inbound(_) => Kind::Inbound(self.inbound()),
             Kind::OutboxTrim(_) => Kind::OutboxTrim(self.outbox_trim()),
             Kind::SweepIds(SweepIds {}) => Kind::SweepIds(SweepIds {}),
             Kind::RequestPin(_) => Kind::RequestPin(self.request_pin()),
             Kind::ReserveSms(_) => Kind::ReserveSms(ReserveSms {
-                request: 1 + self.below(4),
+                request: 1 + self.number_below(4),
                 is_refund: self.rarely(),
             }),
             Kind::LookUp(_) => Kind::LookUp(LookUp {
-                user: self.individual(),
+                user: self.account(),
                 peers: {
-                    let first = 1_000 * self.below(4);
+                    let first = 1_000 * self.number_below(4);
                     (first..first + self.choose(&[0, 1, 1_100])).collect()
                 },
                 has_happened: self.flag(),
@@ -447,7 +451,7 @@ impl Generator<'_> {
             Kind::SetBlocked(_) => Kind::SetBlocked(self.set_blocked()),
             Kind::SetLock(_) => Kind::SetLock(self.set_lock()),
             Kind::Suspend(_) => Kind::Suspend(Suspend {
-                user: self.individual(),
+                user: self.account(),
                 suspended: self.rarely(),
             }),
             Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),

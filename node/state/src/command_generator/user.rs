@@ -12,10 +12,10 @@ use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
 
 impl Generator<'_> {
     pub(super) fn send(&mut self) -> Send {
-        let (from, device, to) = (self.individual(), self.device(), self.user());
+        let (from, device, to) = (self.account(), self.device(), self.user_or_group());
         let items = 0..=self.byte() % 3;
         Send {
-            items: items.map(|_| self.item(&from, device, &to)).collect(),
+            items: items.map(|_| self.send_item(&from, device, &to)).collect(),
             from,
             device,
             to,
@@ -24,11 +24,11 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn item(&mut self, from: &str, device: u32, to: &str) -> SendItem {
+    pub(super) fn send_item(&mut self, from: &str, device: u32, to: &str) -> SendItem {
         let producer_id = 1 + u64::from(self.rarely());
         let key = (from.to_owned(), device, to.to_owned(), producer_id);
         let next = self.positions.get(&key).map_or(1, |last| last + 1);
-        let position = self.mostly(next);
+        let position = self.usually(next);
         if position == next {
             self.positions.insert(key, next);
         }
@@ -41,7 +41,7 @@ impl Generator<'_> {
             kind: 1 + i32::from(self.byte() % 5),
             body: self.body(),
             file_id: self.rarely_with(Self::name),
-            sent_at_ms: self.mostly(now),
+            sent_at_ms: self.usually(now),
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
             rejection: self.rarely_with(|_| Code::TooLarge.into()),
             urgent: self.rarely(),
@@ -55,7 +55,7 @@ impl Generator<'_> {
         Reference {
             relation: i32::from(self.byte() % 5),
             author: if self.rarely() {
-                self.individual()
+                self.account()
             } else {
                 author.to_owned()
             },
@@ -65,16 +65,16 @@ impl Generator<'_> {
 
     pub(super) fn ack(&mut self) -> Ack {
         Ack {
-            user: self.individual(),
+            user: self.account(),
             device: self.device(),
-            cursor: self.own_cursor(self.row.next_seq.saturating_sub(1)),
+            cursor: self.own_cursor(self.user_row.next_seq.saturating_sub(1)),
         }
     }
 
     pub(super) fn read(&mut self) -> Read {
-        let (user, device) = (self.individual(), self.device());
+        let (user, device) = (self.account(), self.device());
         let acked_seqs = self
-            .row
+            .user_row
             .devices
             .iter()
             .map(|device_row| device_row.cursor_seq);
@@ -82,7 +82,7 @@ impl Generator<'_> {
         Read {
             user,
             device,
-            from: self.user(),
+            from: self.user_or_group(),
             up_to,
             message_ref: self.cursor(),
             copies: self.flag(),
@@ -91,15 +91,15 @@ impl Generator<'_> {
 
     pub(super) fn receipt_ack(&mut self) -> ReceiptAck {
         ReceiptAck {
-            user: self.individual(),
+            user: self.account(),
             device: self.device(),
-            revision: self.below(self.row.next_revision + 1),
+            revision: self.number_below(self.user_row.next_revision + 1),
         }
     }
 
     pub(super) fn add_device(&mut self) -> AddDevice {
         AddDevice {
-            user: self.individual(),
+            user: self.account(),
             name: self.name(),
             key_hash: vec![7; 32].into(),
             link_hash: self.optional_hash(),
@@ -111,7 +111,7 @@ impl Generator<'_> {
 
     pub(super) fn remove_device(&mut self) -> RemoveDevice {
         RemoveDevice {
-            user: self.individual(),
+            user: self.account(),
             name: self.name(),
             by_device: self.by_device(),
         }
@@ -119,7 +119,7 @@ impl Generator<'_> {
 
     pub(super) fn remove_account(&mut self) -> RemoveAccount {
         RemoveAccount {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             current_hash: self.optional_hash(),
         }
@@ -129,7 +129,7 @@ impl Generator<'_> {
         let destination = ShardId(0);
         OutboxTrim {
             destination: self.choose(&[destination, destination.copy_outbox()]).0,
-            number: self.below(self.message_count + 8),
+            number: self.number_below(self.message_count + 8),
         }
     }
 
@@ -139,19 +139,19 @@ impl Generator<'_> {
         RequestPin {
             user: PHONE.to_owned(),
             request,
-            network: self.below(4),
-            call: self.below(4),
+            network: self.number_below(4),
+            call: self.number_below(4),
         }
     }
 
     pub(super) fn register(&mut self) -> Register {
         let (request, requested_ms) = self.pin_requests.last().cloned().unwrap_or_default();
         let secret = ClusterSecret::default();
-        let pin = secret.pin(PHONE, &request, self.mostly(requested_ms));
+        let pin = secret.pin(PHONE, &request, self.usually(requested_ms));
         Register {
             user: PHONE.to_owned(),
             request,
-            attempt: self.below(9),
+            attempt: self.number_below(9),
             pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
             lock_hash: self.optional_hash(),
             name: self.name(),
@@ -162,7 +162,7 @@ impl Generator<'_> {
 
     pub(super) fn create_link(&mut self) -> CreateLink {
         CreateLink {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             code_hash: self.hash(),
         }
@@ -170,7 +170,7 @@ impl Generator<'_> {
 
     pub(super) fn rename_device(&mut self) -> RenameDevice {
         RenameDevice {
-            user: self.individual(),
+            user: self.account(),
             name: self.name(),
             new_name: self.name(),
             by_device: self.by_device(),
@@ -179,7 +179,7 @@ impl Generator<'_> {
 
     pub(super) fn touch_device(&mut self) -> TouchDevice {
         TouchDevice {
-            user: self.individual(),
+            user: self.account(),
             device: self.device(),
             has_left: self.flag(),
         }
@@ -187,16 +187,16 @@ impl Generator<'_> {
 
     pub(super) fn set_blocked(&mut self) -> SetBlocked {
         SetBlocked {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
-            peer: self.individual(),
+            peer: self.account(),
             blocked: self.flag(),
         }
     }
 
     pub(super) fn set_lock(&mut self) -> SetLock {
         SetLock {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             lock_hash: self.optional_hash(),
             current_hash: self.optional_hash(),
@@ -214,9 +214,9 @@ impl Generator<'_> {
 
     pub(super) fn set_contact(&mut self) -> SetContact {
         SetContact {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
-            peer: self.individual(),
+            peer: self.account(),
             name: self.name(),
             groups: vec![self.name()],
             removed: self.rarely(),
@@ -225,16 +225,16 @@ impl Generator<'_> {
 
     pub(super) fn subscribe(&mut self) -> Subscribe {
         Subscribe {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
-            peer: self.individual(),
+            peer: self.account(),
             action: i32::from(self.byte() % 5),
         }
     }
 
     pub(super) fn set_profile(&mut self) -> SetProfile {
         SetProfile {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             profile: self.flag().then(|| Profile {
                 name: self.name(),
@@ -249,7 +249,7 @@ impl Generator<'_> {
 
     pub(super) fn publish(&mut self) -> Publish {
         Publish {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             topic: self.name(),
             item: self.item_name(),
@@ -264,7 +264,7 @@ impl Generator<'_> {
 
     pub(super) fn retract(&mut self) -> Retract {
         Retract {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             topic: self.name(),
             item: self.item_name(),
@@ -274,7 +274,7 @@ impl Generator<'_> {
     pub(super) fn change_group(&mut self) -> ChangeGroup {
         ChangeGroup {
             group: self.group(),
-            by: self.individual(),
+            by: self.account(),
             action: Some(match self.byte() % 16 {
                 0 | 1 => change_group::Action::Create(self.group_edit()),
                 2 => change_group::Action::Invite(self.hash()),
@@ -288,11 +288,11 @@ impl Generator<'_> {
     fn group_edit(&mut self) -> GroupEdit {
         GroupEdit {
             name: self.name(),
-            add: self.individuals(),
-            remove: self.sometimes_with(Self::individuals),
+            add: self.accounts(),
+            remove: self.sometimes_with(Self::accounts),
             roles: self.sometimes_with(|generator| {
                 vec![GroupMember {
-                    user: generator.individual(),
+                    user: generator.account(),
                     role: i32::from(generator.byte() % 4),
                     is_invited: false,
                 }]
@@ -307,13 +307,13 @@ impl Generator<'_> {
 
     pub(super) fn add_app_user(&mut self) -> AddAppUser {
         AddAppUser {
-            user: self.individual(),
+            user: self.account(),
             name: self.name(),
             device: self.flag().then(|| TokenDevice {
                 name: self.name(),
                 key_hash: self.hash(),
                 token_hash: self.hash(),
-                expires_ms: self.now_ms + self.below(4) * HOUR_MS / 12,
+                expires_ms: self.now_ms + self.number_below(4) * HOUR_MS / 12,
             }),
         }
     }
@@ -328,11 +328,11 @@ impl Generator<'_> {
             1 => service_change::Change::Revoke(self.name()),
             _ => service_change::Change::Webhook(Webhook {
                 url: self.name(),
-                salt: self.below(2),
+                salt: self.number_below(2),
             }),
         };
         ChangeService {
-            user: self.individual(),
+            user: self.account(),
             key_hash: vec![9; 32].into(),
             change: Some(ServiceChange {
                 change: Some(change),
@@ -342,7 +342,7 @@ impl Generator<'_> {
 
     pub(super) fn set_push(&mut self) -> SetPush {
         SetPush {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.device(),
             service: i32::from(self.byte() % 5),
             token: self.name(),
@@ -351,14 +351,14 @@ impl Generator<'_> {
 
     pub(super) fn change_media(&mut self) -> ChangeMedia {
         ChangeMedia {
-            user: self.individual(),
+            user: self.account(),
             by_device: self.by_device(),
             id: self.name(),
             step: Some(match self.choose(&MEDIA_STEPS) {
                 Step::Begin(_) => Step::Begin(self.media()),
                 Step::Complete(_) => Step::Complete(self.hash()),
                 Step::Delete(_) => Step::Delete(true),
-                Step::Share(_) => Step::Share(self.user()),
+                Step::Share(_) => Step::Share(self.user_or_group()),
                 Step::Release(_) => Step::Release(self.device_name()),
                 Step::Move(_) => Step::Move(true),
             }),
@@ -371,7 +371,7 @@ impl Generator<'_> {
             r#type: "image/jpeg".to_owned(),
             digest: self.optional_hash(),
             reader: if self.flag() {
-                self.user()
+                self.user_or_group()
             } else {
                 String::new()
             },

@@ -7,8 +7,8 @@ use roost_proto::v1::Code;
 
 use crate::shard::{done, rejected};
 
-/// Time for which all nodes must support a higher level before it is activated automatically. Until
-/// then, the nodes can be downgraded.
+/// How long all nodes must support a higher level before it is activated automatically. Until then,
+/// the nodes can be downgraded.
 pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
 /// Rejects a node whose binary does not support the active level.
@@ -44,10 +44,11 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
     done(false)
 }
 
-/// Cancels the pending raise if a node was downgraded or joined with an older version.
+/// Cancels the pending automatic activation if a node was downgraded or joined with an older
+/// version.
 pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
-    let next = cluster.active_level.saturating_add(1);
-    if !lagging_nodes(cluster, next).is_empty() {
+    let next_level = cluster.active_level.saturating_add(1);
+    if !lagging_nodes(cluster, next_level).is_empty() {
         cluster.upgraded_ms = 0;
     }
 }
@@ -87,7 +88,7 @@ mod tests {
         let plan = crate::placement::plan(String::new(), nodes, 1, 3, bytes::Bytes::new());
         ClusterState {
             epoch: 1,
-            ..crate::placement::initial_state(&plan.expect("a plan"))
+            ..crate::placement::initial_state(&plan.expect("the plan should be valid"))
         }
     }
 
@@ -115,7 +116,8 @@ mod tests {
     fn raise_requires_all_nodes_and_blocks_downgrades() {
         let mut cluster = cluster();
         assert_eq!(cluster.active_level, 1);
-        let rejection = apply(&mut cluster, raise(false), NOON_MS).expect("n3 is behind");
+        let rejection = apply(&mut cluster, raise(false), NOON_MS)
+            .expect("the raise should be rejected while n3 is behind");
         assert!(rejection.contains("upgrade n3,"), "{rejection}");
         assert_eq!(apply(&mut cluster, update_node(3, 2), NOON_MS), None);
         assert_eq!(cluster.active_level, 1);
@@ -123,7 +125,8 @@ mod tests {
         assert_eq!(cluster.active_level, 2);
         // Node 3 is an existing member, and node 4 is a new node.
         for number in [3, 4] {
-            let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS).expect("too old");
+            let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS)
+                .expect("an outdated binary should be rejected");
             assert!(rejection.contains("run the newer version"), "{rejection}");
         }
     }

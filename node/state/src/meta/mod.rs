@@ -78,14 +78,14 @@ impl Machine for MetaShard {
     }
 }
 
-/// The meta shard's state machine during recovery, together with any newer cluster state that its
-/// node has seen. This ensures that a revoked token stays revoked, and that formats already in use
-/// by user shards stay active.
+/// The meta shard's state machine during recovery, together with values from any newer cluster
+/// state that its node has seen. These values ensure that a revoked token stays revoked, and that
+/// formats already in use by user shards stay active.
 #[derive(Debug)]
 pub struct RecoveringMetaShard {
-    /// `None` if the token was never rotated.
+    /// The current admin token; `None` if it was never rotated.
     pub admin_token: Option<AdminToken>,
-    /// See [`versions`](roost_base::versions).
+    /// The active feature level; see [`versions`](roost_base::versions).
     pub active_level: u32,
 }
 
@@ -117,7 +117,8 @@ impl Machine for RecoveringMetaShard {
 /// Resumes from an old copy of the cluster state. Advances the epoch and the next replica id,
 /// because nodes identify cluster states by epoch, and rows on disk by replica id. Replicas may
 /// have moved since the copy was made, in which case their data on the old nodes has been deleted.
-/// Therefore no node deletes a replica until the shard's leader has reported the current placement.
+/// Every placement is therefore marked as outdated, so that nodes do not delete a replica until the
+/// shard's leader has reported the current placement.
 pub fn recover(cluster: &mut ClusterState) {
     cluster.epoch += LEAP_DISTANCE_MIN;
     cluster.next_replica += LEAP_DISTANCE_MIN;
@@ -130,7 +131,8 @@ pub fn recover(cluster: &mut ClusterState) {
 pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> Outcome {
     match &command.command {
         Some(Kind::Bootstrap(command)) => bootstrap(cluster, command),
-        // Otherwise an early join would preempt the bootstrap plan.
+        // Reject everything else before bootstrap, so that an early join cannot preempt the
+        // bootstrap plan.
         _ if cluster.epoch == 0 => {
             rejected(Code::Unavailable, "the cluster is not bootstrapped yet")
         }

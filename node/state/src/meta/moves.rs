@@ -48,8 +48,8 @@ fn update_existing(cluster: &mut ClusterState, index: usize, start: &StartMove) 
             .iter()
             .any(|existing| existing.replica == start.from);
     let existing = &mut cluster.moves[index];
-    let is_same = existing.node == start.node && !existing.cancelled;
-    match (is_same, start.from) {
+    let is_same_target = existing.node == start.node && !existing.cancelled;
+    match (is_same_target, start.from) {
         (true, from) if from == existing.from => move_outcome(existing.to),
         (true, from) if from == existing.to => {
             let to = allocate_replica_id(cluster);
@@ -167,9 +167,9 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     let moves = cluster.moves.iter();
     let moves = moves.filter(|item| item.shard == recover.shard);
     let known_ids: Vec<u64> = current.chain(moves.map(|item| item.to)).collect();
-    let is_successor = |new: &&ReplicaPlacement| {
+    let is_successor = |new_replica: &&ReplicaPlacement| {
         let mut known_ids = known_ids.iter();
-        known_ids.any(|old| ReplicaId(new.replica).is_successor_of(ReplicaId(*old)))
+        known_ids.any(|old_id| ReplicaId(new_replica.replica).is_successor_of(ReplicaId(*old_id)))
     };
     let successor = recover.replicas.iter().find(is_successor);
     if successor.is_none() && !old_placement.is_outdated {
@@ -182,7 +182,7 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     }
     let mut reported_replicas = recover.replicas.iter();
     if recover.replicas.is_empty()
-        || !reported_replicas.all(|new| member_mut(cluster, &new.node).is_some())
+        || !reported_replicas.all(|new_replica| member_mut(cluster, &new_replica.node).is_some())
     {
         return rejected(
             Code::Unavailable,
@@ -203,10 +203,11 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     if let Some(current) = shards.find(|item| item.shard == recover.shard) {
         current.is_outdated = false;
         current.replicas.clear();
-        for new in &recover.replicas {
+        for new_replica in &recover.replicas {
             let mut nodes = current.replicas.iter().map(|item| &item.node);
-            if nodes.all(|node| *node != new.node) && current.replicas.len() < replicas_max {
-                current.replicas.push(new.clone());
+            if nodes.all(|node| *node != new_replica.node) && current.replicas.len() < replicas_max
+            {
+                current.replicas.push(new_replica.clone());
             }
         }
     }

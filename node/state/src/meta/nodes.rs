@@ -65,7 +65,7 @@ fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static s
     is_taken.then_some("peer address is already in use by another node")
 }
 
-/// Stores a node's self-reported record. If the node is unknown because the meta shard was
+/// Stores a node's self-reported record. If the node is not a member because the meta shard was
 /// recovered from an older copy, the node rejoins.
 pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome {
     match &update.node {
@@ -89,9 +89,9 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
     done(false)
 }
 
-/// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from other nodes, so
-/// its disk may be missing messages and votes. The change is rejected if any shard could not
-/// rebuild its replica, unless the command accepts the loss.
+/// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from other nodes, after
+/// which its disk may be missing messages and votes. Marking a node as lost is rejected if any
+/// shard would be unable to rebuild its replica, unless the command accepts the loss.
 pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
     let state = set.state();
     if state == NodeState::Unspecified {

@@ -20,7 +20,7 @@ fn has_id(member: &Member, id: &str) -> bool {
     member.record.as_ref().is_some_and(|node| node.id == id)
 }
 
-/// Replaces replica `from` with `new`, or appends `new` if there is no such replica.
+/// Replaces replica `from` with `new`, or appends `new` if `from` is not in the list.
 pub(super) fn replace_or_add(
     replicas: &mut Vec<ReplicaPlacement>,
     from: u64,

@@ -21,7 +21,7 @@ pub enum PlanError {
     /// The node list is empty or contains duplicates.
     #[error("a cluster requires at least one node, and each node must be listed only once")]
     Nodes,
-    /// A node record has no valid id.
+    /// A node record has an invalid id.
     #[error("a bootstrap node reported an invalid node id")]
     NodeId,
 }
@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn plan_is_independent_of_node_order() {
-        let plan = make_plan(vec![record(1), record(2), record(3)], 4, 3).expect("fits");
+        let plan = make_plan(vec![record(1), record(2), record(3)], 4, 3)
+            .expect("the plan should be valid");
         assert_eq!(
             make_plan(vec![record(3), record(1), record(2)], 4, 3),
             Ok(plan.clone())

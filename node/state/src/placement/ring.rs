@@ -11,7 +11,7 @@ use roost_base::ids::{NodeId, ShardId};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of ring points per node. A small number suffices because the ring only breaks ties
+/// Number of ring points per node. A small number is enough because the ring only breaks ties
 /// between equally loaded nodes.
 const VIRTUAL_NODES: u32 = 32;
 

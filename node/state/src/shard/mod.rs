@@ -1,13 +1,14 @@
 //! The replicated state machine of a user shard: queues, devices, producers, receipts and the
 //! outbox.
 //!
-//! The state machine is pure: the same log produces the same bytes on every replica. It uses no
-//! clock, randomness, network or tasks. The proposer records the time and the limits in each batch.
+//! The state machine is pure: the same log produces the same bytes on every replica. It does not
+//! use clocks, randomness, the network or tasks. The proposer records the time and the limits in
+//! each batch.
 //!
 //! `state_machine` dispatches each command to a module, which operates on a [`Txn`]. A command that
-//! is rejected as a whole changes nothing. Each command does a bounded amount of work. If work
-//! remains, the outcome sets `more`, a row records the remainder (`Trim`, or a due `Expiry`), and
-//! the next command of the same kind resumes it.
+//! is rejected as a whole does not change the state. Each command does a bounded amount of work. If
+//! work remains, the outcome sets `more`, a row records the remaining work (`Trim`, or a due
+//! `Expiry`), and the next command of the same kind resumes it.
 
 mod accounts;
 mod engine;
@@ -20,9 +21,11 @@ mod tests;
 
 pub use accounts::app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
 pub use accounts::lookup_budget::{lookup_hash, lookup_wait_ms, too_many_lookups};
-pub use accounts::pubsub::{DEVICE_NAMES, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
-pub use accounts::push_pending::required_push;
-pub use accounts::push_targets::TOKEN_BYTES_MAX;
+pub use accounts::pubsub::{
+    DEVICE_MESSAGE_IDS, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE,
+};
+pub use accounts::push_eligibility::required_push;
+pub use accounts::push_targets_and_jobs::TOKEN_BYTES_MAX;
 pub use accounts::settings::LINK_TTL_MS;
 pub use accounts::webhooks::message_id;
 pub use engine::apply_context::client_time_lag_ms;

@@ -2,8 +2,8 @@
 //!
 //! A handle is one process's view of the disk. [`MemoryStore::crash`] kills that process and
 //! returns the next process's handle, so tasks that outlive their node in a test can no longer
-//! write. Unsynced batches that survive the crash are *visible* to the next process but durable
-//! only after its first sync, as with a page cache, so a second crash may still lose them.
+//! write. As with a page cache, unsynced batches that survive the crash are *visible* to the next
+//! process but become durable only after its first sync, so a second crash may still lose them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -35,7 +35,7 @@ struct Disk {
     visible: View,
     /// Unsynced batches, in order. `visible` equals `durable` with these applied.
     unsynced: Vec<Batch>,
-    syncs: u64,
+    sync_count: u64,
     /// Whether the process has crashed, after which none of its writes reach the disk.
     has_crashed: bool,
     syncs_blocked: bool,
@@ -58,19 +58,19 @@ impl MemoryStore {
         let mut disk = self.shared.disk.lock();
         disk.has_crashed = true;
         self.shared.unblocked.notify_all();
-        let mut next = Disk {
+        let mut next_disk = Disk {
             durable: disk.durable.clone(),
             visible: disk.durable.clone(),
             ..Disk::default()
         };
-        next.visible.flipped_keys = disk.visible.flipped_keys.clone();
+        next_disk.visible.flipped_keys = disk.visible.flipped_keys.clone();
         for batch in disk.unsynced.iter().take(surviving_batches) {
-            next.visible.apply(batch);
-            next.unsynced.push(batch.clone());
+            next_disk.visible.apply(batch);
+            next_disk.unsynced.push(batch.clone());
         }
         Self {
             shared: Arc::new(Shared {
-                disk: Mutex::new(next),
+                disk: Mutex::new(next_disk),
                 unblocked: Condvar::new(),
             }),
         }
@@ -84,14 +84,14 @@ impl MemoryStore {
 
     /// Returns the number of batches that a crash could lose now.
     #[must_use]
-    pub fn unsynced(&self) -> usize {
+    pub fn unsynced_batches(&self) -> usize {
         self.shared.disk.lock().unsynced.len()
     }
 
     /// Returns the number of successful syncs.
     #[must_use]
-    pub fn syncs(&self) -> u64 {
-        self.shared.disk.lock().syncs
+    pub fn sync_count(&self) -> u64 {
+        self.shared.disk.lock().sync_count
     }
 
     /// Sets whether subsequent syncs fail.
@@ -99,7 +99,8 @@ impl MemoryStore {
         self.shared.disk.lock().syncs_fail = fail;
     }
 
-    /// Makes subsequent syncs hang, or releases the hanging ones.
+    /// Sets whether syncs block. Passing `false` also releases the syncs that are currently
+    /// blocked.
     pub fn block_syncs(&self, block: bool) {
         self.shared.disk.lock().syncs_blocked = block;
         self.shared.unblocked.notify_all();
@@ -152,7 +153,7 @@ impl Store for MemoryStore {
 
     fn sync(&self) -> Result<(), Error> {
         let mut disk = self.lock_if_alive("syncing")?;
-        // A sync does not cover batches that are written while it hangs.
+        // A sync does not cover batches that are written while it is blocked.
         let batch_count = disk.unsynced.len();
         while disk.syncs_blocked && !disk.has_crashed {
             self.shared.unblocked.wait(&mut disk);
@@ -160,7 +161,7 @@ impl Store for MemoryStore {
         if disk.has_crashed || disk.syncs_fail {
             return Err(io_error("syncing", "injected disk failure"));
         }
-        disk.syncs += 1;
+        disk.sync_count += 1;
         if disk.syncs_skipped {
             return Ok(());
         }
@@ -221,9 +222,9 @@ impl View {
                 Op::Put(column, key, value) => {
                     self.clear_bit_flip(*column, key);
                     let old_value = self.map_mut(*column).insert(key.clone(), value.clone());
-                    let is_set_once = *column == Column::State && is_write_once(key);
+                    let is_write_once_row = *column == Column::State && is_write_once(key);
                     assert!(
-                        !is_set_once || old_value.is_none(),
+                        !is_write_once_row || old_value.is_none(),
                         "an entry, receipt or outbox row was written twice: RocksDB would delete \
                          only its last value"
                     );
@@ -281,7 +282,8 @@ impl Read for View {
     }
 }
 
-/// A scan iterator. It owns its view, so writes can proceed concurrently. Each step is one lookup.
+/// A scan iterator. It owns its view, so writes can proceed concurrently. Each call to `next`
+/// performs one map lookup.
 struct ViewRows {
     view: View,
     column: Column,
@@ -334,8 +336,10 @@ mod tests {
     }
 
     fn keys(store: &dyn Read) -> Vec<String> {
-        let all = Bytes::new()..Bytes::from_static(b"\xff");
-        let rows = store.scan(Column::State, all).map(|row| row.unwrap().0);
+        let full_range = Bytes::new()..Bytes::from_static(b"\xff");
+        let rows = store
+            .scan(Column::State, full_range)
+            .map(|row| row.unwrap().0);
         rows.map(|key| String::from_utf8(key.to_vec()).unwrap())
             .collect()
     }
@@ -347,21 +351,21 @@ mod tests {
         store.sync().unwrap();
         put(&store, "b");
         put(&store, "c");
-        assert_eq!((store.syncs(), store.unsynced()), (1, 2));
-        let next = store.crash(1);
-        assert_eq!(keys(&next), ["a", "b"]);
+        assert_eq!((store.sync_count(), store.unsynced_batches()), (1, 2));
+        let restarted_store = store.crash(1);
+        assert_eq!(keys(&restarted_store), ["a", "b"]);
         // The new process has not synced `b`, so a second crash may lose it.
-        assert_eq!(keys(&next.crash(0)), ["a"]);
+        assert_eq!(keys(&restarted_store.crash(0)), ["a"]);
     }
 
     #[test]
     fn old_handle_fails_after_crash() {
         let store = MemoryStore::new();
-        let next = store.crash(0);
+        let restarted_store = store.crash(0);
         assert!(store.write(Batch::default()).is_err());
         assert!(store.sync().is_err());
         assert!(store.get(Column::Node, b"a").is_err());
-        assert!(keys(&next).is_empty());
+        assert!(keys(&restarted_store).is_empty());
     }
 
     #[test]
@@ -430,7 +434,7 @@ mod tests {
         store.fail_syncs(false);
         store.skip_syncs(true);
         store.sync().unwrap();
-        assert_eq!(store.unsynced(), 1);
+        assert_eq!(store.unsynced_batches(), 1);
         store.flip_bit(Column::State, b"a");
         let corrupted = store.get(Column::State, b"a").unwrap().unwrap();
         assert_ne!(corrupted, "value");
@@ -455,7 +459,7 @@ mod tests {
         let released_sync = sync();
         store.block_syncs(false);
         released_sync.join().unwrap().unwrap();
-        assert_eq!(store.unsynced(), 0);
+        assert_eq!(store.unsynced_batches(), 0);
         store.block_syncs(true);
         let killed_sync = sync();
         let _next = store.crash(0);

@@ -5,7 +5,7 @@
 //! two implementations: `rocks` for real nodes, and `memory` for tests that run a whole cluster in
 //! one thread. `memory` loses unsynced writes on a crash. A write is visible immediately but
 //! durable only after [`Store::sync`]. A crash may lose the most recent batches, but a batch
-//! survives only if all earlier batches do. Only the node's `syncer` calls `sync`.
+//! survives only if all earlier batches also survive. Only the node's `syncer` calls `sync`.
 
 pub mod keys;
 pub mod memory;
@@ -69,8 +69,8 @@ impl Batch {
 /// A store error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The disk or the storage engine failed. The process must exit, because it is unknown which
-    /// writes reached the disk.
+    /// The disk or the storage engine failed. The process must exit, because there is no way to
+    /// know which writes reached the disk.
     #[error(
         "store error while {action}: {message}; check the disk and its mount, then restart the node"
     )]
@@ -82,47 +82,47 @@ pub enum Error {
     },
     /// A value does not match its checksum. A corrupt row is never returned and never
     /// garbage-collected.
-    #[error("corrupt {what}: {detail}; the replica stops and must be replaced")]
+    #[error("corrupt {row_kind}: {detail}; the replica stops and must be replaced")]
     Corrupt {
-        /// The kind of row, never its content.
-        what: &'static str,
+        /// The kind of row. Never includes the row's content.
+        row_kind: &'static str,
         /// Description of the corruption.
         detail: String,
     },
     /// The row was written by a newer version of Roost.
     #[error(
-        "{what} has format version {version}, but this node supports only up to {known}; run a \
-         newer roost version"
+        "{row_kind} has format version {version}, but this node supports only up to \
+         {newest_supported}; run a newer roost version"
     )]
     UnknownFormat {
         /// The kind of row.
-        what: &'static str,
+        row_kind: &'static str,
         /// The version found on disk.
         version: u32,
         /// The newest version that this build supports.
-        known: u32,
+        newest_supported: u32,
     },
 }
 
 /// An iterator over rows in key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send + 'a>;
 
-/// Maximum number of numbered rows that are read with point lookups. Beyond it an iterator is
-/// cheaper, because it keeps its position in each file.
+/// Maximum number of numbered rows that are read with point lookups. For more rows, an iterator is
+/// cheaper because it keeps its position in each file.
 pub const POINT_LOOKUPS_MAX: u64 = 16;
 
 /// Reads rows of the state column family whose keys differ only by a number, in numeric order.
 pub fn read_numbered<'a>(
-    read: &'a dyn Read,
+    reader: &'a dyn Read,
     numbers: Range<u64>,
     key: impl Fn(u64) -> Bytes + Send + 'a,
 ) -> Rows<'a> {
     if numbers.end.saturating_sub(numbers.start) > POINT_LOOKUPS_MAX {
-        return read.scan(Column::State, key(numbers.start)..key(numbers.end));
+        return reader.scan(Column::State, key(numbers.start)..key(numbers.end));
     }
     Box::new(numbers.filter_map(move |number| {
         let key = key(number);
-        let value = read.get(Column::State, &key).transpose()?;
+        let value = reader.get(Column::State, &key).transpose()?;
         Some(value.map(|value| (key, value)))
     }))
 }
@@ -154,8 +154,8 @@ pub trait Read: Send + Sync {
 pub struct PurgeStats {
     /// Number of ranges whose deleted rows are no longer in any file.
     pub ranges: usize,
-    /// Number of ranges that were deferred because a snapshot predates their deletion or still
-    /// reads the files that hold them.
+    /// Number of ranges that were deferred because a snapshot predates their deletion or is still
+    /// reading the files that contain them.
     pub deferred: usize,
     /// Size of the new table files that remain after the purge.
     pub rewritten_bytes: u64,
@@ -185,18 +185,18 @@ pub trait Store: Read + 'static {
     /// Blocks until every batch written before this call is durable.
     ///
     /// # Errors
-    /// [`Error::Io`] if the sync fails. It is then unknown which writes reached the disk, and the
-    /// process must exit.
+    /// [`Error::Io`] if the sync fails. The process must then exit, because there is no way to know
+    /// which writes reached the disk.
     fn sync(&self) -> Result<(), Error>;
 
     /// Returns a snapshot that later writes do not affect. It pins deleted rows on disk, so hold it
     /// only for a bounded time.
     fn snapshot(&self) -> Arc<dyn Read>;
 
-    /// Purges deleted messages (queue entries, and ranges of any rows) from every file, including
-    /// the write-ahead log (contract C5). Rows that a snapshot may still read are deferred to the
-    /// next call. The cost depends on the deleted rows, not on the size of the store. Blocks for a
-    /// long time, so call it from a separate thread.
+    /// Purges deleted messages (deleted queue entries and deleted ranges of any kind of row) from
+    /// every file, including the write-ahead log (contract C5). Rows that a snapshot may still read
+    /// are deferred to the next call. The cost depends on the number of deleted rows, not on the
+    /// size of the store. This call can block for a long time, so run it on a separate thread.
     ///
     /// # Errors
     /// [`Error::Io`] if the disk or the engine fails.

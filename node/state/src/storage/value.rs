@@ -1,8 +1,8 @@
 //! The value format: a version byte, the payload, and a checksum over the key, version and payload.
 //!
 //! Because the checksum covers the key, a value found under the wrong key is rejected as corrupt.
-//! The first byte and the last four keep their meaning in all future versions, so that a newer
-//! format can be distinguished from corruption.
+//! The version byte and the four checksum bytes keep their position and meaning in all future
+//! versions, so that a newer format can be distinguished from corruption.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message;
@@ -12,7 +12,7 @@ use roost_base::failpoints::Failpoint;
 use super::keys::Key;
 use super::{Error, Read};
 
-/// The format version that this build writes, and the newest that it reads.
+/// The format version that this build writes, and the newest that it can read.
 pub const VERSION: u8 = 1;
 
 const VERSION_BYTES: usize = 1;
@@ -21,10 +21,10 @@ const CHECKSUM_BYTES: usize = 4;
 /// Encodes a message as the value of a key.
 #[must_use]
 pub fn encode(key: &[u8], message: &impl Message) -> Bytes {
-    write(key, message.encoded_len(), |value| {
+    encode_with(key, message.encoded_len(), |value| {
         message
             .encode(value)
-            .expect("a growable buffer fits any message");
+            .expect("encoding into a growable buffer cannot fail");
     })
 }
 
@@ -38,9 +38,9 @@ pub fn decode<M: Message + Default>(
     key: &[u8],
     value: Bytes,
 ) -> Result<M, Error> {
-    // Decode errors mention only field names, never their content.
+    // Protobuf decode errors contain only field names, never field values.
     M::decode(decode_raw(row_kind, key, value)?)
-        .map_err(|error| corrupt(row_kind, error.to_string()))
+        .map_err(|error| corruption_error(row_kind, error.to_string()))
 }
 
 /// Reads a key and decodes its value.
@@ -61,7 +61,7 @@ pub fn get<M: Message + Default>(
 /// Encodes a non-protobuf payload as the value of a key.
 #[must_use]
 pub fn encode_raw(key: &[u8], payload: &[u8]) -> Bytes {
-    write(key, payload.len(), |value| value.put_slice(payload))
+    encode_with(key, payload.len(), |value| value.put_slice(payload))
 }
 
 /// Verifies a key's value and returns its payload as a slice.
@@ -72,29 +72,34 @@ pub fn encode_raw(key: &[u8], payload: &[u8]) -> Bytes {
 pub fn decode_raw(row_kind: &'static str, key: &[u8], value: Bytes) -> Result<Bytes, Error> {
     let payload_end = value.len().checked_sub(CHECKSUM_BYTES);
     let Some(payload_end) = payload_end.filter(|&end| end >= VERSION_BYTES) else {
-        return Err(corrupt(
+        return Err(corruption_error(
             row_kind,
             "value is too short to hold a checksum".to_owned(),
         ));
     };
     let (content, stored_checksum) = value.split_at(payload_end);
-    if stored_checksum != checksum(key, content) && !failpoints::on(Failpoint::RowUnchecked) {
-        return Err(corrupt(row_kind, "checksum mismatch".to_owned()));
+    if stored_checksum != checksum(key, content) && !failpoints::is_enabled(Failpoint::RowUnchecked)
+    {
+        return Err(corruption_error(row_kind, "checksum mismatch".to_owned()));
     }
     match value[0] {
         VERSION => Ok(value.slice(VERSION_BYTES..payload_end)),
         version => Err(Error::UnknownFormat {
-            what: row_kind,
+            row_kind,
             version: version.into(),
-            known: VERSION.into(),
+            newest_supported: VERSION.into(),
         }),
     }
 }
 
-fn write(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut BytesMut)) -> Bytes {
+fn encode_with(
+    key: &[u8],
+    payload_bytes: usize,
+    write_payload: impl FnOnce(&mut BytesMut),
+) -> Bytes {
     let mut value = BytesMut::with_capacity(VERSION_BYTES + payload_bytes + CHECKSUM_BYTES);
     value.put_u8(VERSION);
-    payload(&mut value);
+    write_payload(&mut value);
     let checksum = checksum(key, &value);
     value.put_slice(&checksum);
     value.freeze()
@@ -104,11 +109,8 @@ fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c_append(crc32c::crc32c(key), content).to_be_bytes()
 }
 
-fn corrupt(row_kind: &'static str, detail: String) -> Error {
-    Error::Corrupt {
-        what: row_kind,
-        detail,
-    }
+fn corruption_error(row_kind: &'static str, detail: String) -> Error {
+    Error::Corrupt { row_kind, detail }
 }
 
 #[cfg(test)]
@@ -147,9 +149,9 @@ mod tests {
         assert!(matches!(
             decode_raw("thing", b"key", value.into()),
             Err(Error::UnknownFormat {
-                what: "thing",
+                row_kind: "thing",
                 version: 2,
-                known: 1
+                newest_supported: 1
             })
         ));
     }
@@ -179,7 +181,10 @@ mod tests {
     proptest! {
         #[test]
         fn raw_value_round_trips(key: Vec<u8>, payload: Vec<u8>) {
-            prop_assert_eq!(&decode_raw("x", &key, encode_raw(&key, &payload)).unwrap()[..], &payload[..]);
+            prop_assert_eq!(
+                &decode_raw("x", &key, encode_raw(&key, &payload)).unwrap()[..],
+                &payload[..]
+            );
         }
 
         #[test]

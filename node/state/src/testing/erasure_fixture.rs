@@ -4,12 +4,13 @@ use roost_proto::v1::Status;
 
 use super::shard_fixture::*;
 
-/// The two phone numbers share no prefix, because table files prefix-compress adjacent keys.
+/// Ann's phone number. It does not share a prefix with Bob's, because table files prefix-compress
+/// adjacent keys.
 pub const ANN: &str = "+4915112345678";
 pub const BOB: &str = "+33698765432";
 
-/// Has Ann and Bob exchange messages and fetch all but one in each direction, then removes Ann's
-/// account. Calls `after_step` after each step.
+/// Ann and Bob exchange messages and fetch all but one in each direction, and then Ann's account is
+/// removed. Calls `after_step` after each step.
 pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
     let mut step = |shard: &mut Shard, command| {
         let outcome = shard.apply_one(command);
@@ -29,20 +30,23 @@ pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
             step(shard, read(to, 1, from, position));
             shard.relay_outbox();
         }
-        let newest = shard.user(from).next_revision - 1;
-        step(shard, receipt_ack(from, 1, newest));
+        let newest_revision = shard.user(from).next_revision - 1;
+        step(shard, receipt_ack(from, 1, newest_revision));
         assert_eq!(shard.send_one(from, to, item(3)), Ok(Status::Accepted));
     }
     step(shard, remove_account(ANN));
 }
 
-/// Has Bob fetch the remaining messages and receipts from Ann.
+/// Fetches Bob's remaining messages and receipts from Ann.
 pub fn fetch_remaining(shard: &mut Shard) {
     shard.relay_outbox();
     assert_eq!(shard.ack(BOB, 1, 3), Ok((3, false)));
     shard.relay_outbox();
-    let newest = shard.user(BOB).next_revision - 1;
-    assert_eq!(shard.execute(receipt_ack(BOB, 1, newest)), Ok(false));
+    let newest_revision = shard.user(BOB).next_revision - 1;
+    assert_eq!(
+        shard.execute(receipt_ack(BOB, 1, newest_revision)),
+        Ok(false)
+    );
 }
 
 pub fn contains_ann(bytes: &[u8]) -> bool {

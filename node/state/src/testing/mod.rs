@@ -24,10 +24,12 @@ pub fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
 /// the environment overrides it, as `cargo xtask test --full` does.
 #[expect(clippy::disallowed_methods, reason = "only tests call this")]
 pub fn seed() -> u64 {
-    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| {
+        seed.parse().expect("PROPTEST_RNG_SEED must be a number")
+    })
 }
 
-/// Property tests never generate their own seed, which would make runs irreproducible.
+/// Property tests must not generate their own seed, because runs would not be reproducible.
 #[test]
 fn property_tests_use_fixed_seed() {
     use proptest::test_runner::{Config, RngSeed};
@@ -39,7 +41,7 @@ pub fn node(number: u8) -> NodeId {
     NodeId::from_random([number; 16])
 }
 
-/// Returns limits that no test reaches.
+/// Returns limits that are high enough not to affect tests.
 pub fn limits() -> Limits {
     Limits {
         queue_entries_max: 1_000,
@@ -67,8 +69,8 @@ pub fn add(user: &str) -> command::Command {
     })
 }
 
-/// Builds a command that sends 10-byte messages from Alice's first device, at these positions of
-/// producer 1.
+/// Builds a command that sends a 10-byte message from Alice's first device at each of the given
+/// positions of producer 1.
 pub fn messages(to: &str, positions: std::ops::RangeInclusive<u64>) -> command::Command {
     let items = positions.map(|position| SendItem {
         id: format!("m{position}"),

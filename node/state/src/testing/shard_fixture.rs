@@ -11,7 +11,7 @@ use crate::shard::read::Reader;
 use crate::shard::{BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
 use crate::storage::keys::{StatePrefix, generation_range};
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch as Writes, Column, Read as _, Store};
+use crate::storage::{Batch as WriteBatch, Column, Read as _, Store};
 
 pub const STATE_PREFIX: StatePrefix = StatePrefix {
     replica: ReplicaId(7),
@@ -75,7 +75,7 @@ impl Shard {
         };
         let mut txn = Txn::new(&self.store, STATE_PREFIX);
         let BatchOutcome { outcomes, effects } = self.machine.apply(&mut txn, &batch).unwrap();
-        let writes = Writes(txn.into_ops());
+        let writes = WriteBatch(txn.into_ops());
         if let Some(disk) = &self.disk {
             disk.write(writes.clone()).unwrap();
         }
@@ -131,8 +131,8 @@ impl Shard {
 
     /// Delivers all outbox rows back to this shard, as the leader's outbox relays would.
     pub fn relay_outbox(&mut self) {
-        self.forward(ShardId(0));
-        self.forward(ShardId(0).copy_outbox());
+        self.relay_rows(ShardId(0));
+        self.relay_rows(ShardId(0).copy_outbox());
     }
 
     /// Calls [`Shard::relay_outbox`] until the outbox is empty. Returns the total size of the
@@ -159,7 +159,7 @@ impl Shard {
         assert_eq!(self.execute(run), Ok(false));
     }
 
-    fn forward(&mut self, outbox: ShardId) {
+    fn relay_rows(&mut self, outbox: ShardId) {
         let items = self.outbox_of(outbox);
         let Some(last) = items.last().map(|(number, _)| *number) else {
             return;
@@ -219,7 +219,7 @@ impl Shard {
     /// Returns a copy of the current store.
     pub fn snapshot(&self) -> MemoryStore {
         let store = MemoryStore::new();
-        let mut rows = Writes::default();
+        let mut rows = WriteBatch::default();
         for (key, value) in self.rows() {
             rows.put(Column::State, key, value);
         }
@@ -227,8 +227,8 @@ impl Shard {
         store
     }
 
-    /// Simulates a recovery in which all commands since `snapshot` are lost with the majority of
-    /// replicas.
+    /// Simulates a recovery after the majority of replicas is lost, along with all commands applied
+    /// since `snapshot`.
     pub fn recover_from(&mut self, snapshot: MemoryStore) {
         self.store = snapshot;
         self.renumber();
@@ -247,7 +247,7 @@ impl Shard {
                 .machine
                 .renumber(&mut txn, leap, after.as_deref())
                 .unwrap();
-            let writes = Writes(txn.into_ops());
+            let writes = WriteBatch(txn.into_ops());
             self.store.write(writes).unwrap();
             if after.is_none() {
                 return;
@@ -292,7 +292,7 @@ pub fn limits() -> Limits {
     }
 }
 
-/// Returns the n-th message of producer 1, with id `m<n>`.
+/// Returns the message of producer 1 at `position`, with id `m<position>`.
 pub fn item(position: u64) -> SendItem {
     SendItem {
         id: format!("m{position}"),
@@ -413,7 +413,7 @@ pub fn receipt(item: OutboxItem) -> Receipt {
     }
 }
 
-/// An outbox row: (to, status, up_to_seq, expired).
+/// Summary of a receipt in the outbox: (recipient, status, `up_to_seq`, expired ranges).
 pub type ReceiptSummary = (String, Status, u64, Vec<(u64, u64)>);
 
 pub fn pending_receipts(shard: &Shard) -> Vec<ReceiptSummary> {

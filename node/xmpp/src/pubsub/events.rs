@@ -1,7 +1,7 @@
 //! Event messages, which notify a client of what other users have published (XEP-0163, section 4).
 //!
 //! The reads that build these events do not count against the user's rate limit. They involve only
-//! contacts, who could otherwise exhaust the user's budget by publishing.
+//! contacts, and a contact could otherwise exhaust the user's budget by publishing repeatedly.
 
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
@@ -16,8 +16,8 @@ use crate::context::{Xmpp, accounts};
 use crate::ns;
 use crate::xml::Element;
 
-/// Returns events with the latest item of each topic, for an interested client that has been
-/// offline.
+/// Returns an event with the latest item of each topic, for a client that is interested in the
+/// topics and has been offline.
 pub(crate) async fn latest_item_events(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -123,12 +123,12 @@ pub(crate) fn event_message(xmpp: &Xmpp, publisher: &UserId, content: Element) -
     Element::new(ns::CLIENT, "message")
         .with("type", "headline")
         .with("id", Uuid::new_v4().to_string())
-        .with("from", xmpp.address(publisher.as_str()))
+        .with("from", xmpp.bare_jid(publisher.as_str()))
         .with_child(Element::new(ns::PUBSUB_EVENT, "event").with_child(content))
 }
 
-/// Extracts the topics that a client wants notifications for from its advertised features
-/// (XEP-0163, section 4.2).
+/// Parses a client's advertised features into the topics that it wants notifications for (XEP-0163,
+/// section 4.2).
 pub(crate) fn parse_interests(disco_info: &Element) -> Vec<String> {
     let features = disco_info
         .children()

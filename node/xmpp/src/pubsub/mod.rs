@@ -29,7 +29,7 @@ const INTERNAL_PREFIX: &str = "roost:";
 /// Topic for private XML storage.
 const PRIVATE_TOPIC: &str = "roost:private";
 
-/// An iq request about a user's published items.
+/// An IQ request for a user's published items.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PubsubRequest {
     Publish {
@@ -51,7 +51,7 @@ pub(super) enum PubsubRequest {
     Topics(String),
     Options(String),
     SetOptions(String, Element),
-    /// Gets the user's private element with the same name as this one (XEP-0049).
+    /// Gets the user's private XML element that has the same name as the given element (XEP-0049).
     Private(Element),
     SetPrivate(Element),
 }
@@ -118,7 +118,7 @@ pub(super) async fn handle(
             .await
             .map(Some),
         PubsubRequest::Retract(topic, Some(room)) if topic == ns::BOOKMARKS => {
-            // Removing a group's bookmark leaves the group.
+            // Removing a group's bookmark makes the user leave the group.
             let group = resolve_user(xmpp, &room)?;
             let change = ChangeGroupRequest {
                 remove: vec![caller.user.to_string()],
@@ -208,7 +208,8 @@ async fn list_topics(
     Ok(Element::new(ns::DISCO_ITEMS, "query").with_children(items))
 }
 
-/// Returns the user's published bookmarks, plus one for each of their other groups.
+/// Returns the user's published bookmarks, plus a generated bookmark for each of their groups that
+/// does not have one.
 async fn load_bookmarks(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -255,8 +256,8 @@ async fn legacy_bookmarks(
     Ok(Element::new(ns::PRIVATE, "query").with_child(storage))
 }
 
-/// Returns the user's private element with the same name as `element`. It is empty if nothing is
-/// stored (XEP-0049, section 2).
+/// Returns the user's private XML element that has the same name as `element`. If nothing is
+/// stored, returns the empty element (XEP-0049, section 2).
 async fn load_private(
     accounts: &Accounts,
     caller: &Identity,
@@ -299,7 +300,7 @@ async fn set_options(
     if profile::is_profile_topic(&topic) {
         let profile = Profile {
             contacts_only: requested_options.access() != Access::Public,
-            ..profile::load_own(accounts, caller).await?
+            ..profile::load_own_profile(accounts, caller).await?
         };
         return accounts
             .set_profile(caller, profile)
@@ -347,7 +348,7 @@ async fn publish(
             let existing = load_options(accounts, caller, &topic).await?;
             let requested_options = parse_options(&form, existing.unwrap_or(TOPIC_DEFAULT))?;
             if existing.is_some_and(|existing| existing != requested_options) {
-                let reason = "the topic has different options";
+                let reason = "the topic exists with different options";
                 return Err((message_translation::PRECONDITION_NOT_MET, reason.to_owned()));
             }
             Some(requested_options)
@@ -435,7 +436,10 @@ async fn load_options(
             .await
             .map_err(to_failure);
     }
-    let access = if profile::load_own(accounts, caller).await?.contacts_only {
+    let access = if profile::load_own_profile(accounts, caller)
+        .await?
+        .contacts_only
+    {
         Access::Contacts
     } else {
         Access::Public
@@ -463,8 +467,9 @@ mod tests {
         parse(&xml::parse(&text, 10_000).unwrap(), true, "ann@a")
     }
 
-    const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'><field var='FORM_TYPE' \
-         type='hidden'><value>http://jabber.org/protocol/pubsub#publish-options</value></field><field \
+    const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'><field \
+         var='FORM_TYPE' type='hidden'>\
+         <value>http://jabber.org/protocol/pubsub#publish-options</value></field><field \
          var='pubsub#access_model'><value>open</value></field><field \
          var='pubsub#max_items'><value>max</value></field><field \
          var='pubsub#send_last_published_item'><value>never</value></field></x></publish-options>";

@@ -27,7 +27,10 @@ pub(super) fn is_profile_topic(topic: &str) -> bool {
     [NICK, AVATAR_DATA, AVATAR_METADATA].contains(&topic)
 }
 
-pub(super) async fn load_own(accounts: &Accounts, caller: &Identity) -> Result<Profile, Failure> {
+pub(super) async fn load_own_profile(
+    accounts: &Accounts,
+    caller: &Identity,
+) -> Result<Profile, Failure> {
     let profile = accounts.get_profile(caller, caller.user.as_str()).await;
     profile.map_err(to_failure)
 }
@@ -41,7 +44,7 @@ pub(super) async fn publish(
     id: &str,
     options: Option<TopicOptions>,
 ) -> Result<(), Failure> {
-    let mut profile = load_own(accounts, caller).await?;
+    let mut profile = load_own_profile(accounts, caller).await?;
     if let Some(options) = options {
         profile.contacts_only = options.access() != Access::Public;
     }
@@ -60,7 +63,7 @@ pub(super) async fn publish(
             Some(info) => {
                 let summary = load_summary(accounts, caller, &caller.user).await?;
                 if summary.avatar_id != id {
-                    let reason = "publish the avatar data first";
+                    let reason = "the avatar data must be published before its metadata";
                     return Err(("item-not-found", reason.to_owned()));
                 }
                 let kind = info.attribute("type").unwrap_or("image/png");
@@ -87,7 +90,7 @@ pub(super) async fn retract(
     caller: &Identity,
     topic: &str,
 ) -> Result<(), Failure> {
-    let mut profile = load_own(accounts, caller).await?;
+    let mut profile = load_own_profile(accounts, caller).await?;
     match topic {
         NICK => profile.name.clear(),
         _ => (profile.avatar, profile.avatar_type) = Default::default(),
@@ -98,8 +101,8 @@ pub(super) async fn retract(
         .map_err(to_failure)
 }
 
-/// Returns the topic's item if the caller may see it. `ids` are the requested item ids; empty
-/// matches any.
+/// Returns the topic's item if the caller may see it. `ids` are the requested item ids; an empty
+/// list matches any id.
 pub(super) async fn load_items(
     accounts: &Accounts,
     caller: &Identity,
@@ -135,7 +138,7 @@ pub(super) async fn load_summary(
     Ok(published.map_err(to_failure)?.profile.unwrap_or_default())
 }
 
-/// Builds a request for only the profile summary.
+/// Builds a request that reads only the profile summary.
 pub(super) fn summary_request() -> ReadPublished {
     ReadPublished {
         // An empty list would request the names of all topics.

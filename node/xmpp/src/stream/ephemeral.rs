@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use roost_base::ids::UserId;
 use roost_client::{EphemeralEvent, Presence, Subscription, ephemeral_event};
-use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
+use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
 use tokio::time::timeout;
 
 use super::{Outcome, Stream, close_reason};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, inbox, ns, pubsub, roster};
+use crate::{context, ns, pubsub, queue_to_stanzas, roster_blocklist_vcard};
 
 /// Maximum number of presence stanzas buffered for an inactive client. Any more are dropped.
 const HELD_PRESENCES_MAX: usize = 4096;
@@ -25,7 +25,7 @@ const PUBSUB_FETCHES_MAX: usize = 64;
 /// Number of users whose latest items are fetched concurrently.
 const FETCH_CONCURRENCY: usize = 4;
 
-/// Maximum time that a client's presence waits for its session to attach.
+/// Maximum time to wait for the session to attach before broadcasting the client's presence.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stream {
@@ -62,7 +62,7 @@ impl Stream {
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             let to = stanza.attribute("to").unwrap_or_default();
-            match roster::subscribe(&xmpp, &caller, to, action).await {
+            match roster_blocklist_vcard::subscribe(&xmpp, &caller, to, action).await {
                 Ok(()) => Outcome::Done,
                 Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
@@ -81,17 +81,17 @@ impl Stream {
         self.is_available = false;
         self.presence = Presence::default();
         if online {
-            // Requests to the device fail until its session is attached. If its shard has no
-            // leader, the stream continues unattached.
+            // Requests addressed to the device fail until its session is attached. If its shard has
+            // no leader, the wait times out and the stream continues without an attachment.
             let _ = timeout(ATTACH_TIMEOUT, self.attach_done.cancelled()).await;
             let priority = stanza.child(ns::CLIENT, "priority").map(Element::text);
             let priority = priority.and_then(|priority| priority.trim().parse::<i8>().ok());
             self.is_available = priority.unwrap_or_default() >= 0;
-            self.presence = inbox::parse_presence(stanza);
-            // The echo confirms to the client that the server has its presence (RFC 6121, section
+            self.presence = queue_to_stanzas::parse_presence(stanza);
+            // Echo the presence to confirm that the server has received it (RFC 6121, section
             // 4.2.2).
             let full_jid = &self.inbox.full_jid;
-            let echo = inbox::presence_stanza(&self.presence, full_jid, full_jid);
+            let echo = queue_to_stanzas::presence_stanza(&self.presence, full_jid, full_jid);
             self.send_stanza(transport, echo);
             self.request_capabilities(transport, stanza);
         }
@@ -102,18 +102,23 @@ impl Stream {
             return Ok(());
         }
         let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let is_first = !std::mem::replace(&mut self.has_sent_presence, true);
+        let is_initial_presence = !std::mem::replace(&mut self.has_sent_presence, true);
         self.track_stanza(async move {
-            let accounts = context::accounts(&xmpp).ok().filter(|_| is_first);
+            let accounts = context::accounts(&xmpp)
+                .ok()
+                .filter(|_| is_initial_presence);
             let (receipts_note, ids_note) = match accounts {
                 Some(accounts) => tokio::join!(
-                    accounts.device_note(&caller, DEVICE_NOTES),
-                    accounts.device_note(&caller, DEVICE_NAMES)
+                    accounts.get_device_note(&caller, DEVICE_NOTES),
+                    accounts.get_device_note(&caller, DEVICE_MESSAGE_IDS)
                 ),
                 None => (Ok(String::new()), Ok(String::new())),
             };
             Outcome::InitialPresence {
-                subscription_requests: roster::pending_subscription_requests(&xmpp, &caller).await,
+                subscription_requests: roster_blocklist_vcard::pending_subscription_requests(
+                    &xmpp, &caller,
+                )
+                .await,
                 receipts_note: receipts_note.unwrap_or_default(),
                 ids_note: ids_note.unwrap_or_default(),
             }
@@ -127,12 +132,12 @@ impl Stream {
         transport: &mut impl Transport,
         event: EphemeralEvent,
     ) {
-        let from = self.xmpp.address(&event.from);
-        let device = self.xmpp.device_address(&event.from, event.device);
+        let from = self.xmpp.bare_jid(&event.from);
+        let device = self.xmpp.full_jid(&event.from, event.device);
         let full_jid = &*self.inbox.full_jid;
         let stanza = match event.event {
             Some(ephemeral_event::Event::Presence(presence)) => {
-                let stanza = inbox::presence_stanza(&presence, &device, full_jid);
+                let stanza = queue_to_stanzas::presence_stanza(&presence, &device, full_jid);
                 return self.forward_presence(transport, stanza);
             }
             // While the client is inactive, presence stanzas are buffered and typing notifications
@@ -147,9 +152,12 @@ impl Stream {
                         .with_child(Element::new(ns::CHAT_STATES, state))
                 })
             }
-            Some(ephemeral_event::Event::Iq(iq)) => {
-                inbox::relayed_iq(&iq.stanza, &device, full_jid, self.xmpp.stanza_bytes_max())
-            }
+            Some(ephemeral_event::Event::Iq(iq)) => queue_to_stanzas::relayed_iq(
+                &iq.stanza,
+                &device,
+                full_jid,
+                self.xmpp.stanza_bytes_max(),
+            ),
             Some(ephemeral_event::Event::Pubsub(pubsub_event)) => {
                 if let Ok(publisher) = UserId::parse(&event.from) {
                     self.fetch_pubsub_event(publisher, pubsub_event);
@@ -168,9 +176,9 @@ impl Stream {
     fn forward_presence(&mut self, transport: &mut impl Transport, presence: Element) {
         match &mut self.held_presences {
             None => self.send_stanza(transport, presence),
-            Some(held) if held.len() < HELD_PRESENCES_MAX => {
+            Some(buffered) if buffered.len() < HELD_PRESENCES_MAX => {
                 let from = presence.attribute("from").unwrap_or_default().to_owned();
-                held.insert(from, presence);
+                buffered.insert(from, presence);
             }
             Some(_) => {}
         }

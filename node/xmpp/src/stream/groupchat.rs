@@ -112,8 +112,8 @@ impl Stream {
         let deletion = Outgoing {
             id: Uuid::new_v4().to_string(),
             kind: Kind::Text,
-            // With no author, apps receive the deletion from the room, even if their streams no
-            // longer track the message.
+            // Leave the author empty so that apps receive the deletion as coming from the room,
+            // even if their streams no longer have a record of the message.
             relates_to: Some(Reference {
                 author: String::new(),
                 ..reference
@@ -123,7 +123,7 @@ impl Stream {
         Some((group, deletion))
     }
 
-    /// Sends the message for a client's stanza to a group.
+    /// Sends `outgoing`, the message parsed from the client's `stanza`, to a group.
     pub(super) async fn send_to_group(
         &mut self,
         stanza: &Element,
@@ -216,8 +216,8 @@ impl Stream {
         self.track_stanza(async { Outcome::Done });
     }
 
-    /// Whether the client is in a room, which it checks with a self-ping (XEP-0410).
+    /// Whether the client is in the group's room. Clients check this with a self-ping (XEP-0410).
     pub(super) fn is_in_room(&self, group: &UserId) -> bool {
-        self.inbox.groups.room(group.as_str()) == Some(RoomState::Joined)
+        self.inbox.groups.room_state(group.as_str()) == Some(RoomState::Joined)
     }
 }

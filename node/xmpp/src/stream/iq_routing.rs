@@ -8,10 +8,10 @@ use roost_proto::v1::{XmppIq, ephemeral_event};
 
 use super::{Outcome, Stream};
 use crate::iq::{ClusterRequest, IqAction, IqTarget};
-use crate::roster::RosterRequest;
+use crate::roster_blocklist_vcard::RosterRequest;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{allowlist, iq, message_translation, ns, pubsub};
+use crate::{element_allowlist, iq, message_translation, ns, pubsub};
 
 /// Maximum size of an iq request or response forwarded to another client. A call offer takes a few
 /// thousand bytes.
@@ -48,17 +48,17 @@ impl Stream {
             return self.track_stanza(async { Outcome::Done });
         }
         let (own_jid, full_jid) = (&*self.inbox.bare_jid, &*self.inbox.full_jid);
-        let services = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
-        let [rooms, uploads] = &services;
+        let service_domains = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
+        let [muc_domain, upload_domain] = &service_domains;
         let target = match iq.attribute("to") {
-            Some(to) if to == self.xmpp.domain() => IqTarget::Server(&services),
-            Some(to) if to == uploads => {
-                IqTarget::Uploads(self.xmpp.services.context.settings().media.file_bytes_max)
+            Some(to) if to == self.xmpp.domain() => IqTarget::Server(&service_domains),
+            Some(to) if to == upload_domain => {
+                IqTarget::UploadService(self.xmpp.services.context.settings().media.file_bytes_max)
             }
-            Some(to) if to == rooms => IqTarget::Rooms,
+            Some(to) if to == muc_domain => IqTarget::MucService,
             Some(to) if self.parse_room_jid(to).is_some() => IqTarget::Room(to),
-            Some(to) if to != own_jid && to != full_jid => IqTarget::Other(to),
-            _ => IqTarget::Account,
+            Some(to) if to != own_jid && to != full_jid => IqTarget::OtherAccount(to),
+            _ => IqTarget::OwnAccount,
         };
         let request = iq.children().next();
         let is_ping = request.is_some_and(|request| request.is(ns::PING, "ping"));
@@ -67,8 +67,8 @@ impl Stream {
             Some(IqAction::Respond(content)) => {
                 message_translation::iq_result(&iq, full_jid, content)
             }
-            Some(IqAction::Carbons(enabled)) => {
-                self.inbox.has_carbons = enabled;
+            Some(IqAction::SetCarbons(enabled)) => {
+                self.inbox.wants_carbons = enabled;
                 message_translation::iq_result(&iq, &self.inbox.full_jid, None)
             }
             None => message_translation::stanza_error(&iq, full_jid, "service-unavailable", None),
@@ -84,7 +84,8 @@ impl Stream {
 
     /// Handles a request that requires a response from the cluster.
     fn query_cluster(&mut self, iq: Element, request: ClusterRequest) {
-        self.inbox.wants_block_pushes |= request == ClusterRequest::Roster(RosterRequest::Blocked);
+        self.inbox.wants_block_pushes |=
+            request == ClusterRequest::Roster(RosterRequest::Blocklist);
         let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         let full_jid = self.inbox.full_jid.clone();
         self.cluster_requests += 1;
@@ -99,13 +100,14 @@ impl Stream {
         });
     }
 
-    /// Returns the group with this JID.
+    /// Returns the group that a room JID refers to.
     pub(super) fn parse_room_jid(&self, address: &str) -> Option<UserId> {
         let group = self.xmpp.parse_jid(address).ok();
         group.filter(|group| UserId::is_group(group.as_str()))
     }
 
-    /// Returns the user and device with this JID, unless it is this stream's own device.
+    /// Returns the user and device that a full JID refers to, unless it is this stream's own
+    /// device.
     fn parse_device_jid(&self, address: &str) -> Option<(UserId, u32)> {
         let (_, resource) = address.split_once('/')?;
         if address == self.inbox.full_jid {
@@ -122,7 +124,7 @@ impl Stream {
         self.track_stanza(async move {
             let stanza = iq.to_xml();
             let is_allowed = stanza.len() <= FORWARDED_IQ_BYTES_MAX
-                && iq.children().all(allowlist::is_allowed_in_iq);
+                && iq.children().all(element_allowlist::is_allowed_in_iq);
             let bytes = stanza.len();
             let event = ephemeral_event::Event::Iq(XmppIq {
                 to_device: device,

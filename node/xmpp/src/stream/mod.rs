@@ -35,20 +35,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::{Failure, Xmpp, normalize_jid};
 use crate::group_sequencer::GroupMessage;
-use crate::inbox::{ContactChange, Inbox};
 use crate::login::Login;
 use crate::pending_stanzas::{PENDING_STANZAS_MAX, PendingStanzas};
+use crate::queue_to_stanzas::{ContactChange, Inbox};
 use crate::receipts::{ReceiptTracker, SentMessage};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::unacked::Unacked;
 use crate::xml::{Element, Item};
-use crate::{inbox, message_translation, ns};
+use crate::{message_translation, ns, queue_to_stanzas};
 
 /// Maximum number of pending cluster requests per stream. Their responses may contain avatars.
 const CLUSTER_REQUESTS_MAX: usize = 8;
 
-/// Maximum number of unacknowledged entries per client.
+/// Maximum number of queue entries that may be sent to a client without being acknowledged.
 const WINDOW_ENTRIES: u32 = 256;
 
 /// Maximum number of ping responses deferred until the backlog is delivered. `PONG_DELAY` limits
@@ -56,14 +56,14 @@ const WINDOW_ENTRIES: u32 = 256;
 const PONGS_MAX: usize = 16;
 const PONG_DELAY: Duration = Duration::from_secs(10);
 
-/// Timeout for draining all pending stanzas.
+/// Maximum time to wait for all pending stanzas to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between the client library's pings. It is long because an in-process connection does
-/// not need them.
+/// not need keepalives.
 const PING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Opens an in-process session for the device. The token is cancelled once the session has attached
+/// Opens an in-process session for the device. The token is canceled once the session has attached
 /// to its shard's leader or has closed.
 fn connect(
     xmpp: &Xmpp,
@@ -80,7 +80,7 @@ fn connect(
         device_name: String::new(),
         key: login.key.clone(),
     };
-    let attach = AttachOptions {
+    let attach_options = AttachOptions {
         window_entries: WINDOW_ENTRIES,
         ..AttachOptions::default()
     };
@@ -90,7 +90,9 @@ fn connect(
         conversation_pending_max: PENDING_STANZAS_MAX,
         ping_interval: PING_INTERVAL,
         idle_timeout: 2 * PING_INTERVAL,
-        ..Options::new(Vec::new(), credentials).attach(attach).watch()
+        ..Options::new(Vec::new(), credentials)
+            .attach(attach_options)
+            .watch()
     };
     let (outbound, frames) = mpsc::channel::<Box<ClientFrame>>(FRAMES);
     let inbound = sessions.spawn(
@@ -137,8 +139,8 @@ enum Outcome {
     /// The client has joined this group's room. Also holds the seq of the group's newest message
     /// and the stanzas to send.
     Joined(UserId, u64, Vec<Element>),
-    /// The client has come online. It receives the pending subscription requests, and the stream
-    /// loads the previous stream's notes.
+    /// The client has come online. It is sent the pending subscription requests, and the stream
+    /// restores its state from the device notes that the previous stream saved.
     InitialPresence {
         subscription_requests: Vec<Element>,
         receipts_note: String,
@@ -161,8 +163,8 @@ impl Outcome {
 /// The state that allows the client to resume the stream.
 struct Resumption {
     id: String,
-    /// Cancelled when the client requests resumption.
-    requested: CancellationToken,
+    /// Canceled when the client requests resumption.
+    resume_requested: CancellationToken,
 }
 
 pub(super) struct Stream {
@@ -170,7 +172,7 @@ pub(super) struct Stream {
     /// The node's resumable streams.
     resumable: Arc<ResumableStreams>,
     client: Arc<Client>,
-    /// Cancelled once ephemeral events can reach the session.
+    /// Canceled once ephemeral events can reach the session.
     attach_done: CancellationToken,
     identity: Identity,
     inbox: Inbox,
@@ -180,14 +182,15 @@ pub(super) struct Stream {
     is_available: bool,
     /// Whether the client has sent its initial presence on this stream.
     has_sent_presence: bool,
-    /// The newest entry in the queue when the stream opened.
+    /// Cursor of the newest entry that was in the queue when the stream opened.
     backlog_end: Cursor,
     last_received: Cursor,
     /// Ping responses deferred until the entries up to `backlog_end` have arrived or
     /// `pong_deadline` has passed.
     deferred_pongs: Vec<Element>,
     pong_deadline: Option<Instant>,
-    /// Presences held back while the client is inactive (XEP-0352), only the latest per device.
+    /// Presence stanzas buffered while the client is inactive (XEP-0352). Only the latest from each
+    /// device is kept.
     held_presences: Option<BTreeMap<String, Element>>,
     /// The client's advertised capabilities (XEP-0115), which determine the topics in `interests`.
     capabilities: String,
@@ -201,7 +204,7 @@ pub(super) struct Stream {
     unacked: Unacked,
     resumption: Option<Resumption>,
     last_read_at: Instant,
-    /// Time of the outstanding ack request, or `None` once the client has responded.
+    /// Time at which the outstanding ack request was sent, or `None` once the client has responded.
     ack_requested_at: Option<Instant>,
     /// Stanza bytes sent since the last ack request. `bytes_before_request` counts the bytes sent
     /// before that request.
@@ -271,7 +274,7 @@ impl Stream {
                 self.pending.has_capacity() && self.cluster_requests < CLUSTER_REQUESTS_MAX;
             let deadline = self.next_deadline(has_capacity);
             let resumption = self.resumption.as_ref();
-            let resume_requested = resumption.map(|resumption| resumption.requested.clone());
+            let resume_requested = resumption.map(|resumption| resumption.resume_requested.clone());
             tokio::select! {
                 item = transport.next(should_read) => {
                     self.last_read_at = Instant::now();
@@ -282,20 +285,27 @@ impl Stream {
                             Ok(())
                         }
                         Ok(Item::End) => Err(CloseReason::Closed),
-                        Ok(Item::Header(_)) => Err(CloseReason::error("not-well-formed", "unexpected stream header")),
+                        Ok(Item::Header(_)) => {
+                            Err(CloseReason::error("not-well-formed", "unexpected stream header"))
+                        }
                         Err(read_error) => Err(read_error.into()),
                     };
                     if let Err(reason) = result {
                         return reason;
                     }
                 }
-                Some(completed) = self.pending.next() => if let Err(reason) = self.process_completed(transport, completed) {
-                    return reason;
-                },
+                Some(completed) = self.pending.next() => {
+                    if let Err(reason) = self.process_completed(transport, completed) {
+                        return reason;
+                    }
+                }
                 Some(update) = self.receipts.next() => self.handle_status_update(transport, update),
                 // Wait until the id mappings are restored, because an entry may refer to a message
                 // from a previous stream.
-                Some(incoming) = entries.next(), if has_capacity && self.is_available && self.inbox.message_ids.is_restored() => {
+                Some(incoming) = entries.next(), if has_capacity
+                    && self.is_available
+                    && self.inbox.message_ids.is_note_loaded() =>
+                {
                     self.last_received = incoming.cursor();
                     self.unacked.record_entry(self.last_received);
                     if let Some(incoming) = self.inbox.groups.push(incoming, Instant::now())
@@ -304,9 +314,11 @@ impl Stream {
                         return reason;
                     }
                 }
-                Some(ephemeral) = ephemeral_events.next() => if self.is_available && self.has_ephemeral_capacity(transport) {
-                    self.handle_ephemeral_event(transport, ephemeral);
-                },
+                Some(ephemeral) = ephemeral_events.next() => {
+                    if self.is_available && self.has_ephemeral_capacity(transport) {
+                        self.handle_ephemeral_event(transport, ephemeral);
+                    }
+                }
                 Some(event) = self.pubsub_events.next(), if has_capacity => {
                     let event = event.with("to", &*self.inbox.full_jid);
                     self.send_stanza(transport, event);
@@ -327,7 +339,7 @@ impl Stream {
     }
 
     /// Retains the stream for resumption after its connection is lost, or closes it if it is not
-    /// resumable. Runs in a separate task, so that the connection's slot is released immediately.
+    /// resumable. Runs in a separate task, so that the connection's permit is released immediately.
     pub(super) fn detach(mut self: Box<Self>) {
         tokio::spawn(self.save_notes());
         let resumable = Arc::clone(&self.resumable);
@@ -357,21 +369,21 @@ impl Stream {
         timeout(DRAIN_TIMEOUT, drain).await.unwrap_or(Ok(()))
     }
 
-    /// Closes the device's session. The client's acknowledgements are still committed.
+    /// Closes the device's session. The client's acknowledgments are still committed.
     pub(super) async fn close(self: Box<Self>) {
         if let Some(resumption) = &self.resumption {
             self.resumable.unregister(&resumption.id);
         }
         let client = Arc::clone(&self.client);
-        // The stream's fields hold other references to the client.
+        // Drop the stream first, because its fields hold other references to the client.
         drop(self);
         if let Some(client) = Arc::into_inner(client) {
             client.close().await;
         }
     }
 
-    /// Sends and counts a stanza. Other elements are not counted, and are written to the transport
-    /// directly.
+    /// Sends a stanza and counts it for stream management. Elements that are not stanzas are not
+    /// counted, and are written to the transport directly.
     fn send_stanza(&mut self, transport: &mut impl Transport, stanza: Element) {
         self.bytes_since_request += transport.write_element(&stanza);
         self.unacked.sent(stanza);
@@ -453,8 +465,8 @@ impl Stream {
         result
     }
 
-    /// Applies a stanza's outcome. Fails without counting the stanza if the cluster did not respond
-    /// to a message, in which case no later stanza may be counted either.
+    /// Applies a stanza's outcome. If the cluster did not respond to a message, fails without
+    /// counting the stanza as handled. No later stanza may be counted after that either.
     fn apply_outcome(
         &mut self,
         transport: &mut impl Transport,
@@ -484,20 +496,21 @@ impl Stream {
                 receipts_note,
                 ids_note,
             } => {
-                self.receipts.restore(&receipts_note);
-                self.inbox.message_ids.restore(&ids_note);
+                self.receipts.load_note(&receipts_note);
+                self.inbox.message_ids.load_note(&ids_note);
                 subscription_requests
             }
             Outcome::Done => Vec::new(),
         };
-        self.pending.settle(number);
+        self.pending.mark_handled(number);
         for response in responses {
             self.send_stanza(transport, response);
         }
         Ok(())
     }
 
-    /// Whether entries that were queued when the stream opened have yet to arrive.
+    /// Whether some of the entries that were already queued when the stream opened have yet to
+    /// arrive.
     fn has_backlog(&self) -> bool {
         self.is_available && self.last_received < self.backlog_end
     }
@@ -543,18 +556,19 @@ impl Stream {
         transport: &mut impl Transport,
         incoming: &Incoming,
     ) -> Result<(), CloseReason> {
-        let stanzas = self.inbox.stanzas(incoming);
+        let stanzas = self.inbox.entry_stanzas(incoming);
         let has_stanza = !stanzas.is_empty();
         for stanza in stanzas {
             self.send_stanza(transport, stanza);
         }
         self.unacked.record_delivered(incoming.cursor(), has_stanza);
-        // An entry without a stanza may not need the client's acknowledgement.
+        // An entry that did not produce a stanza can sometimes be acknowledged without waiting for
+        // the client.
         if let Some(cursor) = self.unacked.ack(0) {
             self.client.ack(cursor);
         }
-        let (user, presence) = match inbox::contact_change(incoming) {
-            Some(ContactChange::Allowed(contact)) => {
+        let (user, presence) = match queue_to_stanzas::contact_change(incoming) {
+            Some(ContactChange::Subscribed(contact)) => {
                 self.fetch_latest_items(vec![contact.clone()]);
                 (contact, self.presence.clone())
             }
@@ -567,7 +581,7 @@ impl Stream {
     }
 }
 
-/// Waits until the token is cancelled, or forever if there is none.
+/// Waits until the token is canceled, or forever if there is none.
 async fn cancelled(token: Option<&CancellationToken>) {
     match token {
         Some(token) => token.cancelled().await,

@@ -1,8 +1,8 @@
 //! Stream resumption over a new connection to the same node (XEP-0198, section 5). Unacknowledged
-//! stanzas are resent, and ephemeral events such as presences are buffered up to a limit.
+//! stanzas are resent, and ephemeral events such as presence updates are buffered up to a limit.
 //!
-//! A client may resume before the server notices that the old connection is dead, so a stream can
-//! be taken over from its connection.
+//! A client may resume before the server notices that the old connection is dead, so the new
+//! connection can take the stream over from the old one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,14 +33,14 @@ pub(crate) struct ResumableStreams {
 struct Registration {
     user: UserId,
     device: u32,
-    /// Cancelled when the client requests resumption.
+    /// Canceled when the client requests resumption.
     resume_requested: CancellationToken,
     /// `None` while a connection owns the stream.
     stream: Option<Box<Stream>>,
 }
 
 impl ResumableStreams {
-    /// Registers a stream as resumable. Returns a token that is cancelled when the client requests
+    /// Registers a stream as resumable. Returns a token that is canceled when the client requests
     /// resumption.
     pub(super) fn register(&self, id: &str, caller: &Identity) -> CancellationToken {
         let resume_requested = CancellationToken::new();
@@ -94,7 +94,7 @@ impl ResumableStreams {
     /// necessary.
     pub(crate) async fn take(&self, id: &str, caller: &Identity) -> Option<Box<Stream>> {
         loop {
-            // Register before checking, so that no notification is missed.
+            // Register for the notification before checking, so that it cannot be missed.
             let detached = self.detached.notified();
             {
                 let mut streams = self.streams.lock();

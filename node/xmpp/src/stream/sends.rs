@@ -8,7 +8,7 @@ use futures::future::join;
 use roost_base::ids::UserId;
 use roost_client::{Code, SendHandle, SendOptions, SendResult, ServerError, Status};
 use roost_proto::v1::Envelope;
-use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
+use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
 
 use super::{Outcome, Stream, close_reason};
 use crate::message_translation::{Outgoing, ParsedMessage};
@@ -18,8 +18,8 @@ use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, http_upload, message_translation, ns, replies_and_edits};
 
-/// Time to live of a call proposal. Callers rarely wait longer, and an app would ring no matter how
-/// late the proposal arrives.
+/// Time to live of a call proposal. Callers rarely wait longer, and the callee's app would ring no
+/// matter how late the proposal arrived.
 const CALL_TTL: Duration = Duration::from_secs(2 * 60);
 
 impl Stream {
@@ -140,8 +140,8 @@ impl Stream {
             relates_to: outgoing.relates_to.map(Box::new),
             ..Envelope::default()
         };
-        // Does not block for long: the limit on pending messages equals the limit on pending
-        // stanzas.
+        // This does not block for long, because the client's limit on pending messages equals the
+        // stream's limit on pending stanzas.
         let send_future = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
@@ -180,7 +180,7 @@ impl Stream {
     ) -> Element {
         let stanza = Element::new(ns::CLIENT, "message")
             .with("id", &*message.stanza_id)
-            .with("to", self.xmpp.address(&message.to));
+            .with("to", self.xmpp.bare_jid(&message.to));
         message_translation::stanza_error(&stanza, &self.inbox.full_jid, condition, Some(reason))
     }
 
@@ -191,7 +191,7 @@ impl Stream {
     ) {
         let StatusUpdate {
             message,
-            target_status: awaited,
+            target_status,
             response,
             pending,
         } = update;
@@ -201,13 +201,13 @@ impl Stream {
             return self.send_stanza(transport, error);
         }
         let previous_last_sent = self.unacked.last_sent();
-        let from = self.xmpp.address(&message.to);
+        let from = self.xmpp.bare_jid(&message.to);
         let mut send_receipt = |element| {
             let addresses = (&*from, &*self.inbox.full_jid);
             let update = message_translation::receipt(element, &message.stanza_id, addresses);
             self.send_stanza(transport, update);
         };
-        if awaited == Status::Delivered && message.wants_receipt {
+        if target_status == Status::Delivered && message.wants_receipt {
             send_receipt((ns::RECEIPTS, "received"));
         }
         match response.status {
@@ -228,7 +228,7 @@ impl Stream {
             self.inbox.message_ids.take_note(),
         );
         let receipts = self.save_note(DEVICE_NOTES, receipts);
-        join(receipts, self.save_note(DEVICE_NAMES, ids_note)).map(drop)
+        join(receipts, self.save_note(DEVICE_MESSAGE_IDS, ids_note)).map(drop)
     }
 
     /// Replaces the device's note under `topic`. Does nothing if `note` is `None`.

@@ -1,9 +1,9 @@
-//! Stream management (XEP-0198): acknowledgements, liveness checks on idle streams, and resumption.
+//! Stream management (XEP-0198): acknowledgments, liveness checks on idle streams, and resumption.
 
 use std::time::Duration;
 
 use roost_client::Cursor;
-use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
+use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
@@ -26,10 +26,10 @@ const ACK_INTERVAL_BYTES: usize = 128 * 1024;
 
 /// Assumed rate at which a slow client reads the bytes that precede an ack request. The response
 /// timeout is extended accordingly.
-const SLOW_BYTES_PER_SECOND: usize = 2_000;
+const SLOW_CLIENT_BYTES_PER_SECOND: usize = 2_000;
 
-/// Timeout for stanzas that are still pending when the client resumes. The login timeout also
-/// applies.
+/// Maximum time to wait for stanzas that are still pending when the client resumes. The login
+/// timeout also applies.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prefix of the server's ping ids. It is followed by the number of the last stanza before the
@@ -66,7 +66,7 @@ impl Stream {
                 }
                 transport.write_element(&enabled);
             }
-            // Otherwise the ack is sent when the next stanza completes.
+            // If stanzas are pending, the ack is sent when the next one completes.
             "r" if self.pending.is_empty() => self.send_ack(transport),
             "r" => {}
             "a" => self.handle_ack(element)?,
@@ -76,8 +76,11 @@ impl Stream {
     }
 
     fn enable_resumption(&mut self, id: String) {
-        let requested = self.resumable.register(&id, &self.identity);
-        self.resumption = Some(Resumption { id, requested });
+        let resume_requested = self.resumable.register(&id, &self.identity);
+        self.resumption = Some(Resumption {
+            id,
+            resume_requested,
+        });
     }
 
     /// Handles `h`, the number of stanzas that the client has received.
@@ -133,7 +136,7 @@ impl Stream {
             return Ok(false);
         }
         for (number, _) in &completed {
-            self.pending.settle(*number);
+            self.pending.mark_handled(*number);
         }
         let id = request.attribute("previd").unwrap_or_default().to_owned();
         let resumed = Element::new(ns::SM, "resumed")
@@ -149,7 +152,8 @@ impl Stream {
         self.enable_resumption(id);
         self.last_read_at = Instant::now();
         self.ack_requested_at = None;
-        // The client must signal its state again after resuming (XEP-0352, section 5).
+        // After resuming, the client counts as active until it indicates otherwise (XEP-0352,
+        // section 5).
         self.set_active(transport, true);
         Ok(true)
     }
@@ -159,13 +163,13 @@ impl Stream {
         transport.has_capacity() && self.bytes_since_request < ACK_INTERVAL_BYTES
     }
 
-    /// Whether an ephemeral event may be sent now. If not, it is dropped, so that such events
-    /// cannot fill a slow client's socket ahead of its messages.
+    /// Whether an ephemeral event may be sent now. If not, the event is dropped, so that ephemeral
+    /// events cannot fill a slow client's socket and delay its messages.
     pub(super) fn has_ephemeral_capacity(&self, transport: &impl Transport) -> bool {
         transport.has_capacity() && self.bytes_since_request < 2 * ACK_INTERVAL_BYTES
     }
 
-    /// Requests an acknowledgement of everything that the client has received.
+    /// Requests an acknowledgment of everything that the client has received.
     pub(super) fn request_ack(&mut self, transport: &mut impl Transport) {
         self.ack_requested_at = Some(Instant::now());
         self.bytes_before_request = std::mem::take(&mut self.bytes_since_request);
@@ -195,8 +199,8 @@ impl Stream {
         true
     }
 
-    /// Returns the stream's earliest deadline. Group messages are due only if there is capacity to
-    /// send them.
+    /// Returns the stream's earliest deadline. The deadline for group messages counts only if there
+    /// is capacity to send them.
     pub(super) fn next_deadline(&self, has_capacity: bool) -> Instant {
         let idle_deadline = self.idle_deadline();
         let group_deadline = self.inbox.groups.next_deadline().filter(|_| has_capacity);
@@ -223,7 +227,7 @@ impl Stream {
         }
         if is_due(self.inbox.message_ids.save_deadline()) {
             let note = self.inbox.message_ids.take_note();
-            tokio::spawn(self.save_note(DEVICE_NAMES, note));
+            tokio::spawn(self.save_note(DEVICE_MESSAGE_IDS, note));
         }
         if self.idle_deadline() > now {
             return Ok(());
@@ -241,7 +245,7 @@ impl Stream {
     }
 
     fn idle_deadline(&self) -> Instant {
-        let read_time = (self.bytes_before_request / SLOW_BYTES_PER_SECOND) as u64;
+        let read_time = (self.bytes_before_request / SLOW_CLIENT_BYTES_PER_SECOND) as u64;
         let read_time = Duration::from_secs(read_time).min(IDLE_TIMEOUT);
         match self.ack_requested_at {
             Some(requested_at) if self.is_awaiting_response() => {

@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 
 pub(crate) use reader::{Error, Item, Reader, parse};
 
-/// The namespace of `xml:lang`, whose prefix needs no declaration.
-const XML: &str = "http://www.w3.org/XML/1998/namespace";
+/// The namespace of `xml:lang`, whose prefix does not need to be declared.
+const XML_NAMESPACE: &str = "http://www.w3.org/XML/1998/namespace";
 
 /// An element with its attributes and content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,9 +95,9 @@ impl Element {
 
     pub(crate) fn attribute(&self, name: &str) -> Option<&str> {
         let mut attributes = self.attributes.iter();
-        let entry =
+        let matching_attribute =
             attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
-        entry.map(|attribute| &*attribute.value)
+        matching_attribute.map(|attribute| &*attribute.value)
     }
 
     pub(crate) fn children(&self) -> impl Iterator<Item = &Self> {
@@ -114,9 +114,9 @@ impl Element {
     /// Applies `map` to the value of an attribute, if it is present.
     pub(crate) fn map_attribute(&mut self, name: &str, map: fn(&str) -> String) {
         let mut attributes = self.attributes.iter_mut();
-        let entry =
+        let matching_attribute =
             attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
-        if let Some(attribute) = entry {
+        if let Some(attribute) = matching_attribute {
             attribute.value = map(&attribute.value);
         }
     }
@@ -161,7 +161,8 @@ impl Element {
         text
     }
 
-    /// Appends the serialized element to `out`, where `outer` is the default namespace in scope.
+    /// Appends the serialized element to `out`. `outer_namespace` is the default namespace in
+    /// scope.
     pub(crate) fn write(&self, outer_namespace: &str, out: &mut String) {
         // Clients expect elements in the stream namespace to use the conventional prefix.
         let prefix = if self.namespace == crate::ns::STREAMS {
@@ -185,7 +186,7 @@ impl Element {
             let name = &attribute.name;
             match attribute.namespace.as_str() {
                 "" => write_attribute(name, &attribute.value, out),
-                XML => write_attribute(&format!("xml:{name}"), &attribute.value, out),
+                XML_NAMESPACE => write_attribute(&format!("xml:{name}"), &attribute.value, out),
                 namespace => {
                     write_attribute(&format!("xmlns:a{index}"), namespace, out);
                     write_attribute(&format!("a{index}:{name}"), &attribute.value, out);
@@ -219,8 +220,8 @@ fn write_attribute(name: &str, value: &str, out: &mut String) {
     out.push('\'');
 }
 
-/// Appends text with all markup escaped. Characters that XML 1.0 forbids, which other clients may
-/// have sent, are replaced.
+/// Appends text with all markup escaped. Characters that XML 1.0 forbids are replaced, since
+/// clients of other protocols may have sent them.
 fn escape(text: &str, out: &mut String) {
     for character in text.chars() {
         match character {

@@ -1,13 +1,13 @@
 //! Incremental XML parser with limits on element size and depth.
 //!
-//! Elements and attributes with names that some parsers reject are dropped. If forwarded, they
-//! would terminate the recipient's stream, and do so again after every login.
+//! Elements and attributes are dropped if some parsers would reject their names. If they were
+//! forwarded, they would terminate the recipient's stream, and would do so again after every login.
 
 use bytes::{Buf as _, BytesMut};
 use rxml::error::EndOrError;
 use rxml::{AttrMap, Event, Options, Parse as _, Parser, QName, WithOptions as _};
 
-use super::{Attribute, Element, Node, XML};
+use super::{Attribute, Element, Node, XML_NAMESPACE};
 
 /// Maximum nesting depth of elements. Real payloads need fewer than ten levels.
 const DEPTH_MAX: usize = 32;
@@ -76,7 +76,7 @@ pub(crate) struct Reader {
     parsed_bytes: usize,
     bytes_max: usize,
     /// Maximum number of excess bytes that are discarded per element.
-    skipped_max: usize,
+    skipped_bytes_max: usize,
     /// Whether the open element exceeds `bytes_max`.
     is_truncated: bool,
 }
@@ -99,7 +99,7 @@ impl Reader {
             bytes: 0,
             parsed_bytes: 0,
             bytes_max,
-            skipped_max: 0,
+            skipped_bytes_max: 0,
             is_truncated: false,
         }
     }
@@ -107,7 +107,7 @@ impl Reader {
     /// Starts a new stream on the same connection after login.
     pub(crate) fn restart(&mut self, bytes_max: usize) {
         *self = Self {
-            skipped_max: SKIPPED_BYTES_MAX,
+            skipped_bytes_max: SKIPPED_BYTES_MAX,
             ..Self::for_stream(bytes_max)
         };
     }
@@ -132,7 +132,7 @@ impl Reader {
                 Ok(None) => Some(Item::End),
                 Err(_) => {
                     if self.open_elements.is_empty() {
-                        // The stream may be idle for hours.
+                        // Release the parser's buffers, because the stream may be idle for hours.
                         self.parser.release_temporaries();
                     }
                     return Ok(None);
@@ -150,7 +150,7 @@ impl Reader {
     fn check_size(&mut self) -> Result<(), Error> {
         // The parser buffers the bytes of its next event.
         let buffered = self.bytes - self.parsed_bytes;
-        let is_too_large = self.bytes > self.bytes_max + self.skipped_max;
+        let is_too_large = self.bytes > self.bytes_max + self.skipped_bytes_max;
         if is_too_large || buffered > self.bytes_max || self.open_elements.len() > DEPTH_MAX {
             return Err(Error::TooLarge);
         }
@@ -168,8 +168,8 @@ impl Reader {
             Event::XmlDeclaration(..) => {}
             Event::StartElement(_, name, attributes) => {
                 let element = Element::from_start_tag(name, attributes);
-                // Each element stores a copy of its namespace, which appears only once in the
-                // input.
+                // Count the namespace for each element: every element stores its own copy, even
+                // though it appears only once in the input.
                 let namespaces = element
                     .attributes
                     .iter()
@@ -191,8 +191,8 @@ impl Reader {
                 let Some(element) = self.open_elements.pop() else {
                     return Ok(Some(Item::End));
                 };
-                let is_allowed =
-                    element.namespace != XML && is_portable(&element.namespace, &element.name);
+                let is_allowed = element.namespace != XML_NAMESPACE
+                    && is_portable(&element.namespace, &element.name);
                 match self.open_elements.last_mut() {
                     Some(_) if !is_allowed => {}
                     None if !is_allowed => return Err(Error::Malformed),
@@ -319,7 +319,7 @@ mod tests {
     /// A short input cannot use much memory, even if it has many elements that each copy a long
     /// namespace.
     #[test]
-    fn namespace_size_counts_per_element() {
+    fn namespace_counts_toward_size_of_each_element() {
         let namespace = "x".repeat(50);
         let small_input = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(5));
         assert!(read_items(&small_input).is_ok());
@@ -362,8 +362,8 @@ mod tests {
         assert_eq!(second.attribute("id"), Some("2"));
     }
 
-    /// Skipping must not use memory, so a tag that the parser would have to buffer in full is an
-    /// error.
+    /// Skipping an oversized element must not consume memory, so a tag that the parser would have
+    /// to buffer in full is an error.
     #[test]
     fn rejects_oversized_start_tag() {
         let attributes: String = (0..1_000).map(|number| format!(" a{number}='c'")).collect();
@@ -385,8 +385,9 @@ mod tests {
     /// A client's elements are preserved, whatever namespace prefixes it uses.
     #[test]
     fn elements_round_trip() {
-        let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' x:mood='good'><x:y \
-             a='&apos;\"&#10;'><z xmlns='urn:z'/><body>a &amp; b</body></x:y></message>";
+        let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' \
+             x:mood='good'><x:y a='&apos;\"&#10;'><z xmlns='urn:z'/><body>a &amp; \
+             b</body></x:y></message>";
         let element = parse(text, 1000).unwrap();
         let wrapped = format!(
             "<stream xmlns='jabber:client'>{}</stream>",
@@ -417,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn malicious_streams_get_matching_error() {
+    fn malicious_streams_fail_with_expected_error() {
         let cases = [
             ("<a><b></a>", Error::Malformed),
             ("text<a/>", Error::Malformed),

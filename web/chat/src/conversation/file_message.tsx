@@ -8,7 +8,7 @@ import { excerpt } from '../excerpt'
 import { useRoost } from '../hooks'
 import { formatBytes, formatProgress, strings } from '../i18n'
 import { imagePath, navigate } from '../routes'
-import { saveBlob, useFileUrl } from './file_content'
+import { saveBlob, useFileUrl } from './downloaded_files'
 import { imageBoxStyle } from './image_box'
 import { MessageText } from './message_text'
 

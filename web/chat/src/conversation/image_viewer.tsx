@@ -9,7 +9,7 @@ import { excerpt } from '../excerpt'
 import { affectsChat, useMessage, useQuery, useRoost } from '../hooks'
 import { formatDay, formatTime, strings } from '../i18n'
 import { chatPath, forwardPath, navigateBack, replaceRoute } from '../routes'
-import { saveUrl, useFileUrl } from './file_content'
+import { saveUrl, useFileUrl } from './downloaded_files'
 import { MessageText } from './message_text'
 
 /** Maximum number of messages scanned for images. */

@@ -4,7 +4,7 @@ import { OnScreenContext, useRoost } from '../hooks'
 import { closeNotifications } from '../notifications'
 
 /**
- * Marks the chat as read when the user opens it, and afterwards whenever its newest message is
+ * Marks the chat as read when the user opens it, and afterward whenever its newest message is
  * visible. Nothing is marked while the tab is in the background or a panel covers the conversation.
  */
 export function useReadReceipts(

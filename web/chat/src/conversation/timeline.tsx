@@ -246,7 +246,7 @@ function groupByDay(
     (message, index) => !isSupersededBy(message, messages[index + 1]),
   )) {
     let current = days.at(-1)
-    // The sender controls the timestamp, so never let day separators go backwards.
+    // The sender controls the timestamp, so never let day separators go backward.
     const day = Math.max(startOfDay(message.timestampMs), current?.day ?? 0)
     if (current?.day !== day) {
       current = { day, groups: [] }

@@ -90,7 +90,7 @@ export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number 
   )
 }
 
-/** Returns the groups in which this user is an admin or the owner. */
+/** Returns the groups where this user is an admin or the owner. */
 async function filterAdminGroups(roost: Roost, groups: string[]): Promise<string[]> {
   const adminGroups: string[] = []
   for (const group of groups) {

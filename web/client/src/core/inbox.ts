@@ -18,7 +18,6 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { decodeContent, tryDecode } from './body.js'
-import { applyReupload, maybeAutoDownload } from './files.js'
 import {
   findReferenced,
   getOrCreateChat,
@@ -48,6 +47,7 @@ import {
   updateProfile,
   type WriteTransaction,
 } from './store.js'
+import { applyReupload, maybeAutoDownload } from './transfer_state.js'
 
 /**
  * Maximum number of messages to scan for the one that an undelivered notice refers to. The notice

@@ -4,7 +4,6 @@
  */
 
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
-import { deleteFile } from './files.js'
 import type { Cursor } from './session.js'
 import {
   type Chat,
@@ -16,6 +15,7 @@ import {
   type Revision,
   type WriteTransaction,
 } from './store.js'
+import { deleteFile } from './transfer_state.js'
 
 const PAGE_SIZE = 100
 /**

@@ -246,7 +246,7 @@ export class Session {
       case 'receipts':
         return [{ type: 'receipts', receipts: frame.value }]
       case 'ack':
-        // If the acknowledgement was rejected, reconnect: the next hello sends the cursor again.
+        // If the acknowledgment was rejected, reconnect: the next hello sends the cursor again.
         if (frame.value.error || !frame.value.cursor) return [{ type: 'ended' }]
         return [{ type: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
       case 'read': {

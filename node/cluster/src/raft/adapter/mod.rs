@@ -1,4 +1,5 @@
-//! Implements openraft's storage and network interfaces on the lower layers, and configures it.
+//! Implements openraft's storage and network interfaces on top of the lower layers, and configures
+//! openraft.
 
 mod config;
 mod log;
@@ -14,7 +15,8 @@ pub(super) use self::state_machine::StateMachine;
 use super::log::LogStore;
 use super::types::StorageError;
 
-/// Records a group error and converts it for openraft, which stops the group on receiving it.
+/// Records a group's error and converts it to openraft's storage error, which makes openraft stop
+/// the group.
 fn to_storage_error(
     log: &LogStore,
     subject: ErrorSubject<u64>,

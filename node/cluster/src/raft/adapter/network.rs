@@ -34,7 +34,7 @@ pub(crate) struct LinkFactory {
 
 /// The link from this replica to another one.
 pub(crate) struct ReplicaLink {
-    me: ReplicaId,
+    local_replica: ReplicaId,
     remote: Remote,
     log: LogStore,
     appends: AppendSender,
@@ -50,7 +50,7 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
     async fn new_client(&mut self, target: u64, node: &NodeId) -> ReplicaLink {
         let remote = self.remotes.get(ReplicaId(target), *node);
         ReplicaLink {
-            me: self.remotes.me,
+            local_replica: self.remotes.local_replica,
             log: self.log.clone(),
             appends: AppendSender::new(remote.clone(), self.log.clone()),
             snapshots: SnapshotSender::new(remote.clone(), self.snapshot_limits.clone()),
@@ -64,7 +64,7 @@ impl ReplicaLink {
         match error {
             CallError::Peer(peer::Error::TimedOut(_)) => RPCError::Timeout(Timeout {
                 action,
-                id: self.me.0,
+                id: self.local_replica.0,
                 target: self.remote.replica.0,
                 timeout,
             }),
@@ -78,12 +78,12 @@ impl ReplicaLink {
         snapshot: Snapshot,
         deadline: Duration,
     ) -> Result<SnapshotResponse<u64>, SnapshotError> {
-        let SnapshotData::Frozen(frozen) = *snapshot.snapshot else {
+        let SnapshotData::Local(state_snapshot) = *snapshot.snapshot else {
             return Err(
                 ReplicationClosed::new("only a snapshot of the local state can be sent").into(),
             );
         };
-        match self.snapshots.send(vote, frozen, deadline).await {
+        match self.snapshots.send(vote, state_snapshot, deadline).await {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
             Err(SendError::Read(error)) => {
                 let subject = ErrorSubject::Snapshot(None);
@@ -105,8 +105,8 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         response.map_err(|error| self.to_rpc_error(RPCTypes::AppendEntries, deadline, &error))
     }
 
-    /// The other replica syncs its vote before it responds. openraft's own timeout is too short for
-    /// that, so it is overridden here.
+    /// Sends a vote request. The other replica syncs its vote before it responds, and openraft's
+    /// own timeout is too short for that, so the timeout is overridden here.
     fn vote(
         &mut self,
         rpc: VoteRequest,

@@ -34,9 +34,9 @@ impl StateMachine {
     async fn install(&mut self, meta: &SnapshotMeta, handle: SnapshotData) -> Result<(), Error> {
         let received = match handle {
             SnapshotData::Received(received) => received,
-            SnapshotData::Frozen(frozen) => {
+            SnapshotData::Local(state_snapshot) => {
                 let prefix = self.generations.reserve();
-                snapshot::copy(frozen, prefix, &self.generations)?
+                snapshot::copy(state_snapshot, prefix, &self.generations)?
             }
             SnapshotData::Empty => {
                 return Err(snapshot_mismatch_error("the snapshot was never received"));
@@ -67,7 +67,7 @@ impl StateMachine {
 
 fn snapshot_mismatch_error(detail: &str) -> Error {
     Error::Corrupt {
-        what: "snapshot",
+        row_kind: "snapshot",
         detail: detail.to_owned(),
     }
 }
@@ -119,7 +119,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let current = self.get_snapshot_builder().await.build_snapshot().await?;
-        // An empty state is not a snapshot.
+        // Do not report an empty state as a snapshot.
         Ok(Some(current).filter(|current| current.meta.last_log_id.is_some()))
     }
 }

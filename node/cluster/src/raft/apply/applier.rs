@@ -1,14 +1,14 @@
 //! The sole writer of a replica's state: applies committed entries in order, exactly once.
 //!
-//! A single batch holds the entries' changes, the last applied log id and the membership. It is not
-//! synced. The node has a single write-ahead log, so after a crash the log and the state reflect
-//! the same point in time, and openraft reapplies the later entries.
+//! A single write batch holds the entries' changes, the last applied log id and the membership. The
+//! batch is not synced. The node has a single write-ahead log, so after a crash the log and the
+//! state reflect the same point in time, and openraft reapplies the later entries.
 //!
-//! Entries proposed by another replica are deferred and applied in bulk. No local caller waits for
-//! their outcomes, and a large batch takes a fraction of the time. A row that one entry writes and
-//! a later one deletes never reaches the store. An entry proposed by this replica is applied
-//! immediately, along with all deferred entries before it, so a leader is always fully applied.
-//! Only openraft's worker applies entries, so any error stops the group.
+//! Entries proposed by another replica are deferred and applied in bulk. No local caller is waiting
+//! for their outcomes, and applying them in one large batch is much faster. A row that one entry
+//! writes and a later entry deletes never reaches the store. An entry proposed by this replica is
+//! applied immediately, along with all deferred entries before it, so a leader's state is always up
+//! to date. Only openraft's worker applies entries, so any error stops the group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ use super::generations::StateGenerations;
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
 
 /// Receives the effects of batches that this replica proposed, or of all batches if the state
-/// machine has effects on every replica. Must not block.
+/// machine has effects on every replica. The callback must not block.
 pub type EffectSink = Arc<dyn Fn(Effects) + Send + Sync>;
 
 pub(crate) struct Applier {
@@ -109,8 +109,8 @@ impl Applier {
         let previous_len = self.deferred.entries.len();
         self.deferred.add(entries);
         let new_entries = &self.deferred.entries[previous_len..];
-        let is_awaited = new_entries.iter().any(|entry| self.needs_effects(entry));
-        if !is_awaited && self.deferred.bytes <= DEFERRED_BYTES_MAX {
+        let needs_immediate_apply = new_entries.iter().any(|entry| self.needs_effects(entry));
+        if !needs_immediate_apply && self.deferred.bytes <= DEFERRED_BYTES_MAX {
             return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
         Ok(self.flush()?.split_off(previous_len))
@@ -139,7 +139,7 @@ impl Applier {
         outcomes: &mut Vec<Outcomes>,
     ) -> Result<(), Error> {
         let view = self.generations.view();
-        // The cache stays empty if anything below fails.
+        // Take the cache out, so that it stays empty if anything below fails.
         let row_cache = self.replace_row_cache(RowCache::default());
         let mut txn = Txn::with_cache(view.store().as_ref(), view.prefix(), row_cache);
         let mut progress = self.progress.clone();
@@ -220,22 +220,22 @@ impl Drop for Applier {
 fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
     // The entry's checksum was valid, so the proposer wrote an invalid batch.
     let batch = Commands::decode(bytes).map_err(|error| Error::Corrupt {
-        what: "command",
+        row_kind: "command",
         detail: error.to_string(),
     })?;
-    let all_known = batch
+    let all_recognized = batch
         .commands
         .iter()
         .all(|command| command.command.is_some());
-    if all_known && versions::supports_level(batch.feature_level) {
+    if all_recognized && versions::supports_level(batch.feature_level) {
         Ok(batch)
     } else {
         // Skipping the command would make this replica's state diverge from replicas that support
         // it.
         Err(Error::UnknownFormat {
-            what: "a command in the log",
+            row_kind: "a command in the log",
             version: batch.feature_level,
-            known: versions::feature_level(),
+            newest_supported: versions::feature_level(),
         })
     }
 }

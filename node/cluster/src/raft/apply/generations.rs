@@ -1,4 +1,4 @@
-//! Generations of a replica's state: tracks the current one and switches to the next.
+//! Generations of a replica's state: tracks the current generation and switches to the next.
 //!
 //! A snapshot is received into a new generation without syncing. A single synced batch then makes
 //! that generation current. Any other generations on disk are leftovers from incomplete installs,
@@ -15,7 +15,7 @@ use roost_state::storage::keys::{Key, StatePrefix, generation_range, replica_sta
 use roost_state::storage::{Batch, Column, Error, Read, Store, value};
 
 use super::super::types::codec::read_row;
-use super::super::types::{FrozenState, Progress};
+use super::super::types::{Progress, StateSnapshot};
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view
 /// exists, so hold a view only for the duration of one request.
@@ -39,7 +39,7 @@ impl View {
     }
 }
 
-/// The generations of one replica.
+/// The state generations of one replica.
 pub(crate) struct StateGenerations {
     store: Arc<dyn Store>,
     shard: ShardId,
@@ -47,11 +47,11 @@ pub(crate) struct StateGenerations {
     /// Replaced generations that a view may still use.
     replaced: Mutex<Vec<Arc<StatePrefix>>>,
     next_generation: AtomicU32,
-    /// Whether the group may still write. Locked for the duration of each write.
+    /// Whether the group may still write. The lock is held for the duration of each write.
     open: Mutex<bool>,
     /// Snapshot of the state after the latest entry that requested a consistency check. Held until
     /// `take_check_snapshot` is called.
-    check_snapshot: Mutex<Option<FrozenState>>,
+    check_snapshot: Mutex<Option<StateSnapshot>>,
 }
 
 impl StateGenerations {
@@ -73,8 +73,8 @@ impl StateGenerations {
         let mut batch = Batch::default();
         batch.delete_range(Column::State, all.start..current.start);
         batch.delete_range(Column::State, current.end..all.end);
-        // A replica that can still be opened has no successor, so any successor state is left over
-        // from an incomplete recovery.
+        // A completed recovery replaces the replica with its successor. This replica can still be
+        // opened, so any successor state is left over from an incomplete recovery.
         let successor = replica_state_range(prefix.replica.successor());
         if store
             .scan(Column::State, successor.clone())
@@ -101,8 +101,8 @@ impl StateGenerations {
         &self,
         write: impl FnOnce(&dyn Store) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let open = self.open.lock();
-        if *open {
+        let is_open = self.open.lock();
+        if *is_open {
             write(self.store.as_ref())
         } else {
             Err(Error::Io {
@@ -141,15 +141,15 @@ impl StateGenerations {
 
     /// Takes a snapshot of the store, and returns it with the key prefix and progress of this
     /// replica's state.
-    pub(crate) fn snapshot(&self) -> Result<FrozenState, Error> {
+    pub(crate) fn snapshot(&self) -> Result<StateSnapshot, Error> {
         loop {
             let prefix = self.prefix();
             let view = self.store.snapshot();
-            // An install may have switched generations in the meantime, in which case the view may
-            // not contain the old one.
+            // A snapshot install may have switched generations in the meantime, in which case the
+            // view may not contain the old generation.
             if prefix == self.prefix() {
                 let progress = read_progress(view.as_ref(), prefix)?;
-                return Ok(FrozenState {
+                return Ok(StateSnapshot {
                     view,
                     prefix,
                     progress,
@@ -163,7 +163,7 @@ impl StateGenerations {
         Ok(())
     }
 
-    pub(crate) fn take_check_snapshot(&self) -> Option<FrozenState> {
+    pub(crate) fn take_check_snapshot(&self) -> Option<StateSnapshot> {
         self.check_snapshot.lock().take()
     }
 

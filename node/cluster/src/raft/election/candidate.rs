@@ -35,14 +35,15 @@ impl Candidate {
                     .election_deadline(&metrics.borrow(), &unreachable.borrow_and_update())
                 {
                     ElectionDeadline::Stopped => return,
-                    // If another replica becomes leader, it gets at least the full timeout.
+                    // If another replica becomes leader in the meantime, give it at least the full
+                    // timeout to make contact.
                     ElectionDeadline::Never => Instant::now() + self.election_timeout(true),
-                    ElectionDeadline::At(at) => {
-                        let at = (at + jitter).max(next_attempt_at);
-                        if at <= Instant::now() {
+                    ElectionDeadline::At(deadline) => {
+                        let deadline = (deadline + jitter).max(next_attempt_at);
+                        if deadline <= Instant::now() {
                             break;
                         }
-                        at.min(self.next_check_at())
+                        deadline.min(self.next_check_at())
                     }
                 };
                 tokio::select! {
@@ -55,10 +56,10 @@ impl Candidate {
         }
     }
 
-    /// Returns the time of the next check. Only a lost connection is noticed immediately; other
-    /// reasons for an earlier election may be noticed slightly late. Checks are aligned to the last
-    /// leader contact, so all groups whose leader is on the same node check at the same moment, and
-    /// many idle groups wake this node only once.
+    /// Returns when to check the election deadline next. Only a lost connection is noticed
+    /// immediately; other reasons for an earlier election may be noticed slightly late. Checks are
+    /// aligned to the last leader contact, so all groups whose leader is on the same node check at
+    /// the same moment, and many idle groups wake this node only once.
     fn next_check_at(&self) -> Instant {
         let last_contact = self.local.contact.last_leader_contact();
         let interval = self.local.timing.election_max;
@@ -84,7 +85,7 @@ impl Candidate {
         if members.voter_ids().count() == 1 {
             return ElectionDeadline::At(last_contact);
         }
-        // An uncommitted vote is for a candidate, so there is no leader.
+        // An uncommitted vote refers to a candidate, which means that there is no leader.
         let leader = Some(metrics.vote.leader_id.node_id).filter(|_| metrics.vote.is_committed());
         let node = leader.and_then(|leader| members.get_node(&leader));
         let is_connected = node.is_some_and(|node| !unreachable.contains(node));
@@ -110,7 +111,7 @@ impl Candidate {
         {
             return;
         }
-        // Another candidate was faster, or the leader has returned.
+        // Another candidate got there first, or the leader is back.
         if self.local.contact.last_leader_contact() != previous_contact {
             return;
         }
@@ -132,9 +133,9 @@ impl Candidate {
             let request = VoteRequest::new(vote, self.local.log.last());
             (request, Arc::clone(&metrics.membership_config))
         };
-        let me = self.remotes.me;
-        let mut granted = BTreeSet::from([me]);
-        let mut responses: FuturesUnordered<_> = other_voters(&members, me)
+        let local_replica = self.remotes.local_replica;
+        let mut granted = BTreeSet::from([local_replica]);
+        let mut responses: FuturesUnordered<_> = other_voters(&members, local_replica)
             .into_iter()
             .map(|(id, node)| {
                 let (remote, request) = (self.remotes.get(id, node), &request);
@@ -175,11 +176,14 @@ enum ElectionDeadline {
     Stopped,
 }
 
-fn other_voters(members: &StoredMembership, me: ReplicaId) -> BTreeMap<ReplicaId, NodeId> {
+fn other_voters(
+    members: &StoredMembership,
+    local_replica: ReplicaId,
+) -> BTreeMap<ReplicaId, NodeId> {
     let voters = members.voter_ids().map(ReplicaId);
     let with_node = |id: ReplicaId| Some((id, *members.membership().get_node(&id.0)?));
     voters
-        .filter(|id| *id != me)
+        .filter(|id| *id != local_replica)
         .filter_map(with_node)
         .collect()
 }

@@ -23,8 +23,8 @@ impl Voter {
 
     /// Handles a pre-vote request. The pre-vote is granted if there has been no leader contact for
     /// a while (on a leader, no response from a majority), the candidate's log is at least as up to
-    /// date as the local one, and the disk could sync a vote in time. This changes no state, and
-    /// bypasses openraft's core, which may be blocked on the disk.
+    /// date as the local log, and the disk is fast enough to sync a vote in time. This does not
+    /// change any state, and it bypasses openraft's core, which may be blocked on the disk.
     pub(crate) fn handle_pre_vote(&self, bytes: Bytes) -> Result<Bytes, Failure> {
         let request: VoteRequest =
             decode_message("pre-vote request", bytes).map_err(decode_failure)?;
@@ -33,18 +33,18 @@ impl Voter {
         if metrics.running_state.is_err() {
             return Err(stopped_failure("the replica has stopped"));
         }
-        let silence = match metrics.state {
-            ServerState::Leader => self.0.contact.quorum_silence(),
+        let time_since_contact = match metrics.state {
+            ServerState::Leader => self.0.contact.time_since_quorum(),
             _ => self.0.contact.last_leader_contact().elapsed(),
         };
         let last_log_id = self.0.log.last();
-        // On a slow disk a new leader sends its first heartbeat late.
-        let silence_min = self
+        // On a slow disk, a new leader sends its first heartbeat late, so wait longer.
+        let quiet_period_min = self
             .0
             .timing
-            .pre_vote_silence_min()
+            .pre_vote_quiet_period()
             .max(self.0.log.election_sync_time());
-        let is_granted = silence >= silence_min
+        let is_granted = time_since_contact >= quiet_period_min
             && request.last_log_id >= last_log_id
             && self.0.log.can_sync_in_time(self.0.timing.election_max);
         let response = VoteResponse::new(metrics.vote, last_log_id, is_granted);

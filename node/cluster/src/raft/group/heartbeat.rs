@@ -1,13 +1,14 @@
-//! Coalesced heartbeats for all groups on a node: one call to each other node.
+//! Coalesced heartbeats: the heartbeats of all groups on a node are sent in a single call to each
+//! other node.
 //!
 //! A heartbeat through openraft wakes the group's core, one task per follower, and each follower's
-//! core. On a node with many idle shards, that is most of the work. A follower only needs to know
-//! that its leader is alive, so most heartbeats carry just that and bypass openraft's core on both
-//! sides.
+//! core. On a node with many idle shards, that accounts for most of the CPU work. A follower only
+//! needs to know that its leader is alive, so most heartbeats carry just that information and
+//! bypass openraft's core on both sides.
 //!
-//! The cores must still exchange a heartbeat at least every `Timing::core_silence_max`. It carries
-//! the commit index to followers, and it ensures that a leader whose core hangs or whose entries do
-//! not arrive is replaced.
+//! The cores must still exchange a heartbeat at least every `Timing::core_heartbeat_interval`. That
+//! heartbeat carries the commit index to followers, and ensures that a leader is replaced if its
+//! core hangs or its entries do not arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,25 +53,27 @@ impl RaftGroup {
         if let Some(index) = self.state.needed_from() {
             self.contact.set_needed_from(index);
         }
-        let silent_members = self.contact.silent_members(self.timing.heartbeat / 2);
-        if silent_members.is_empty() {
+        let due_members = self
+            .contact
+            .members_without_recent_response(self.timing.heartbeat / 2);
+        if due_members.is_empty() {
             return Some(Vec::new());
         }
-        let (contact_window, timing) = (self.timing.quorum_silence_max(), self.timing);
-        let is_healthy = self.contact.quorum_silence() < contact_window
+        let (contact_window, timing) = (self.timing.quorum_timeout(), self.timing);
+        let is_healthy = self.contact.time_since_quorum() < contact_window
             && self
                 .contact
-                .have_cores_responded(contact_window, timing.core_silence_max())
+                .have_cores_responded(contact_window, timing.core_heartbeat_interval())
             && self.log.can_sync_in_time(timing.heartbeat);
-        // If every replica acts on committed entries, the core sends the heartbeats, which
-        // propagate each commit immediately.
+        // If the state machine has effects on every replica, let the core send the heartbeats,
+        // because core heartbeats propagate each commit immediately.
         if !is_healthy || self.has_effects_on_all_replicas {
             return None;
         }
         let needed_from = self.contact.needed_from();
-        let heartbeats = silent_members.into_iter().map(|(to, node)| {
+        let heartbeats = due_members.into_iter().map(|(target, node)| {
             let heartbeat = Heartbeat {
-                replica: to.0,
+                replica: target.0,
                 term,
                 leader: self.replica.0,
                 needed_from,
@@ -82,16 +85,17 @@ impl RaftGroup {
 
     /// Makes openraft's core send a heartbeat to all members. Returns immediately.
     async fn trigger_core_heartbeat(&self) {
-        // An error means that the group has stopped and needs no heartbeat.
+        // An error means that the group has stopped and does not need a heartbeat.
         let _ = self.raft.trigger().heartbeat().await;
     }
 }
 
-/// Sends a batch of heartbeats to one node. Errors are ignored: a dead node is detected by the age
-/// of its last response.
+/// Sends a batch of heartbeats to one node. Errors are ignored, because a dead node is detected by
+/// the time since its last response.
 async fn send_batch(peers: Arc<dyn Peers>, node: NodeId, batch: HeartbeatBatch) {
     let (groups, heartbeats): (Vec<Arc<RaftGroup>>, Vec<_>) = batch.into_iter().unzip();
-    // After this long, the followers may have a new leader, so the response would be useless.
+    // After this timeout, the followers may have elected a new leader, so the response would be
+    // useless.
     let timeout = groups.iter().map(|group| group.timing.election_min).max();
     let request = Request {
         request: Some(request::Request::Heartbeats(Heartbeats {

@@ -9,10 +9,10 @@ use super::{RaftGroup, Role};
 
 impl RaftGroup {
     /// Starts an election immediately, without a pre-vote. To transfer leadership, pause proposals
-    /// on the leader, call [`RaftGroup::wait_until_caught_up`] there for the target, and then call
-    /// this on the target. The old leader grants its vote immediately, unless it has led for less
-    /// than `Timing::election_min`. So do the other followers, unless the old leader's core sent
-    /// them an append within that time.
+    /// on the leader, call [`RaftGroup::wait_until_caught_up`] on the leader for the target, and
+    /// then call this method on the target. The old leader grants its vote immediately, unless it
+    /// has been leader for less than `Timing::election_min`. The other followers also grant theirs
+    /// immediately, unless the old leader's core sent them an append within that time.
     ///
     /// # Errors
     /// [`Stopped`] if the group has stopped.
@@ -21,8 +21,8 @@ impl RaftGroup {
     }
 
     /// Returns the maximum time that a leader may pause proposals for a leader transfer. If a node
-    /// dies meanwhile, the pause is no longer than a failover. On slow disks, it leaves time for
-    /// the last entry to reach the target and for the target's election.
+    /// dies during the transfer, the pause is no longer than a failover. On slow disks, the timeout
+    /// allows enough time for the last entry to reach the target and for the target to be elected.
     #[must_use]
     pub fn leader_transfer_timeout(&self) -> Duration {
         self.timing.election_timeout(true) + self.log.election_sync_time() * 2

@@ -11,11 +11,11 @@ use roost_state::placement;
 
 use super::{RaftGroup, Role, State};
 
-/// Maximum number of entries by which a learner may lag when it is promoted to voter. The lag does
-/// not delay commits, because the other members form a majority.
+/// Maximum number of entries by which a learner may lag when it is promoted to voter. This lag does
+/// not delay commits, because the other members form a majority without it.
 const VOTER_LAG_MAX: u64 = 64;
 
-/// Error for a failed membership change.
+/// Error returned when a membership change fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This replica is not the leader, or lost leadership during the change.
@@ -29,7 +29,7 @@ pub enum ChangeError {
     Stopped,
 }
 
-/// The replicas that a shard should have.
+/// The desired set of replicas for a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DesiredReplicas {
     /// The replicas and their nodes, with the preferred leader first.
@@ -52,7 +52,7 @@ pub enum MembershipStep {
     TransferLeader,
     /// Remove these replicas.
     Remove(BTreeSet<ReplicaId>),
-    /// Nothing is left to do.
+    /// The membership already matches the desired replicas.
     Done,
 }
 
@@ -67,7 +67,7 @@ pub struct Members {
     pub voters: BTreeSet<ReplicaId>,
     /// Whether the group is in joint consensus. A previous leader may have left the change
     /// incomplete.
-    pub is_changing: bool,
+    pub is_joint: bool,
     /// Learners that are responsive and have caught up.
     pub caught_up: BTreeSet<ReplicaId>,
 }
@@ -83,8 +83,8 @@ impl Members {
         }
         let voters = placement::voters(&desired.replicas).iter();
         let voters: BTreeSet<ReplicaId> = voters.map(|(id, _)| *id).collect();
-        // An existing voter need not catch up: it may be down, in which case the other voters form
-        // a majority.
+        // An existing voter does not have to catch up. It may be down, in which case the other
+        // voters form a majority.
         let is_lagging =
             |id: &&ReplicaId| !self.voters.contains(id) && !self.caught_up.contains(id);
         if let Some(lagging) = desired.incoming.iter().chain(&voters).find(is_lagging) {
@@ -99,7 +99,7 @@ impl Members {
                 MembershipStep::TransferLeader
             };
         }
-        if self.is_changing || self.voters != voters {
+        if self.is_joint || self.voters != voters {
             return MembershipStep::SetVoters(voters);
         }
         let removed = self.all.iter().copied();
@@ -123,7 +123,7 @@ impl RaftGroup {
             leader: self.replica,
             all: state.members.keys().copied().collect(),
             voters: state.voters.iter().copied().collect(),
-            is_changing: state.is_joint,
+            is_joint: state.is_joint,
             caught_up: state
                 .members
                 .keys()
@@ -134,7 +134,7 @@ impl RaftGroup {
         members.next_step(desired)
     }
 
-    /// Applies one membership step. New replicas need not be open yet.
+    /// Applies one membership step. New replicas do not have to be open yet.
     ///
     /// # Errors
     /// [`ChangeError`] if this replica is not the leader, another change is in progress, or the

@@ -3,11 +3,11 @@
 //! Guarantees: a proposal completes only after it is applied, and is applied only after it is
 //! durable on a majority. Votes and log entries are durable before they are acknowledged. A group
 //! never retries, batches or reads the wall clock: the layer above decides what to propose, when,
-//! and how long to wait. A group sends *no* heartbeats itself. The node's ticker sends them for all
-//! groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
+//! and how long to wait. A group does *not* send heartbeats itself. The node's ticker sends them
+//! for all groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
 //!
 //! Submodules: [`state`] exposes a group's state to higher layers, [`membership`] changes its
-//! membership, [`leader_transfer`] moves its leadership, and [`purge`] removes old log entries.
+//! membership, [`leader_transfer`] transfers leadership, and [`purge`] removes old log entries.
 
 pub mod heartbeat;
 mod leader_transfer;
@@ -102,13 +102,13 @@ pub struct RaftGroup {
 /// Delay before retrying a failed quorum check, to allow for followers with slow disks.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Number of entries at the end of the log that [`RaftGroup::log_end`] scans for a batch. Elections
-/// and membership changes add entries that are not batches.
+/// Number of entries at the end of the log that [`RaftGroup::log_end`] scans to find a batch. The
+/// last entry may not be a batch, because elections and membership changes also add entries.
 const LOG_END_SCAN_ENTRIES: u64 = 16;
 
 impl RaftGroup {
-    /// Reads the position of the replica's state and the log entries after it, makes both durable,
-    /// and joins the group.
+    /// Opens a replica: reads the applied position of its state and the log entries after that
+    /// position, makes both durable, and joins the group.
     ///
     /// # Errors
     /// [`storage::Error::Corrupt`] if the replica is corrupt and must be replaced. After any other
@@ -134,7 +134,7 @@ impl RaftGroup {
         let machine = StateMachine::new(applier, generations.clone(), log.clone());
         let (contact, timing) = (LastContact::new(replica), config.timing);
         let remotes = Remotes {
-            me: replica,
+            local_replica: replica,
             peers: config.peers,
             timing,
             contact: contact.clone(),
@@ -144,23 +144,24 @@ impl RaftGroup {
             log: log.clone(),
             snapshot_limits: config.snapshot_limits,
         };
-        let restart = RestartPoint::from_log(&log);
+        let restart_point = RestartPoint::from_log(&log);
         let raft_config = Arc::new(adapter::config(&timing, &config.shard.to_string()));
         let raft = Raft::new(replica.0, raft_config, links, log.clone(), machine).await;
         let raft = raft.map_err(|fatal| {
             log.first_error()
                 .get()
                 .unwrap_or_else(|| storage::Error::Corrupt {
-                    what: "log and state",
+                    row_kind: "log and state",
                     detail: fatal.to_string(),
                 })
         })?;
-        let (leader_info, watch_leader) = state::watch_leadership(&raft, contact.clone(), restart);
+        let (leader_info, watch_leader) =
+            state::watch_leadership(&raft, contact.clone(), restart_point);
         let state = StateWatch::new(
             &raft,
             generations.clone(),
             log.first_error().clone(),
-            restart,
+            restart_point,
         );
         let local = Local {
             raft,
@@ -239,9 +240,9 @@ impl RaftGroup {
             () = leadership_ended => return Err(ProposeError::Unknown),
         };
         match response {
-            Ok(Ok(written)) => Ok(written.data.0),
-            Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader {
-                hint: to.leader_node,
+            Ok(Ok(write_response)) => Ok(write_response.data.0),
+            Ok(Err(ClientWriteError::ForwardToLeader(redirect))) => Err(ProposeError::NotLeader {
+                hint: redirect.leader_node,
             }),
             // openraft returns this error only for membership changes.
             Ok(Err(ClientWriteError::ChangeMembershipError(_))) | Err(_) => {
@@ -269,12 +270,13 @@ impl RaftGroup {
     }
 
     /// Waits until [`RaftGroup::view`] contains everything that any leader accepted before this
-    /// call: a majority has confirmed this replica's leadership, and it has applied all committed
-    /// entries. Each call costs a round of heartbeats, so concurrent reads should share one.
+    /// call. This holds once a majority has confirmed this replica's leadership and the replica has
+    /// applied all committed entries. Each call costs a round of heartbeats, so concurrent reads
+    /// should share a call.
     ///
     /// # Errors
-    /// [`ReadError`] if this replica is not the leader, no majority responds, or the group has
-    /// stopped.
+    /// [`ReadError`] if this replica is not the leader, a majority does not respond, or the group
+    /// has stopped.
     pub async fn confirm_read(&self) -> Result<(), ReadError> {
         // Retry, because openraft waits for only one heartbeat interval, and a follower does not
         // respond while it syncs entries.
@@ -292,9 +294,9 @@ impl RaftGroup {
     async fn confirm_once(&self) -> Result<(), ReadError> {
         match self.raft.ensure_linearizable().await {
             Ok(_) => self.wait_for_own_term_applied().await,
-            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
+            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(redirect))) => {
                 Err(ReadError::NotLeader {
-                    hint: to.leader_node,
+                    hint: redirect.leader_node,
                 })
             }
             Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
@@ -304,9 +306,9 @@ impl RaftGroup {
         }
     }
 
-    /// Waits until the state contains an entry from this leader's own term. openraft skips this
-    /// check for a leader that restarted within its term, although its state may lack entries that
-    /// it committed before the restart.
+    /// Waits until an entry from this leader's own term has been applied. openraft skips this check
+    /// for a leader that restarted within its term, although that leader's state may lack entries
+    /// that it committed before the restart.
     async fn wait_for_own_term_applied(&self) -> Result<(), ReadError> {
         let mut leader_info = self.leader_info();
         let applied = leader_info.wait_for(|leader_info| {
@@ -325,8 +327,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns this replica's applied state. See [`RaftGroup::confirm_read`] for when it may be
-    /// served. On a follower, it is at least as recent as the last [`RaftGroup::catch_up`].
+    /// Returns a view of this replica's applied state. See [`RaftGroup::confirm_read`] for when
+    /// reads may be served from it. On a follower, the state is at least as recent as the last
+    /// [`RaftGroup::catch_up`].
     #[must_use]
     pub fn view(&self) -> View {
         self.generations.view()
@@ -361,11 +364,11 @@ impl RaftGroup {
         self.leader_info.clone()
     }
 
-    /// Returns the number of entries that this replica has yet to apply, counting those in its log
-    /// and those that a leader has reported as committed. `None` while the lag is unknown: on a
-    /// follower until the first append since the group was opened, and on a leader until a majority
-    /// has responded. A replica that was the leader before a restart resumes leading immediately,
-    /// with an unknown lag.
+    /// Returns the number of entries that this replica has yet to apply, including both the entries
+    /// in its log and those that a leader has reported as committed. Returns `None` while the lag
+    /// is unknown: on a follower until the first append since the group was opened, and on a leader
+    /// until a majority has responded. A replica that was the leader before a restart resumes
+    /// leadership immediately, with an unknown lag.
     #[must_use]
     pub fn lag_entries(&self) -> Option<u64> {
         let state = self.state.current();
@@ -399,7 +402,7 @@ impl RaftGroup {
         })
     }
 
-    /// Returns the number of received appends that await a response.
+    /// Returns the number of received appends that this replica has not responded to yet.
     #[must_use]
     pub fn pending_appends(&self) -> usize {
         self.follower.pending_appends()
@@ -438,30 +441,33 @@ impl RaftGroup {
         Ok(RaftResponse { body: body? })
     }
 
-    /// Returns the time since this replica last had contact with a leader or responses from a
-    /// majority of the voters. A leader counts only the responses: its own heartbeats do not prove
-    /// that it is connected.
+    /// Returns the time since this replica was last contacted by a leader or last received
+    /// responses from a majority of the voters. On a leader, only the responses count, because its
+    /// own heartbeats do not prove that it is connected.
     #[must_use]
-    pub fn silence(&self) -> Duration {
-        let quorum_silence = self.contact.quorum_silence();
+    pub fn time_since_contact(&self) -> Duration {
+        let time_since_quorum = self.contact.time_since_quorum();
         match self.leader_info.borrow().role {
-            Role::Leader => quorum_silence,
-            _ => quorum_silence.min(self.contact.last_leader_contact().elapsed()),
+            Role::Leader => time_since_quorum,
+            _ => time_since_quorum.min(self.contact.last_leader_contact().elapsed()),
         }
     }
 
     /// Returns the time since the given replica last responded or, if it never has, since this
     /// replica was opened.
     #[must_use]
-    pub fn silence_of(&self, replica: ReplicaId) -> Duration {
-        self.contact.silence_of(replica)
+    pub fn time_since_response(&self, replica: ReplicaId) -> Duration {
+        self.contact.time_since_response(replica)
     }
 
-    /// Stops the group and waits until it no longer writes. The replica can then be reopened.
+    /// Stops the group and waits until it has stopped writing. The replica can then be reopened.
     pub async fn shutdown(&self) {
         self.generations.close();
         if self.raft.shutdown().await.is_err() {
-            tracing::warn!(replica = %self.replica, "the group had already stopped because of an error");
+            tracing::warn!(
+                replica = %self.replica,
+                "the group had already stopped because of an error"
+            );
         }
     }
 }

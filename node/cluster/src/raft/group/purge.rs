@@ -14,18 +14,18 @@ use super::RaftGroup;
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl RaftGroup {
-    /// Applies the entries that this replica deferred as a follower, and purges log entries that
-    /// all replicas have. Call this regularly: nothing else limits how stale [`RaftGroup::view`]
-    /// gets, and log entries that are not purged promptly get flushed from the store's memory to
-    /// disk files.
+    /// Applies the entries that this replica deferred as a follower, and purges the log entries
+    /// that all replicas have. Call this regularly. Nothing else limits how stale
+    /// [`RaftGroup::view`] gets, and log entries that are not purged promptly get flushed from the
+    /// store's memory to disk.
     ///
     /// # Errors
     /// Same as [`RaftGroup::enforce_retention`].
     pub async fn catch_up(&self) -> Result<(), storage::Error> {
         let purged = self.purge(None).await?;
         if purged.is_none() && self.has_deferred.load(Ordering::Relaxed) {
-            // openraft's snapshot call first applies all deferred entries. An error stops the group
-            // and shows up in its state.
+            // Requesting a snapshot from openraft applies all deferred entries as a side effect. An
+            // error stops the group and shows up in its state.
             let _ = self.raft.get_snapshot().await;
         }
         Ok(())
@@ -33,8 +33,8 @@ impl RaftGroup {
 
     /// Purges the log entries that all replicas have, and those that exceed `retention`. Returns
     /// the index up to which a purge was triggered, if any. Call this several times per
-    /// [`LogRetention::age_max`], because an entry's age is measured from the last call that
-    /// preceded its write.
+    /// [`LogRetention::age_max`], because an entry's age is measured from the last call before the
+    /// entry was written.
     ///
     /// # Errors
     /// Fails if the store cannot remove replaced or incomplete generations.
@@ -53,8 +53,8 @@ impl RaftGroup {
             let mut tracker = self.purge_tracker.lock();
             tracker.target(extent, needed_from, retention, Instant::now())
         };
-        // Only applied entries can be purged. A group that has applied nothing has no snapshot
-        // either.
+        // Only applied entries can be purged. A group that has not applied anything does not have a
+        // snapshot either.
         let up_to = target.min(self.state.current().last_applied);
         let Some(up_to) = up_to.filter(|_| up_to > extent.purged) else {
             return Ok(None);

@@ -25,17 +25,17 @@ pub enum Role {
     Follower,
     /// Has started an election.
     Candidate,
-    /// Receives entries but does not vote: not yet a member, or being added.
+    /// Receives entries but does not vote, because it is not yet a member or is still being added.
     Learner,
     /// The group has stopped. [`State::failure`] is set if the cause was an error.
     Stopped,
 }
 
-/// The reason that a group stopped on its own.
+/// The reason why a group stopped without being shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupFailure {
-    /// The log or the state is corrupt. The replica never votes or acknowledges again, and must be
-    /// replaced.
+    /// The log or the state is corrupt. The replica will never vote or acknowledge entries again,
+    /// and must be replaced.
     Corrupt(String),
     /// The store failed, or was written by a newer version. The node must exit.
     Store(String),
@@ -49,9 +49,9 @@ pub enum GroupFailure {
 pub struct State {
     /// The role of this replica.
     pub role: Role,
-    /// The latest term that this replica has seen. **Not unique to a leader**: in openraft, two
-    /// replicas may lead in the same term, one after the other, starting with the lower replica id.
-    /// Only the pair (term, replica id) is unique and increasing.
+    /// The latest term that this replica has seen. **A term does not identify a leader**: in
+    /// openraft, two replicas may be leader in the same term, one after the other, starting with
+    /// the lower replica id. Only the pair (term, replica id) is unique and increasing.
     pub term: u64,
     /// The leader and its node, if known.
     pub leader: Option<(ReplicaId, NodeId)>,
@@ -60,10 +60,10 @@ pub struct State {
     /// Index of the last committed entry passed to the state machine. A follower may defer applying
     /// it.
     pub last_applied: Option<u64>,
-    /// Leader only: whether the state contains the first entry of the leader's own term, and thus
-    /// everything accepted earlier. After a restart within the term, whether it contains everything
-    /// that was in the log at the restart. Until then, the leader must not serve reads or
-    /// attachments.
+    /// Leader only: whether the first entry of the leader's own term has been applied, and with it
+    /// everything accepted earlier. After a restart within the same term, it indicates whether
+    /// everything that was in the log at the restart has been applied. The leader must not serve
+    /// reads or attachments until this is true.
     pub applied_own_term: bool,
     /// Leader only: time since a majority last responded.
     pub quorum_age: Option<Duration>,
@@ -73,14 +73,15 @@ pub struct State {
     pub members: BTreeMap<ReplicaId, NodeId>,
     /// The voters. During joint consensus, the union of the old and new sets.
     pub voters: Vec<ReplicaId>,
-    /// Whether the group is in joint consensus, where both the old and the new voters count.
+    /// Whether the group is in joint consensus, which requires a majority of both the old and the
+    /// new voters.
     pub is_joint: bool,
     /// Index up to which the log has been purged.
     pub purged: Option<u64>,
     /// Generation of the current state. It increases when a snapshot is installed; no effects are
     /// emitted for the changes in that snapshot.
     pub generation: u32,
-    /// Set if the group stopped on its own.
+    /// Set if the group stopped because of a failure.
     pub failure: Option<GroupFailure>,
 }
 
@@ -103,16 +104,16 @@ pub struct LeaderInfo {
     pub voters: Vec<NodeId>,
 }
 
-/// End position of a replica's log. Among several replicas, the one with the highest term, and then
-/// the highest index, has every entry that was committed on any of them.
+/// End position of a replica's log. When several replicas are compared by term and then by index,
+/// the one with the highest position has every entry that was committed on any of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogEnd {
     /// The term of the last entry.
     pub term: u64,
     /// The index of the last entry.
     pub index: u64,
-    /// Timestamp of the newest batch in the log, in milliseconds since the Unix epoch; 0 if no
-    /// batch remains.
+    /// Timestamp of the newest batch in the log, in milliseconds since the Unix epoch, or 0 if no
+    /// batches are left in the log.
     pub newest_ms: u64,
 }
 
@@ -151,12 +152,13 @@ impl State {
     }
 }
 
-/// The vote and last log index at the time the replica was opened. openraft's metrics lack them
-/// until its core has run.
+/// The vote and last log index at the time the replica was opened. They are not available from
+/// openraft's metrics until its core has run.
 ///
-/// A leader that is reopened within its term resumes leading immediately. It may have committed and
-/// acknowledged every entry in its log, but its state may be older, because only the part that
-/// reached the disk survives. openraft would confirm reads of that stale state.
+/// A leader that is reopened within its term resumes leadership immediately. It may have committed
+/// and acknowledged every entry in its log, but its state may be older, because only the writes
+/// that reached the disk survive. Without this check, openraft would confirm reads of that stale
+/// state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RestartPoint {
     vote: Vote,
@@ -170,7 +172,7 @@ pub struct StateWatch {
     metrics: watch::Receiver<Metrics>,
     generations: Arc<StateGenerations>,
     first_error: FirstError,
-    restart: RestartPoint,
+    restart_point: RestartPoint,
 }
 
 type ServerMetrics = RaftServerMetrics<u64, NodeId>;
@@ -180,14 +182,14 @@ impl StateWatch {
         raft: &Raft,
         generations: Arc<StateGenerations>,
         first_error: FirstError,
-        restart: RestartPoint,
+        restart_point: RestartPoint,
     ) -> Self {
         let metrics = raft.metrics();
         Self {
             metrics,
             generations,
             first_error,
-            restart,
+            restart_point,
         }
     }
 
@@ -229,12 +231,12 @@ impl StateWatch {
         let replication = metrics.replication.as_ref()?;
         let members = metrics.membership_config.membership().nodes();
         let mut other_members = members.filter(|(id, _)| **id != metrics.id);
-        let next = |last: Option<u64>| last.map_or(0, |last| last + 1);
-        other_members.try_fold(next(metrics.last_log_index), |lowest, (id, _)| {
-            // A new leader's metrics initially lack the other replicas, in which case the result is
-            // unknown.
+        let next_index = |last: Option<u64>| last.map_or(0, |last| last + 1);
+        other_members.try_fold(next_index(metrics.last_log_index), |lowest, (id, _)| {
+            // A new leader's metrics do not include the other replicas at first, in which case the
+            // result is unknown.
             let matched = replication.get(id)?;
-            Some(lowest.min(next(matched.map(|id| id.index))))
+            Some(lowest.min(next_index(matched.map(|id| id.index))))
         })
     }
 
@@ -251,7 +253,7 @@ impl StateWatch {
             last_applied: metrics.last_applied.map(|id| id.index),
             applied_own_term: role == Role::Leader
                 && self
-                    .restart
+                    .restart_point
                     .has_applied_own_term(metrics.vote, metrics.last_applied),
             quorum_age: metrics.millis_since_quorum_ack.map(Duration::from_millis),
             matched: replication
@@ -272,7 +274,7 @@ impl StateWatch {
 }
 
 impl RestartPoint {
-    /// Must be called before anything is appended.
+    /// Captures the restart point. Must be called before anything is appended to the log.
     pub(super) fn from_log(log: &LogStore) -> Self {
         Self {
             vote: log.vote(),
@@ -280,8 +282,8 @@ impl RestartPoint {
         }
     }
 
-    /// See [`State::applied_own_term`]. Compares the leader id, not just the term: two replicas may
-    /// lead in the same term, one after the other.
+    /// See [`State::applied_own_term`]. Compares the leader id, not just the term, because two
+    /// replicas may be leader in the same term, one after the other.
     fn has_applied_own_term(&self, vote: Vote, applied: Option<LogId>) -> bool {
         let in_same_term = vote.leader_id == self.vote.leader_id;
         let has_caught_up = !in_same_term || applied.map(|id| id.index) >= self.last_log;
@@ -292,21 +294,22 @@ impl RestartPoint {
 /// Tracks a group's leadership until the group stops. Returns a receiver and the task that updates
 /// it.
 ///
-/// openraft's metrics change several times per entry, and reading every change would add a large
-/// fraction to Raft's own cost. Its server metrics rarely change.
+/// openraft's full metrics change several times per entry, and reading every change would add
+/// significantly to Raft's own cost. This task therefore mostly watches the server metrics, which
+/// rarely change.
 pub(super) fn watch_leadership(
     raft: &Raft,
     contact: LastContact,
-    restart: RestartPoint,
+    restart_point: RestartPoint,
 ) -> (
     watch::Receiver<LeaderInfo>,
     impl Future<Output = ()> + use<>,
 ) {
-    let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
+    let (mut server_metrics, mut metrics) = (raft.server_metrics(), raft.metrics());
     let initial = {
-        let server = server.borrow_and_update();
-        contact.set_members(&server.membership_config);
-        leader_info(&server, &metrics.borrow_and_update(), restart)
+        let server_metrics = server_metrics.borrow_and_update();
+        contact.set_members(&server_metrics.membership_config);
+        leader_info(&server_metrics, &metrics.borrow_and_update(), restart_point)
     };
     let (sender, receiver) = watch::channel(initial);
     let task = async move {
@@ -316,13 +319,13 @@ pub(super) fn watch_leadership(
                 info.role == Role::Leader && !(info.applied_own_term && info.has_quorum_ack)
             };
             let changed = tokio::select! {
-                changed = server.changed() => changed,
+                changed = server_metrics.changed() => changed,
                 changed = metrics.changed(), if is_new_leader => changed,
             };
             let mut current = {
-                let server = server.borrow_and_update();
-                contact.set_members(&server.membership_config);
-                leader_info(&server, &metrics.borrow_and_update(), restart)
+                let server_metrics = server_metrics.borrow_and_update();
+                contact.set_members(&server_metrics.membership_config);
+                leader_info(&server_metrics, &metrics.borrow_and_update(), restart_point)
             };
             if changed.is_err() {
                 current.role = Role::Stopped;
@@ -340,19 +343,23 @@ pub(super) fn watch_leadership(
     (receiver, task)
 }
 
-/// Builds the `LeaderInfo`. `metrics` may be slightly older than `server`; in that case `metrics`
-/// is about to change, which triggers another call.
-fn leader_info(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> LeaderInfo {
-    let membership = server.membership_config.membership();
-    let role = role(server.state);
+/// Builds the `LeaderInfo`. `metrics` may be slightly older than `server_metrics`; in that case
+/// `metrics` is about to change, which triggers another call.
+fn leader_info(
+    server_metrics: &ServerMetrics,
+    metrics: &Metrics,
+    restart_point: RestartPoint,
+) -> LeaderInfo {
+    let membership = server_metrics.membership_config.membership();
+    let role = role(server_metrics.state);
     let is_leader = role == Role::Leader;
     let voters = membership.voter_ids();
     LeaderInfo {
         role,
-        term: server.vote.leader_id.term,
-        leader: leader(server.current_leader, membership),
+        term: server_metrics.vote.leader_id.term,
+        leader: leader(server_metrics.current_leader, membership),
         applied_own_term: is_leader
-            && restart.has_applied_own_term(server.vote, metrics.last_applied),
+            && restart_point.has_applied_own_term(server_metrics.vote, metrics.last_applied),
         has_quorum_ack: is_leader && metrics.millis_since_quorum_ack.is_some(),
         voters: voters
             .filter_map(|id| membership.get_node(&id).copied())

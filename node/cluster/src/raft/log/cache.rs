@@ -1,4 +1,5 @@
-//! A cache of the newest log entries, so that replication and apply do not read the store.
+//! A cache of the newest log entries, so that they can be replicated and applied without reading
+//! the store.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -1,14 +1,14 @@
 //! A replica's log and vote.
 //!
-//! Guarantees: a vote is acknowledged only after a sync that covers it, and an append only once
+//! Guarantees: a vote is acknowledged only after a sync that covers it, and an append only after
 //! [`LogStore::on_synced`] fires. The log holds consecutive entries after the purge marker; a gap
 //! or a bad checksum is an error and is never skipped. On open, the log is synced before the
-//! replica responds to any request. Opening reads only the entries that the state lacks, so entries
-//! retained for slow followers do not slow down startup. Reads never start before the purge marker,
-//! where the store would have to skip over deleted entries.
+//! replica responds to any request. Opening reads only the entries that have not been applied yet,
+//! so entries retained for slow followers do not slow down startup. Reads never start before the
+//! purge marker, because the store would have to skip over deleted entries.
 //!
-//! [`cache`] holds the newest entries, [`recovery`] reads the log at startup, and [`retention`] decides
-//! how much of the log is retained.
+//! [`cache`] holds the newest entries, [`recovery`] reads the log at startup, and [`retention`]
+//! decides how much of the log is retained.
 
 mod cache;
 mod recovery;
@@ -37,10 +37,11 @@ use super::types::codec::{self, entry_bytes};
 use super::types::{AppendRequest, Entry, LogId, Vote};
 use crate::syncer::Syncer;
 
-/// Maximum typical sync time that election timeouts allow for. A slower disk is treated as hung.
+/// Upper limit on the typical sync time that election timeouts allow for. A slower disk is treated
+/// as hung.
 const TYPICAL_SYNC_MAX: Duration = Duration::from_millis(600);
 
-/// Maximum size of the entries in one append, in bytes; one entry always fits.
+/// Maximum total size of the entries in one append, in bytes. A single entry may exceed it.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
 /// Handle to a replica's log; clones share it.
@@ -52,7 +53,8 @@ struct LogInner {
     store: Arc<dyn Store>,
     syncer: Arc<Syncer>,
     first_error: FirstError,
-    /// Locked while the store is written or scanned, so that a reader never sees half of a change.
+    /// The lock is held while the store is written or scanned, so that a reader never sees a
+    /// partial change.
     log: RwLock<Log>,
     /// Last entry of the snapshot being installed, if any. The batch that installs the snapshot
     /// also clears the log.
@@ -63,7 +65,7 @@ struct LogInner {
 struct Log {
     purged: Option<LogId>,
     /// Index of the first entry in the log, if any.
-    first: Option<u64>,
+    first_index: Option<u64>,
     /// The last entry in the log, or the last purged entry if the log is empty.
     last: Option<LogId>,
     cache: Cache,
@@ -74,8 +76,8 @@ struct Log {
 }
 
 impl LogStore {
-    /// Reads the entries after `applied` (the last entry in the state), rejects a corrupt log, and
-    /// makes the entire log durable.
+    /// Opens the log: reads the entries after `applied` (the last applied entry), fails if the log
+    /// is corrupt, and makes the entire log durable.
     pub(super) async fn open(
         replica: ReplicaId,
         store: Arc<dyn Store>,
@@ -101,8 +103,8 @@ impl LogStore {
         Ok(log_store)
     }
 
-    /// Returns the slot for the group's first error. The group's other components also record their
-    /// errors in it.
+    /// Returns the shared cell that holds the group's first error. The group's other components
+    /// also record their errors in it.
     pub(super) fn first_error(&self) -> &FirstError {
         &self.0.first_error
     }
@@ -116,7 +118,8 @@ impl LogStore {
         }
     }
 
-    /// Returns the last entry, or the last purged one. It may not be durable yet.
+    /// Returns the id of the last entry, or of the last purged entry if the log is empty. The entry
+    /// may not be durable yet.
     pub(super) fn last(&self) -> Option<LogId> {
         self.0.log.read().last
     }
@@ -128,8 +131,10 @@ impl LogStore {
     /// Whether a vote would become durable in time. True unless a sync has been running for longer
     /// than both `timeout` and the typical election sync time on this disk.
     pub(super) fn can_sync_in_time(&self, timeout: Duration) -> bool {
-        let since = self.0.syncer.outstanding_since();
-        since.is_none_or(|since| since.elapsed() <= timeout.max(self.election_sync_time()))
+        let sync_started_at = self.0.syncer.outstanding_since();
+        sync_started_at.is_none_or(|sync_started_at| {
+            sync_started_at.elapsed() <= timeout.max(self.election_sync_time())
+        })
     }
 
     /// Returns the time that an election's syncs typically take on this disk. A new leader sends
@@ -139,10 +144,10 @@ impl LogStore {
         self.0.syncer.stats().median_latency.min(TYPICAL_SYNC_MAX) * 4
     }
 
-    /// Must be called before passing a snapshot that ends at `up_to` to openraft. openraft purges
-    /// the log up to that entry without waiting for the install, so a crash in between would leave
-    /// a gap between the old state and the log. That purge is therefore skipped, and
-    /// [`LogStore::clear_for_snapshot`] performs it instead.
+    /// Marks the start of a snapshot install. Must be called before passing a snapshot that ends at
+    /// `up_to` to openraft. openraft purges the log up to that entry without waiting for the
+    /// install, so a crash in between would leave a gap between the old state and the log. That
+    /// purge is therefore skipped, and [`LogStore::clear_for_snapshot`] performs it instead.
     pub(super) fn begin_install(&self, up_to: Option<LogId>) {
         *self.0.installing.lock() = up_to;
     }
@@ -186,9 +191,9 @@ impl LogStore {
     }
 
     /// Fills in the entries omitted between `prev_log_id` and the last entry, up to the maximum
-    /// append size. Returns false if the log may have changed since the request was built: openraft
-    /// keeps sending a deposed leader's appends, which would otherwise pick up entries written by
-    /// the new leader.
+    /// append size. Returns false if the log may have changed since the request was built. This
+    /// check is needed because openraft keeps sending a deposed leader's appends, which would
+    /// otherwise pick up entries written by the new leader.
     pub(super) fn fill_entries(&self, request: &mut AppendRequest) -> Result<bool, Error> {
         let log = self.0.log.read();
         // The vote is saved before the log is truncated for a new leader.
@@ -217,12 +222,12 @@ impl LogStore {
         self.0.read(&self.0.log.read(), range, bytes_max)
     }
 
-    /// Reads the entries to send to another replica: as many as fit if they are cached, otherwise
-    /// only the last one.
+    /// Reads the entries to send to another replica. If they are cached, returns as many as fit in
+    /// an append; otherwise, returns only the last entry.
     ///
     /// This works around openraft 0.9, which searches for the match index by sending entries from
-    /// various positions. The other replica already has most of them, and if it has the last one,
-    /// it has them all. Otherwise, [`LogStore::fill_entries`] reads the rest.
+    /// various positions. The other replica already has most of those entries, and if it has the
+    /// last one, it has them all. If not, [`LogStore::fill_entries`] reads the rest.
     pub(super) fn read_for_append(&self, start: u64, end: u64) -> Result<Vec<Entry>, Error> {
         // See `LogInner::record_error`.
         if let Some(error) = self.0.first_error.get() {
@@ -243,7 +248,7 @@ impl LogStore {
     /// Writes and syncs the vote.
     pub(super) async fn write_vote(&self, vote: Vote) -> Result<(), Error> {
         self.0.log.write().vote = vote;
-        if failpoints::on(Failpoint::VoteNotSaved) {
+        if failpoints::is_enabled(Failpoint::VoteNotSaved) {
             return Ok(());
         }
         let mut batch = Batch::default();
@@ -259,19 +264,19 @@ impl LogStore {
     ) -> Result<(), Error> {
         let mut log = self.0.log.write();
         let mut batch = Batch::default();
-        let mut next = log.last.map(|id| id.index + 1);
+        let mut next_index = log.last.map(|id| id.index + 1);
         let mut written = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
             if log.purged.is_some_and(|purged| index <= purged.index) {
-                // The state already has this entry. Only openraft's test suite appends purged
-                // entries, never openraft itself.
+                // This entry has already been applied. Only openraft's test suite appends purged
+                // entries; openraft itself never does.
                 continue;
             }
-            if next.is_some_and(|next| next != index) {
+            if next_index.is_some_and(|next_index| next_index != index) {
                 return Err(gap_error(index));
             }
-            next = Some(index + 1);
+            next_index = Some(index + 1);
             put(&mut batch, &Key::LogEntry(self.0.replica, index), &entry);
             written.push(entry);
         }
@@ -283,7 +288,7 @@ impl LogStore {
     /// Removes all entries from this index onward.
     pub(super) fn truncate_from(&self, from: u64) -> Result<(), Error> {
         let mut log = self.0.log.write();
-        let last = match (log.first, from.checked_sub(1)) {
+        let last = match (log.first_index, from.checked_sub(1)) {
             (Some(first), Some(previous)) if first <= previous => {
                 let retained_entries = self.0.scan(previous, from, usize::MAX)?;
                 retained_entries.last().map(|entry| entry.log_id)
@@ -297,8 +302,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Removes all entries up to and including this one. Does nothing while a snapshot that ends
-    /// there is being installed; see [`LogStore::begin_install`].
+    /// Removes all entries up to and including `up_to`. Does nothing while a snapshot that ends at
+    /// `up_to` is being installed; see [`LogStore::begin_install`].
     pub(super) fn purge_up_to(&self, up_to: LogId) -> Result<(), Error> {
         if *self.0.installing.lock() == Some(up_to) {
             return Ok(());
@@ -345,7 +350,7 @@ impl LogInner {
         };
         // openraft may request a range that extends past either end of the log. Within the log, no
         // entry may be missing.
-        let (Some(first), Some(last)) = (log.first, log.last) else {
+        let (Some(first), Some(last)) = (log.first_index, log.last) else {
             return Ok(Vec::new());
         };
         let (start, end) = (start.max(first), end.min(last.index + 1));
@@ -383,8 +388,8 @@ impl LogInner {
 
     fn purge_into(&self, log: &Log, batch: &mut Batch, up_to: LogId) {
         put(batch, &Key::Purged(self.replica), &up_to);
-        let after_marker = log.purged.map_or(0, |purged| purged.index + 1);
-        let first = log.first.unwrap_or(after_marker);
+        let first_unpurged = log.purged.map_or(0, |purged| purged.index + 1);
+        let first = log.first_index.unwrap_or(first_unpurged);
         let end = up_to.index.saturating_add(1).max(first);
         batch.delete_range(Column::Log, log_entries(self.replica, first..end));
     }
@@ -395,23 +400,23 @@ impl Log {
         self.purged = Some(up_to);
         if self.last.is_none_or(|last| last.index <= up_to.index) {
             self.last = Some(up_to);
-            self.first = None;
+            self.first_index = None;
         } else {
-            self.first = self.first.map(|first| first.max(up_to.index + 1));
+            self.first_index = self.first_index.map(|first| first.max(up_to.index + 1));
         }
         self.cache.purge(up_to.index);
     }
 
     fn truncate(&mut self, from: u64, last: Option<LogId>) {
         self.last = last;
-        if self.first.is_some_and(|first| first >= from) {
-            self.first = None;
+        if self.first_index.is_some_and(|first| first >= from) {
+            self.first_index = None;
         }
         self.cache.truncate(from);
     }
 
     fn append(&mut self, entry: Entry) {
-        self.first.get_or_insert(entry.log_id.index);
+        self.first_index.get_or_insert(entry.log_id.index);
         self.last = Some(entry.log_id);
         self.appended_bytes += entry_bytes(&entry) as u64;
         self.cache.push(entry);
@@ -443,11 +448,12 @@ fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Codec) {
     batch.put(Column::Log, key, value);
 }
 
-/// Whether the request omits no entries; see [`LogStore::fill_entries`].
+/// Whether the request contains all entries from `prev_log_id` to its last entry; see
+/// [`LogStore::fill_entries`].
 pub(super) fn is_complete(request: &AppendRequest) -> bool {
     let first = request.entries.first().map(|entry| entry.log_id.index);
-    let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);
-    first.is_none_or(|first| first == next)
+    let next_index = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+    first.is_none_or(|first| first == next_index)
 }
 
 fn decode_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
@@ -468,7 +474,7 @@ fn gap_error(index: u64) -> Error {
 
 fn corruption_error(detail: &str) -> Error {
     Error::Corrupt {
-        what: "log",
+        row_kind: "log",
         detail: detail.to_owned(),
     }
 }

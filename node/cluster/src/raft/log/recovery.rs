@@ -1,4 +1,4 @@
-//! Loads a log when its replica is opened, reading only the entries that the state lacks.
+//! Loads a log when its replica is opened, reading only the entries that have not been applied yet.
 
 use roost_base::ids::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
@@ -9,8 +9,8 @@ use super::super::types::{LogId, Vote};
 use super::cache::Cache;
 use super::{Log, corruption_error, decode_entry, gap_error};
 
-/// Loads the log. Fails if it is corrupt, has gaps, or does not contain `applied`, the last entry
-/// in the state.
+/// Loads the log. Fails if it is corrupt, has gaps, or does not contain `applied`, the last applied
+/// entry.
 pub(super) fn recover(
     replica: ReplicaId,
     store: &dyn Store,
@@ -21,16 +21,16 @@ pub(super) fn recover(
     let vote: Option<Vote> = read_row(store, &Key::Vote(replica))?;
     let mut log = Log {
         purged,
-        first: None,
+        first_index: None,
         last: purged,
         cache,
         vote: vote.unwrap_or_default(),
         appended_bytes: 0,
     };
-    let after_marker = purged.map_or(0, |id| id.index + 1);
+    let first_unpurged = purged.map_or(0, |id| id.index + 1);
     // Also read the last applied entry, to verify that the log matches the state.
-    let applied_in_log = applied.filter(|applied| applied.index >= after_marker);
-    let start = applied_in_log.map_or(after_marker, |applied| applied.index);
+    let applied_in_log = applied.filter(|applied| applied.index >= first_unpurged);
+    let start = applied_in_log.map_or(first_unpurged, |applied| applied.index);
     let rows = store.scan(Column::Log, log_entries(replica, start..u64::MAX));
     for (index, row) in (start..).zip(rows) {
         let (key, value) = row?;
@@ -44,8 +44,8 @@ pub(super) fn recover(
         log.append(entry);
     }
     match applied_in_log {
-        Some(_) if log.first.is_none() => return Err(gap_error(start)),
-        Some(_) => log.first = Some(after_marker),
+        Some(_) if log.first_index.is_none() => return Err(gap_error(start)),
+        Some(_) => log.first_index = Some(first_unpurged),
         None => {}
     }
     Ok(log)

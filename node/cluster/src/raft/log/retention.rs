@@ -1,7 +1,8 @@
-//! Log retention: keeps the entries that another replica may lack, up to a size and an age limit.
+//! Log retention: keeps the entries that another replica may still need, up to a size limit and an
+//! age limit.
 //!
 //! The limits apply even if a slow follower still needs the entries, because data deleted from the
-//! state must not remain in the log (contract C5). Such a follower gets a snapshot instead.
+//! state must not remain in the log (contract C5). That follower gets a snapshot instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,8 +26,8 @@ pub struct LogRetention {
     pub bytes_max: u64,
 }
 
-/// Maximum retention of entries written before the log was opened, whose age is unknown. During
-/// this time, the replicas of a restarted cluster can catch up from the log.
+/// Maximum time to retain entries that were written before the log was opened, whose age is
+/// unknown. During this time, the replicas of a restarted cluster can catch up from the log.
 const RECOVERED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of samples. Above this limit, adjacent samples are merged in pairs.
@@ -36,7 +37,8 @@ const SAMPLES_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct PurgeTracker {
     samples: VecDeque<Sample>,
-    /// [`Extent::appended_bytes`] at the time the last purged entry was the end of the log.
+    /// Value of [`Extent::appended_bytes`] when the last purged entry was the newest entry in the
+    /// log.
     purged_bytes: u64,
     last_sampled_at: Instant,
     /// The last index when the log was opened.
@@ -49,8 +51,8 @@ struct Sample {
     /// The sample covers the entries after the previous sample, up to this index.
     index: u64,
     /// The covered entries were written after this time.
-    since: Instant,
-    /// [`Extent::appended_bytes`] at the time `index` was the end of the log.
+    written_after: Instant,
+    /// Value of [`Extent::appended_bytes`] when `index` was the newest entry in the log.
     appended_bytes: u64,
 }
 
@@ -68,8 +70,9 @@ impl PurgeTracker {
         tracker
     }
 
-    /// Returns the index up to which the log should be purged, given that other replicas may lack
-    /// the entries from `needed_from` onward. Without `retention`, all of those entries are kept.
+    /// Returns the index up to which the log should be purged, given that other replicas may still
+    /// need the entries from `needed_from` onward. If `retention` is `None`, all of those entries
+    /// are kept.
     pub(crate) fn target(
         &mut self,
         extent: Extent,
@@ -92,7 +95,7 @@ impl PurgeTracker {
             Some(recovered) if sample.index <= recovered => {
                 now.duration_since(self.opened_at) >= retention.age_max.min(RECOVERED_AGE_MAX)
             }
-            _ => now.duration_since(sample.since) >= retention.age_max,
+            _ => now.duration_since(sample.written_after) >= retention.age_max,
         };
         let exceeds_size =
             |sample: &Sample| extent.appended_bytes - sample.appended_bytes >= retention.bytes_max;
@@ -114,9 +117,10 @@ impl PurgeTracker {
     }
 
     fn record_sample(&mut self, extent: Extent, now: Instant) {
-        let since = std::mem::replace(&mut self.last_sampled_at, now);
+        let written_after = std::mem::replace(&mut self.last_sampled_at, now);
         let Some(index) = extent.last else { return };
-        // The log was truncated and is still shorter than before.
+        // Drop samples past the end of the log. They exist if the log was truncated and has not
+        // grown back yet.
         while self.samples.back().is_some_and(|last| last.index > index) {
             self.samples.pop_back();
         }
@@ -125,7 +129,7 @@ impl PurgeTracker {
         }
         self.samples.push_back(Sample {
             index,
-            since,
+            written_after,
             appended_bytes: extent.appended_bytes,
         });
         if self.samples.len() > SAMPLES_MAX {
@@ -140,7 +144,7 @@ impl PurgeTracker {
         self.samples = samples
             .chunks(2)
             .map(|pair| Sample {
-                since: pair[0].since,
+                written_after: pair[0].written_after,
                 ..pair[pair.len() - 1]
             })
             .collect();

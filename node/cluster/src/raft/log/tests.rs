@@ -1,4 +1,4 @@
-//! Tests of the log on the in-memory store: recovery, corruption, gaps and crashes.
+//! Tests for the log on the in-memory store: recovery, corruption, gaps and crashes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,7 +23,7 @@ async fn open(disk: &MemoryStore) -> Result<LogStore, Error> {
     open_with_applied(disk, None).await
 }
 
-/// Opens the log for a state whose last entry is `applied`.
+/// Opens the log for a state whose last applied entry is `applied`.
 async fn open_with_applied(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
     let store: Arc<dyn Store> = Arc::new(disk.clone());
     let syncer = Arc::new(Syncer::inline(store.clone(), |error| panic!("{error}")));
@@ -71,9 +71,9 @@ async fn recovered_entries_are_synced_at_open() {
     let log = open(&disk).await.unwrap();
     log.write_entries([entry(0)]).unwrap();
     let disk = disk.crash(1);
-    assert_eq!(disk.unsynced(), 1);
+    assert_eq!(disk.unsynced_batches(), 1);
     open(&disk).await.unwrap();
-    assert_eq!(disk.unsynced(), 0);
+    assert_eq!(disk.unsynced_batches(), 0);
 }
 
 #[tokio::test]
@@ -101,9 +101,9 @@ async fn append_request(log: &mut LogStore, start: u64, end: u64) -> AppendReque
     }
 }
 
-/// An append is limited in size and never empty, whether its entries are cached or are filled in
-/// later because the other replica lacks them. The test uses entries sized so that only two fit in
-/// an append, and one oversized entry.
+/// An append is limited in size and never empty, whether its entries come from the cache or are
+/// filled in later because the other replica does not have them. The test uses entries sized so
+/// that only two fit in an append, plus one oversized entry.
 #[tokio::test]
 async fn append_is_size_limited_and_never_empty() {
     let disk = MemoryStore::new();
@@ -136,11 +136,11 @@ async fn append_is_size_limited_and_never_empty() {
 async fn append_is_not_filled_from_changed_log() {
     let (_, mut log) = log_with_ten_entries().await;
     let full_request = append_request(&mut log, 3, 8).await;
-    let last_only = AppendRequest {
+    let last_entry_only = AppendRequest {
         entries: full_request.entries[4..].to_vec(),
         ..full_request.clone()
     };
-    let mut request = last_only.clone();
+    let mut request = last_entry_only.clone();
     assert!(log.fill_entries(&mut request).unwrap());
     assert_eq!(request.entries, full_request.entries);
     assert!(log.fill_entries(&mut full_request.clone()).unwrap());
@@ -149,7 +149,7 @@ async fn append_is_not_filled_from_changed_log() {
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
 
     log.purge(log_id(1, 1, 4)).await.unwrap();
-    assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
+    assert!(!log.fill_entries(&mut last_entry_only.clone()).unwrap());
 
     let (_, mut log) = log_with_ten_entries().await;
     log.truncate(log_id(1, 1, 6)).await.unwrap();
@@ -158,7 +158,7 @@ async fn append_is_not_filled_from_changed_log() {
         ..entry(index)
     });
     log.blocking_append(new_leader_entries).await.unwrap();
-    assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
+    assert!(!log.fill_entries(&mut last_entry_only.clone()).unwrap());
 }
 
 /// Corruption found while filling in an append stops the group, even though that code cannot report
@@ -194,9 +194,9 @@ async fn rejects_gap_on_open_and_read() {
     assert!(is_corrupt(&open(&disk).await));
 }
 
-/// Opening a log reads only the entries that the state lacks. It detects corruption in those
-/// entries, and a log that does not match the state. The state ends with entry 6, and entries on
-/// either side of it are corrupted or removed.
+/// Opening a log reads only the unapplied entries. It detects corruption in those entries, and
+/// detects a log that does not match the state. In this test, entry 6 is the last applied entry,
+/// and entries on either side of it are corrupted or removed.
 #[tokio::test]
 async fn open_reads_only_unapplied_entries() {
     let applied = Some(log_id(1, 1, 6));

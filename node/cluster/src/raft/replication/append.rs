@@ -1,16 +1,17 @@
 //! Sends appends to another replica, with three workarounds for openraft 0.9.
 //!
-//! First, openraft cancels an append that gets no response within a fixed time, and resends the
-//! same entries. On a slow link, the duplicates would consume the bandwidth that the first append
-//! needs, and none would ever arrive. An append that was sent either arrives or its connection
-//! breaks, so entries are sent only once, and a retry waits for the response to the original.
+//! First, openraft cancels an append that does not get a response within a fixed time, and resends
+//! the same entries. On a slow link, the duplicates would consume the bandwidth that the original
+//! append needs, and none of them would ever arrive. An append that was sent either arrives or its
+//! connection breaks, so entries are sent only once, and a retry waits for the response to the
+//! original.
 //!
 //! Second, openraft searches for a follower's match index after an election by sending entries from
-//! various positions, most of which the follower already has. Instead, the follower is first probed
-//! for the end of its log, and only the missing entries are read and sent.
+//! various positions, most of which the follower already has. This module instead probes the
+//! follower for the end of its log, and then reads and sends only the missing entries.
 //!
-//! Third, openraft sends an empty append after each commit, which a follower rarely needs
-//! ([`AppendSender::is_redundant`]).
+//! Third, openraft sends an empty append after each commit. A follower rarely needs it, so it is
+//! usually skipped ([`AppendSender::is_redundant`]).
 
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ use crate::peer::Lane;
 /// in transit breaks the connection, which fails the append immediately.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum size of entries that are sent without probing first, because sending them takes no
-/// longer than the probe.
+/// Maximum size of entries that are sent without probing first. Up to this size, sending the
+/// entries takes no longer than a probe.
 const UNPROBED_BYTES_MAX: usize = 8 * 1024;
 
 /// Sends appends to one replica, one at a time.
@@ -84,18 +85,18 @@ impl AppendSender {
             Ok((sent_at, AppendResponse::Success)) => Some(sent_at),
             _ => None,
         };
-        if result.is_err() && failpoints::on(Failpoint::CommitAlone) {
+        if result.is_err() && failpoints::is_enabled(Failpoint::CommitAlone) {
             return Ok(AppendResponse::Success);
         }
         result.map(|(_, response)| response)
     }
 
     /// Whether this append can be skipped. openraft sends an empty append after each commit, and
-    /// the next entries wait for its response. But reads are served only by the leader, so it is
-    /// enough for a follower to learn of a commit from the next entries or heartbeat. openraft also
-    /// treats the response as proof that the follower is alive and accepts this leader; when the
-    /// append is skipped, that proof is at most half a heartbeat interval older than openraft
-    /// assumes.
+    /// the next entries have to wait for its response. Only the leader serves reads, so it is
+    /// enough for a follower to learn about a commit from the next entries or heartbeat. openraft
+    /// also treats the response as evidence that the follower is alive and accepts this leader.
+    /// When the append is skipped, that evidence is at most half a heartbeat interval older than
+    /// openraft assumes.
     fn is_redundant(&self, request: &AppendRequest) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.remote.timing.heartbeat / 2;
         request.entries.is_empty() && self.last_success_at.is_some_and(is_recent)
@@ -115,17 +116,18 @@ impl AppendSender {
             None => {
                 self.remote.check_quorum(request, deadline).await?;
                 let remote_last = self.remote_last.take();
-                let is_next = remote_last.is_some() && remote_last == request.prev_log_id;
+                let follows_remote_last =
+                    remote_last.is_some() && remote_last == request.prev_log_id;
                 let (remote, log) = (self.remote.clone(), self.log.clone());
-                let response = deliver(remote, log, request.clone(), is_next);
+                let response = deliver(remote, log, request.clone(), follows_remote_last);
                 InFlightAppend::new(request, response)
             }
         };
         let in_flight = self.in_flight.insert(in_flight);
         let (sent_at, result) = tokio::select! {
             outcome = in_flight.wait(request) => outcome,
-            // The entries are not resent, so send a heartbeat; without leader contact, the follower
-            // would start an election.
+            // The entries are not resent, so send a heartbeat to keep the follower from starting an
+            // election.
             higher_vote = wait_for_higher_vote(&self.remote, request, deadline), if is_retry => {
                 let response = AppendResponse::HigherVote(higher_vote);
                 (Instant::now(), Ok(AppendOutcome { response, remote_last: None }))
@@ -160,8 +162,8 @@ struct InFlightAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
     sent_at: Instant,
-    /// The mutex is never locked. openraft requires its network types to be `Sync`, and the mutex
-    /// makes the future `Sync`.
+    /// The pending response. The mutex is never locked; it only makes the future `Sync`, which
+    /// openraft requires of its network types.
     response: Mutex<BoxFuture<'static, Result<AppendOutcome, CallError>>>,
 }
 
@@ -180,7 +182,7 @@ impl InFlightAppend {
     }
 
     /// Whether the response to this append is also valid for `request`. Two appends from the same
-    /// leader that follow the same entry are identical where they overlap.
+    /// leader with the same previous entry are identical where they overlap.
     fn covers(&self, request: &AppendRequest) -> bool {
         (self.vote, self.prev) == (request.vote, request.prev_log_id)
     }
@@ -210,17 +212,18 @@ struct AppendOutcome {
     remote_last: Option<LogId>,
 }
 
-/// Sends the entries that the other replica lacks. `is_next` means that they directly follow the
-/// end of its log, so they are all sent without probing.
+/// Sends the entries that the other replica is missing. `follows_remote_last` means that the
+/// entries directly follow the end of that replica's log, so they are all sent without probing.
 async fn deliver(
     remote: Remote,
     log: LogStore,
     mut request: AppendRequest,
-    is_next: bool,
+    follows_remote_last: bool,
 ) -> Result<AppendOutcome, CallError> {
     let last_requested = last_log_id_after(&request);
     let bytes = || request.entries.iter().map(entry_bytes).sum::<usize>();
-    let should_probe = !is_next && (!is_complete(&request) || bytes() > UNPROBED_BYTES_MAX);
+    let should_probe =
+        !follows_remote_last && (!is_complete(&request) || bytes() > UNPROBED_BYTES_MAX);
     if should_probe && let Some(outcome) = probe_follower(&remote, &log, &request).await? {
         return Ok(outcome);
     }
@@ -237,15 +240,15 @@ async fn deliver(
         }
         response => response,
     };
-    let remote_last = last_sent.filter(|_| should_probe || is_next);
+    let remote_last = last_sent.filter(|_| should_probe || follows_remote_last);
     Ok(AppendOutcome {
         response,
         remote_last,
     })
 }
 
-/// Probes how many of these entries the other replica already has. Returns the result as the
-/// append's response, or `None` if entries must be sent.
+/// Probes how many of these entries the other replica already has. Returns the outcome to report
+/// for the append, or `None` if entries must be sent.
 async fn probe_follower(
     remote: &Remote,
     log: &LogStore,
@@ -257,7 +260,7 @@ async fn probe_follower(
     let last = vote_response.last_log_id;
     if last < prev {
         // The follower's log is shorter than this leader expected, so a newer leader may have
-        // truncated it. An empty append makes the follower's core check that.
+        // truncated it. Send an empty append to make the follower's core check for that.
         let probe = empty_append(request.vote, prev, request.leader_commit);
         let response = remote.append(Lane::Control, &probe, APPEND_TIMEOUT).await?;
         let is_rejected = response != AppendResponse::Success;

@@ -18,7 +18,7 @@ use super::last_contact::LastContact;
 /// a time, but its heartbeats continue and must not pile up while the disk hangs.
 const PENDING_APPENDS_MAX: usize = 8;
 
-/// The components of this replica needed to communicate with other replicas. Cheap to clone.
+/// The parts of this replica that are needed to communicate with other replicas. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Local {
     pub raft: Raft,
@@ -31,8 +31,8 @@ pub(crate) struct Local {
 pub(crate) struct Follower {
     local: Local,
     append_permits: Semaphore,
-    /// Highest commit index that a leader has reported since this replica was opened, or 0 if none
-    /// has.
+    /// Highest commit index reported by a leader since this replica was opened, or 0 if none has
+    /// been reported.
     known_committed: AtomicU64,
 }
 
@@ -72,8 +72,8 @@ impl Follower {
         Ok(encode_message(&response.map_err(stopped_failure)?))
     }
 
-    /// Whether an append's sender is the leader, which holds unless this replica has seen a newer
-    /// vote.
+    /// Whether an append's sender is the leader, which is the case unless this replica has seen a
+    /// newer vote.
     fn is_from_leader(&self, vote: Vote) -> bool {
         let local_vote = self.local.raft.metrics().borrow().vote;
         vote.partial_cmp(&local_vote)
@@ -81,12 +81,14 @@ impl Follower {
     }
 
     /// Handles a heartbeat without involving openraft's core. Returns whether this replica follows
-    /// the sender, could store its entries, and knows the commit index.
+    /// the sender, is able to store new entries, and has received a commit index.
     pub(crate) fn handle_heartbeat(&self, heartbeat: &Heartbeat) -> bool {
         let vote = Vote::new_committed(heartbeat.term, heartbeat.leader);
-        let server = self.local.raft.server_metrics();
-        // If the core has died, the channel still holds its last value.
-        let is_following = server.has_changed().is_ok() && server.borrow().vote == vote;
+        let server_metrics = self.local.raft.server_metrics();
+        // Check that the channel is still open, because it retains its last value after the core
+        // has died.
+        let is_following =
+            server_metrics.has_changed().is_ok() && server_metrics.borrow().vote == vote;
         if is_following {
             self.local.contact.record_leader_contact();
             self.local.contact.set_needed_from(heartbeat.needed_from);

@@ -1,6 +1,6 @@
-//! Tracks when the other replicas last responded. This determines whether the replica starts an
-//! election, grants a pre-vote, or may remain leader. Also stores the index from which other
-//! replicas may still need the log.
+//! Tracks when the other replicas last responded. This determines whether this replica starts an
+//! election, grants a pre-vote, or may remain leader. Also stores the first log index that other
+//! replicas may still need.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::super::types::{Membership, StoredMembership};
 /// Last contact times, with one entry per current or former member. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct LastContact {
-    me: ReplicaId,
+    local_replica: ReplicaId,
     state: Arc<Mutex<ContactState>>,
 }
 
@@ -36,7 +36,7 @@ struct ContactState {
 }
 
 impl LastContact {
-    pub(crate) fn new(me: ReplicaId) -> Self {
+    pub(crate) fn new(local_replica: ReplicaId) -> Self {
         let opened_at = Instant::now();
         let state = ContactState {
             opened_at,
@@ -47,7 +47,7 @@ impl LastContact {
             needed_from: 0,
         };
         Self {
-            me,
+            local_replica,
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -95,7 +95,8 @@ impl LastContact {
         self.state.lock().needed_from = index;
     }
 
-    /// Returns the index of the first log entry that another replica may lack, or 0 if unknown.
+    /// Returns the index of the first log entry that another replica may still need, or 0 if
+    /// unknown.
     pub(crate) fn needed_from(&self) -> u64 {
         self.state.lock().needed_from
     }
@@ -105,12 +106,17 @@ impl LastContact {
     }
 
     /// Returns the other members that have not responded within `window`, and their nodes.
-    pub(crate) fn silent_members(&self, window: Duration) -> Vec<(ReplicaId, NodeId)> {
+    pub(crate) fn members_without_recent_response(
+        &self,
+        window: Duration,
+    ) -> Vec<(ReplicaId, NodeId)> {
         let state = self.state.lock();
         let members = state.members.membership().nodes();
         let members = members.map(|(id, node)| (ReplicaId(*id), *node));
         members
-            .filter(|(id, _)| *id != self.me && !is_recent(&state.responses, *id, window))
+            .filter(|(id, _)| {
+                *id != self.local_replica && !is_recent(&state.responses, *id, window)
+            })
             .collect()
     }
 
@@ -121,33 +127,33 @@ impl LastContact {
 
     /// Returns the time since the given replica last responded or, if it never has, since this
     /// replica was opened.
-    pub(crate) fn silence_of(&self, replica: ReplicaId) -> Duration {
-        self.state.lock().silence_of(replica)
+    pub(crate) fn time_since_response(&self, replica: ReplicaId) -> Duration {
+        self.state.lock().time_since_response(replica)
     }
 
     /// Returns the time since a majority of the voters last responded; this replica always counts
     /// as responsive. During joint consensus, both sets need a majority.
-    pub(crate) fn quorum_silence(&self) -> Duration {
+    pub(crate) fn time_since_quorum(&self) -> Duration {
         let state = self.state.lock();
         let age = |id: &u64| {
-            if *id == self.me.0 {
+            if *id == self.local_replica.0 {
                 Duration::ZERO
             } else {
-                state.silence_of(ReplicaId(*id))
+                state.time_since_response(ReplicaId(*id))
             }
         };
         let sets = state.members.membership().get_joint_config();
-        let silences = sets.iter().filter(|set| !set.is_empty()).map(|set| {
+        let quorum_ages = sets.iter().filter(|set| !set.is_empty()).map(|set| {
             let mut ages: Vec<Duration> = set.iter().map(age).collect();
             ages.sort_unstable();
             ages[ages.len() / 2]
         });
-        silences.max().unwrap_or_default()
+        quorum_ages.max().unwrap_or_default()
     }
 }
 
 impl ContactState {
-    fn silence_of(&self, replica: ReplicaId) -> Duration {
+    fn time_since_response(&self, replica: ReplicaId) -> Duration {
         self.responses
             .get(&replica)
             .unwrap_or(&self.opened_at)
@@ -160,8 +166,8 @@ fn is_recent(
     replica: ReplicaId,
     window: Duration,
 ) -> bool {
-    let at = responses.get(&replica);
-    at.is_some_and(|at| at.elapsed() <= window)
+    let responded_at = responses.get(&replica);
+    responded_at.is_some_and(|responded_at| responded_at.elapsed() <= window)
 }
 
 /// Whether the replicas that satisfy `includes` are a majority of the voters. During joint
@@ -192,53 +198,66 @@ mod tests {
         StoredMembership::new(None, Membership::new(sets, nodes))
     }
 
-    /// The quorum's silence is that of the least recently responsive member needed for a majority.
+    /// The time since a quorum responded is that of the slowest member needed to form a majority.
     #[tokio::test(start_paused = true)]
-    async fn quorum_silence_tracks_majority_of_voters() {
+    async fn time_since_quorum_tracks_majority_of_voters() {
         let contact = LastContact::new(ReplicaId(1));
-        assert_eq!(contact.quorum_silence(), Duration::ZERO, "no voters yet");
+        assert_eq!(
+            contact.time_since_quorum(),
+            Duration::ZERO,
+            "should be zero while there are no voters"
+        );
         contact.set_members(&Arc::new(members(&[&[1, 2, 3]])));
         tokio::time::advance(SECOND).await;
         assert_eq!(
-            contact.quorum_silence(),
+            contact.time_since_quorum(),
             SECOND,
-            "measured from when the group was opened"
+            "should be measured from when the group was opened"
         );
         contact.record_response(ReplicaId(2));
-        assert_eq!(contact.quorum_silence(), Duration::ZERO);
+        assert_eq!(contact.time_since_quorum(), Duration::ZERO);
         tokio::time::advance(SECOND).await;
         contact.record_response(ReplicaId(9));
-        assert_eq!(contact.quorum_silence(), SECOND, "a learner does not count");
+        assert_eq!(
+            contact.time_since_quorum(),
+            SECOND,
+            "a learner's response should not count"
+        );
         contact.record_response(ReplicaId(2));
-        let silent = |contact: &LastContact| {
+        let quiet_ids = |contact: &LastContact| {
             contact
-                .silent_members(SECOND)
+                .members_without_recent_response(SECOND)
                 .into_iter()
                 .map(|(id, _)| id.0)
         };
-        assert!(silent(&contact).eq([3]));
+        assert!(quiet_ids(&contact).eq([3]));
         contact.record_response(ReplicaId(3));
-        assert_eq!(silent(&contact).count(), 0);
+        assert_eq!(quiet_ids(&contact).count(), 0);
         contact.set_members(&Arc::new(members(&[&[1]])));
-        assert_eq!(contact.quorum_silence(), Duration::ZERO, "the only voter");
+        assert_eq!(
+            contact.time_since_quorum(),
+            Duration::ZERO,
+            "a single voter should be its own majority"
+        );
     }
 
-    /// While replica 3 is being replaced by 4, replica 2 alone completes both majorities. Neither 3
-    /// nor 4 does.
+    /// While replica 3 is being replaced by replica 4, a response from replica 2 completes both
+    /// majorities. A response from only replica 3 or only replica 4 does not.
     #[tokio::test(start_paused = true)]
     async fn joint_consensus_requires_both_majorities() {
         let contact = LastContact::new(ReplicaId(1));
         contact.set_members(&Arc::new(members(&[&[1, 2, 3], &[1, 2, 4]])));
         tokio::time::advance(SECOND).await;
         contact.record_response(ReplicaId(4));
-        assert_eq!(contact.quorum_silence(), SECOND);
+        assert_eq!(contact.time_since_quorum(), SECOND);
         contact.record_response(ReplicaId(2));
-        assert_eq!(contact.quorum_silence(), Duration::ZERO);
+        assert_eq!(contact.time_since_quorum(), Duration::ZERO);
 
         let members = members(&[&[1, 2, 3], &[1, 2, 4]]);
-        let majority = |ids: &[u64]| is_majority(members.membership(), |id| ids.contains(&id.0));
-        assert!(majority(&[1, 2]));
-        assert!(!majority(&[1, 4]));
-        assert!(majority(&[1, 3, 4]));
+        let has_majority =
+            |ids: &[u64]| is_majority(members.membership(), |id| ids.contains(&id.0));
+        assert!(has_majority(&[1, 2]));
+        assert!(!has_majority(&[1, 4]));
+        assert!(has_majority(&[1, 3, 4]));
     }
 }

@@ -19,7 +19,7 @@ use crate::peer::{self, Lane, Peers};
 /// Creates handles to the other replicas of a group. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Remotes {
-    pub me: ReplicaId,
+    pub local_replica: ReplicaId,
     pub peers: Arc<dyn Peers>,
     pub timing: Timing,
     pub contact: LastContact,
@@ -35,7 +35,7 @@ pub(crate) struct Remote {
     contact: LastContact,
 }
 
-/// Error for a request to another replica that got no usable response.
+/// Error returned when a request to another replica does not produce a usable response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     #[error(transparent)]
@@ -48,7 +48,7 @@ pub(crate) enum CallError {
     Mismatch,
     #[error("another leader has since written to the log")]
     Superseded,
-    #[error("no response from a majority of the voters, so this leader is not sending appends")]
+    #[error("not sending appends because a majority of the voters is not responding")]
     NoQuorum,
 }
 
@@ -116,9 +116,9 @@ impl Remote {
     }
 
     /// Fails unless a majority of the voters has responded recently. Followers treat every append
-    /// as evidence of a working leader, so a leader that can send but not receive would otherwise
-    /// never be replaced. Before failing, it sends a pre-vote request to probe whether the other
-    /// replica responds.
+    /// as evidence of a working leader, so without this check a leader that can send but not
+    /// receive would never be replaced. Before failing, this sends a pre-vote request to probe
+    /// whether the other replica responds.
     pub(crate) async fn check_quorum(
         &self,
         request: &AppendRequest,
@@ -135,7 +135,7 @@ impl Remote {
     }
 
     fn has_lost_quorum(&self) -> bool {
-        self.contact.quorum_silence() > self.timing.quorum_silence_max()
+        self.contact.time_since_quorum() > self.timing.quorum_timeout()
     }
 
     /// Records a response from openraft's core on the other replica to the local core.

@@ -10,7 +10,7 @@ use roost_state::storage::keys::StatePrefix;
 use tokio::time::Instant;
 
 use super::super::types::codec::{decode_message, encode_message};
-use super::super::types::{FrozenState, LogId, Vote};
+use super::super::types::{LogId, StateSnapshot, Vote};
 use super::transfer::{Chunk, ChunkReader};
 
 /// A snapshot of the state that is read once, from the first row to the last. It keeps deleted rows
@@ -23,7 +23,7 @@ pub struct Export {
 }
 
 impl Export {
-    pub(in crate::raft) fn new(snapshot: FrozenState, ttl: Duration) -> Self {
+    pub(in crate::raft) fn new(snapshot: StateSnapshot, ttl: Duration) -> Self {
         let expires_at = Instant::now() + ttl;
         Self {
             last: snapshot.progress.applied,
@@ -46,7 +46,7 @@ impl Export {
         self.prefix
     }
 
-    /// Returns the term and leader of the last entry in the state.
+    /// Returns the term and leader of the last applied entry.
     #[must_use]
     pub fn leader(&self) -> Option<(u64, ReplicaId)> {
         let leader = self.last?.leader_id;
@@ -62,8 +62,8 @@ impl Export {
         Ok(self.chunks.next()?.as_ref().map(encode_message))
     }
 
-    /// Reads the next chunk only to update [`Export::checksum`]. Returns its size in bytes, or
-    /// `None` after the last.
+    /// Reads and discards the next chunk, which updates [`Export::checksum`]. Returns the chunk's
+    /// size in bytes, or `None` after the last chunk.
     ///
     /// # Errors
     /// Same as [`Export::next_chunk`].
@@ -75,7 +75,8 @@ impl Export {
             .map(|_| self.chunks.bytes() - previous_bytes))
     }
 
-    /// Returns the checksum of the rows read so far. It is independent of the replica.
+    /// Returns the checksum of the rows read so far. It does not depend on which replica holds
+    /// them.
     #[must_use]
     pub fn checksum(&self) -> Checksum {
         let total = self.chunks.total();

@@ -20,7 +20,7 @@ use super::transfer::{self, Chunk, ChunkResponse, ChunkWriter};
 pub(crate) struct SnapshotReceiver {
     local: Local,
     generations: Arc<StateGenerations>,
-    /// The single incoming transfer. A newer transfer replaces an older one.
+    /// The current incoming transfer. There is at most one: a newer transfer replaces an older one.
     incoming: Mutex<Incoming>,
     /// The progress of `incoming`, readable while a chunk is being written.
     progress: parking_lot::Mutex<Option<ReceiveProgress>>,
@@ -55,13 +55,13 @@ impl SnapshotReceiver {
     /// Returns the progress of the current transfer, unless its sender has abandoned it.
     pub(crate) fn progress(&self) -> Option<ReceiveProgress> {
         let progress = *self.progress.lock();
-        let silence_max = self.local.timing.snapshot_silence_max();
-        progress.filter(|progress| progress.last_chunk_at.elapsed() < silence_max)
+        let idle_timeout = self.local.timing.snapshot_idle_timeout();
+        progress.filter(|progress| progress.last_chunk_at.elapsed() < idle_timeout)
     }
 
     /// Removes the rows of a transfer that its sender has abandoned. Nothing else would delete
-    /// them: a replica that can catch up from the leader's log gets no other snapshot to replace
-    /// them.
+    /// them, because a replica that can catch up from the leader's log never receives another
+    /// snapshot to replace them.
     pub(crate) async fn discard_stalled(&self) -> Result<(), storage::Error> {
         if self.progress.lock().is_none() || self.progress().is_some() {
             return Ok(());

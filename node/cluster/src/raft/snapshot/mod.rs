@@ -1,4 +1,4 @@
-//! Snapshots: transfers a complete state to a replica that needs purged entries.
+//! Snapshots: transfers a complete state to a replica that needs entries that have been purged.
 //!
 //! [`SnapshotSender`] sends the chunks defined in [`transfer`] one at a time, rate-limited by the
 //! node's [`SnapshotLimits`], and [`SnapshotReceiver`] installs them. An [`Export`] provides the

@@ -1,4 +1,4 @@
-//! The sending side of snapshots, for one other replica.
+//! The sending side of snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::super::replication::{CallError, Remote, empty_append};
 use super::super::timing::CHUNK_ATTEMPTS_MAX;
 use super::super::types::codec::encode_message;
-use super::super::types::{AppendResponse, FrozenState, LogId, Vote};
+use super::super::types::{AppendResponse, LogId, StateSnapshot, Vote};
 use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 use super::transfer::{Chunk, ChunkReader, ChunkResponse};
 use crate::peer::Lane;
@@ -25,14 +25,16 @@ pub(crate) struct SnapshotSender {
     timeouts: u32,
 }
 
-/// Error for a snapshot that was not sent.
+/// Error returned when a snapshot cannot be sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("the snapshot was rejected: {0}")]
     Rejected(String),
-    #[error("the snapshot was not sent within a sixth of storage.purge_deadline_ms")]
+    #[error(
+        "the snapshot transfer timed out (the limit is one sixth of storage.purge_deadline_ms)"
+    )]
     Expired,
     #[error("this node is already sending {SNAPSHOTS_MAX} snapshots")]
     Busy,
@@ -50,11 +52,12 @@ impl SnapshotSender {
         }
     }
 
-    /// Sends a snapshot if the other replica lacks entries. Returns the other replica's vote.
+    /// Sends a snapshot, unless the other replica is already up to date. Returns the other
+    /// replica's vote.
     pub(crate) async fn send(
         &mut self,
         vote: Vote,
-        snapshot: FrozenState,
+        snapshot: StateSnapshot,
         deadline: Duration,
     ) -> Result<Vote, SendError> {
         let last_log_id = snapshot.progress.applied;
@@ -75,7 +78,7 @@ impl SnapshotSender {
             }
             // The receiver's response to the last chunk always ends the transfer.
             let Some(chunk) = chunks.next().map_err(SendError::Read)? else {
-                let reason = "the receiver expects more chunks".to_owned();
+                let reason = "the receiver expected more chunks after the last one".to_owned();
                 return Err(SendError::Rejected(reason));
             };
             match self.send_chunk(&chunk, rate_limiter, deadline).await? {
@@ -88,13 +91,14 @@ impl SnapshotSender {
         }
     }
 
-    /// Probes whether the other replica already has everything in the snapshot. If so, or if it
-    /// follows another leader, returns the vote that ends the transfer before it starts.
+    /// Probes whether the other replica already has everything in the snapshot. If it does, or if
+    /// it follows another leader, returns the vote to report to openraft without starting the
+    /// transfer.
     ///
     /// This works around openraft 0.9, which finds the match index by sending entries. A leader
-    /// that restarts quickly with a fully purged log has none to send, so it would send a snapshot
-    /// to every follower of every shard even though all are up to date. An empty append performs
-    /// the same check.
+    /// that restarts quickly with a fully purged log does not have any entries to send, so it would
+    /// send a snapshot to every follower of every shard even though all of them are up to date. An
+    /// empty append finds the match index just as well.
     async fn probe_up_to_date(
         &self,
         vote: Vote,
@@ -143,8 +147,9 @@ impl SnapshotSender {
             node = %self.remote.node,
             sent_bytes = bytes,
             attempts = self.timeouts,
-            "snapshot was not sent within a sixth of storage.purge_deadline_ms at \
-             raft.snapshot_bytes_per_second; restarting it at twice the rate"
+            "snapshot transfer timed out at the rate set by raft.snapshot_bytes_per_second (the \
+             time limit is one sixth of storage.purge_deadline_ms); restarting it at twice the \
+             rate"
         );
     }
 }

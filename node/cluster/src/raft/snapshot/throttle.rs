@@ -3,15 +3,16 @@
 //!
 //! A node that has been down needs a snapshot of every shard. Without a rate limit, these snapshots
 //! would starve message traffic of network and disk bandwidth. Without a concurrency limit, all of
-//! them might time out. A replica that gets no permit releases its view of the state and retries
-//! later with a newer view. A snapshot that timed out at the shared rate gets its own, higher rate;
-//! otherwise it would never arrive.
+//! them might time out. A replica that cannot get a permit releases its view of the state and
+//! retries later with a newer view. A snapshot that timed out at the shared rate is retried with
+//! its own, higher rate; otherwise it would never complete.
 
 use roost_base::rate_limits::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of snapshots that a node sends concurrently; the rest wait. With two, no
-/// bandwidth is wasted while one waits for its receiver, and each still gets half the rate.
+/// Maximum number of snapshots that a node sends concurrently; additional snapshots wait. With two,
+/// bandwidth is not wasted while one snapshot waits for its receiver, and each still gets half the
+/// rate.
 pub const SNAPSHOTS_MAX: usize = 2;
 
 /// Rate and concurrency limits shared by all of a node's snapshots.
@@ -34,7 +35,8 @@ impl Default for SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    /// Allows a total of `bytes_per_second`, and `concurrent_max` snapshots at a time.
+    /// Creates limits that allow `bytes_per_second` in total and `concurrent_max` snapshots at a
+    /// time.
     #[must_use]
     pub fn new(bytes_per_second: u64, concurrent_max: usize) -> Self {
         Self {

@@ -5,8 +5,8 @@
 //! verifies every row's checksum, so corruption never propagates. The receiver recomputes each
 //! row's checksum for its new key. Each chunk has its own checksum and number, and the last chunk
 //! carries the count and checksum of all rows. A chunk that is missing, corrupt or in an unknown
-//! format aborts the transfer. The received state is rejected unless it contains the progress that
-//! the sender announced.
+//! format aborts the transfer. The received state is rejected unless its last applied log id and
+//! membership match what the sender announced.
 
 use bytes::{Bytes, BytesMut};
 use roost_base::failpoints;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::super::apply::{StateGenerations, read_progress};
 use super::super::types::codec::{Codec, fields};
 use super::super::types::{
-    FrozenState, Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, Vote, random_id,
+    Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, StateSnapshot, Vote, random_id,
 };
 
 /// Size limit for the rows in a chunk, in bytes. A chunk ends with the row that reaches the limit.
@@ -39,7 +39,7 @@ pub(crate) struct Chunk {
     /// Pairs of key (without the state prefix) and payload (without its checksum). The payload is
     /// `None` for key-only rows.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// Set in the last chunk.
+    /// The row count and checksum of the entire snapshot. Set only in the last chunk.
     pub total: Option<Total>,
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn current(generations: &StateGenerations) -> Result<Snapshot, Error>
     let snapshot = generations.snapshot()?;
     Ok(Snapshot {
         meta: meta(&snapshot.progress),
-        snapshot: Box::new(SnapshotData::Frozen(snapshot)),
+        snapshot: Box::new(SnapshotData::Local(snapshot)),
     })
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn meta(progress: &Progress) -> SnapshotMeta {
 
 /// Splits a snapshot into chunks.
 pub(crate) struct ChunkReader {
-    snapshot: FrozenState,
+    snapshot: StateSnapshot,
     stream: u64,
     vote: Vote,
     number: u32,
@@ -99,7 +99,7 @@ pub(crate) struct ChunkReader {
 impl ChunkReader {
     /// Starts a transfer, which must finish before `expires_at` because its view keeps deleted rows
     /// on disk.
-    pub(crate) fn new(snapshot: FrozenState, vote: Vote, expires_at: Instant) -> Self {
+    pub(crate) fn new(snapshot: StateSnapshot, vote: Vote, expires_at: Instant) -> Self {
         Self {
             stream: random_id(),
             vote,
@@ -214,7 +214,7 @@ impl ChunkWriter {
         self.prefix
     }
 
-    /// Whether this is a resend of the last accepted chunk, whose response was lost.
+    /// Whether this chunk is a retransmission of the last accepted chunk, whose response was lost.
     pub(crate) fn is_duplicate(&self, chunk: &Chunk) -> bool {
         self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next_number)
     }
@@ -251,7 +251,7 @@ impl ChunkWriter {
     }
 
     fn finish(&self, generations: &StateGenerations, total: Total) -> Result<ReceivedState, Error> {
-        if total != self.total && !failpoints::on(Failpoint::SnapshotUnchecked) {
+        if total != self.total && !failpoints::is_enabled(Failpoint::SnapshotUnchecked) {
             return Err(corrupt_snapshot("row count or checksum mismatch"));
         }
         if read_progress(generations.view().store().as_ref(), self.prefix)? != self.progress {
@@ -268,7 +268,7 @@ impl ChunkWriter {
 
 /// Copies a snapshot into another generation on the same node.
 pub(crate) fn copy(
-    snapshot: FrozenState,
+    snapshot: StateSnapshot,
     prefix: StatePrefix,
     generations: &StateGenerations,
 ) -> Result<ReceivedState, Error> {
@@ -290,7 +290,7 @@ fn encoded_prefix_len(prefix: StatePrefix) -> usize {
 
 pub(crate) fn corrupt_snapshot(detail: &str) -> Error {
     Error::Corrupt {
-        what: "snapshot",
+        row_kind: "snapshot",
         detail: detail.to_owned(),
     }
 }

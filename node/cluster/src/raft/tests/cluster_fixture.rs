@@ -39,16 +39,21 @@ impl Machine for Counter {
         txn: &mut Txn<'_>,
         batch: &Batch,
     ) -> Result<BatchOutcome, roost_state::storage::Error> {
-        let total = Key::Applied(txn.prefix()).encode();
-        let before = match txn.get(&total)? {
-            Some(value) => value::decode::<roost_proto::storage::Applied>("total", &total, value)?,
+        let total_key = Key::Applied(txn.prefix()).encode();
+        let previous = match txn.get(&total_key)? {
+            Some(value) => {
+                value::decode::<roost_proto::storage::Applied>("total", &total_key, value)?
+            }
             None => roost_proto::storage::Applied::default(),
         };
-        let accounts = before.accounts + 1;
-        let after = roost_proto::storage::Applied { accounts, ..before };
-        let after = value::encode(&total, &after);
-        txn.put(total, after);
-        // Rows large enough for a snapshot to span several chunks.
+        let accounts = previous.accounts + 1;
+        let updated = roost_proto::storage::Applied {
+            accounts,
+            ..previous
+        };
+        let updated = value::encode(&total_key, &updated);
+        txn.put(total_key, updated);
+        // Make the rows large enough for a snapshot to span several chunks.
         let row = Key::Entry(txn.prefix(), "counter", batch.time_ms).encode();
         let value = value::encode_raw(&row, &vec![7; 3_000]);
         txn.put(row, value);
@@ -102,19 +107,19 @@ pub(super) struct Net(Arc<Mutex<NetState>>);
 
 #[derive(Default)]
 struct NetState {
-    up: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
+    running_nodes: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
     /// Blocked directed links: nothing passes from the first node to the second.
     blocked: BTreeSet<(NodeId, NodeId)>,
     response_hook: Option<ResponseHook>,
     /// Extra delay for entries, as on a low-bandwidth link.
     entry_delay: Duration,
-    /// A node whose entries are dropped, although its other messages arrive.
+    /// A node whose outgoing entries are dropped, while its other messages still arrive.
     muted: Option<NodeId>,
     /// Nodes whose processes have died. All other nodes notice this immediately.
     unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
-/// One node's connection to the network.
+/// One node's connection to the simulated network.
 struct NetPeers {
     from: NodeId,
     net: Net,
@@ -192,8 +197,11 @@ impl Peers for NetPeers {
 impl Net {
     fn route(&self, from: NodeId, to: NodeId) -> Option<(u64, Arc<RaftGroup>, MemoryStore)> {
         let state = self.0.lock();
-        let is_open = !state.blocked.contains(&(from, to)) && state.up.contains_key(&from);
-        is_open.then(|| state.up.get(&to).cloned()).flatten()
+        let is_open =
+            !state.blocked.contains(&(from, to)) && state.running_nodes.contains_key(&from);
+        is_open
+            .then(|| state.running_nodes.get(&to).cloned())
+            .flatten()
     }
 }
 
@@ -269,7 +277,7 @@ impl Cluster {
         for number in 1..=nodes {
             cluster.disks.insert(number, MemoryStore::new());
             cluster.replicas.insert(number, ReplicaId(number));
-            cluster.open(number).await;
+            cluster.start_replica(number).await;
             let group = cluster.group(number);
             group.initialize(members.clone()).await.unwrap();
             group.initialize(members.clone()).await.unwrap();
@@ -299,12 +307,12 @@ impl Cluster {
     fn syncer(&self, store: Arc<dyn Store>) -> Syncer {
         match self.sync_latency.clone() {
             None => Syncer::inline(store, |_| ()),
-            Some(latency) => Syncer::slow(store, move || *latency.lock(), |_| ()),
+            Some(latency) => Syncer::with_simulated_latency(store, move || *latency.lock(), |_| ()),
         }
     }
 
     /// Drops all subsequent entries that a node sends.
-    pub(super) fn mute(&self, number: u64) {
+    pub(super) fn drop_entries_from(&self, number: u64) {
         self.net.0.lock().muted = Some(node(number));
     }
 
@@ -312,8 +320,8 @@ impl Cluster {
         self.net.0.lock().response_hook = Some(hook);
     }
 
-    /// Opens a node's replica from the data on its disk.
-    pub(super) async fn open(&mut self, number: u64) {
+    /// Starts a node's replica from the data on its disk.
+    pub(super) async fn start_replica(&mut self, number: u64) {
         let disk = self.disk(number);
         let replica = self.replicas[&number];
         let store: Arc<dyn Store> = Arc::new(disk.clone());
@@ -340,7 +348,7 @@ impl Cluster {
         let state = (number, group.clone(), disk);
         {
             let mut net = self.net.0.lock();
-            net.up.insert(node(number), state);
+            net.running_nodes.insert(node(number), state);
             net.unreachable
                 .send_if_modified(|unreachable| unreachable.remove(&node(number)));
         }
@@ -355,12 +363,12 @@ impl Cluster {
     }
 
     /// Kills the node's process, which the other nodes notice. Unsynced batches are lost, except
-    /// the first `surviving_batches`.
+    /// for the first `surviving_batches`.
     pub(super) async fn crash(&mut self, number: u64, surviving_batches: usize) {
         let node_id = node(number);
         {
             let mut net = self.net.0.lock();
-            net.up.remove(&node_id);
+            net.running_nodes.remove(&node_id);
             net.unreachable
                 .send_if_modified(|unreachable| unreachable.insert(node_id));
         }
@@ -373,13 +381,12 @@ impl Cluster {
         crashed_node.group.shutdown().await;
     }
 
-    /// Replaces the node's disk with an empty one and a new replica. Adds the node if it does not
-    /// exist.
+    /// Gives the node an empty disk and a new replica. Adds the node if it does not exist.
     pub(super) async fn replace(&mut self, number: u64, replica: ReplicaId) {
         self.crash(number, 0).await;
         self.disks.insert(number, MemoryStore::new());
         self.replicas.insert(number, replica);
-        self.open(number).await;
+        self.start_replica(number).await;
     }
 
     /// Recovers a dead node's replica as a single-member group, under a new id.
@@ -397,7 +404,7 @@ impl Cluster {
         };
         recover(survivor).await.unwrap();
         self.replicas.insert(number, replica.successor());
-        self.open(number).await;
+        self.start_replica(number).await;
     }
 
     pub(super) fn block(&self, from: u64, to: u64) {
@@ -436,8 +443,8 @@ impl Cluster {
     }
 
     /// Proposes a batch on the current leader, retrying until it is committed.
-    pub(super) async fn commit(&self, number: u64) -> Outcome {
-        let committed = async {
+    pub(super) async fn commit_batch(&self, number: u64) -> Outcome {
+        let retry_loop = async {
             loop {
                 let group = self.group(self.leader().await);
                 let proposal = group.propose(batch(number));
@@ -447,7 +454,7 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), committed)
+        tokio::time::timeout(Duration::from_secs(60), retry_loop)
             .await
             .expect("the batch should commit while a majority is up")
     }

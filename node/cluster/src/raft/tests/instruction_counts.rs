@@ -31,8 +31,8 @@ fn commands() -> Vec<command::Command> {
     (0..COMMANDS).map(message).collect()
 }
 
-/// Performs the work between the router and the link: encodes each command, combines them into one
-/// entry, and encodes the append.
+/// Performs the leader's work between the router and the link: encodes each command, combines them
+/// into one entry, and encodes the append.
 fn encode(commands: Vec<command::Command>) -> Bytes {
     let commands = commands.into_iter();
     let batch = EncodedBatch {

@@ -12,8 +12,8 @@ use super::cluster_fixture::{Cluster, node};
 /// Timeout for a replica to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds the desired replicas from (replica, node) pairs. The one with the highest id is the
-/// incoming replica.
+/// Builds the desired replicas from (replica, node) pairs. The replica with the highest id is the
+/// incoming one.
 fn desired_replicas(pairs: &[(u64, u64)]) -> DesiredReplicas {
     let replicas: Vec<(ReplicaId, NodeId)> = pairs
         .iter()
@@ -27,7 +27,7 @@ fn desired_replicas(pairs: &[(u64, u64)]) -> DesiredReplicas {
 }
 
 /// Applies membership steps on a leader until the members match `desired`. Returns `Done`, or the
-/// step at which this node can make no further progress.
+/// step at which this node cannot make further progress.
 async fn reconfigure(cluster: &Cluster, number: u64, desired: &DesiredReplicas) -> MembershipStep {
     let group = cluster.group(number);
     loop {
@@ -73,12 +73,12 @@ fn one_through(last: u64) -> BTreeSet<u64> {
     (1..=last).collect()
 }
 
-/// A single-node cluster grows. While there are two replicas, the second is a learner, so its node
-/// may fail.
+/// A single-node cluster grows to three nodes. While there are only two replicas, the second is a
+/// learner, so the shard survives the failure of its node.
 #[tokio::test(start_paused = true)]
 async fn grows_from_one_replica_to_three() {
     let mut cluster = Cluster::start_with_nodes(1, 30).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let two_replicas = desired_replicas(&[(1, 1), (17, 2)]);
     cluster.replace(2, ReplicaId(17)).await;
     assert_eq!(
@@ -87,8 +87,8 @@ async fn grows_from_one_replica_to_three() {
     );
     assert_eq!(members(&cluster, 1), (vec![1, 17], vec![1]));
     cluster.crash(2, 0).await;
-    cluster.commit(2).await;
-    cluster.open(2).await;
+    cluster.commit_batch(2).await;
+    cluster.start_replica(2).await;
     cluster.replace(3, ReplicaId(18)).await;
     let three_replicas = desired_replicas(&[(1, 1), (17, 2), (18, 3)]);
     assert_eq!(
@@ -97,7 +97,7 @@ async fn grows_from_one_replica_to_three() {
     );
     assert_eq!(members(&cluster, 1), (vec![1, 17, 18], vec![1, 17, 18]));
     cluster.crash(1, 0).await;
-    cluster.commit(3).await;
+    cluster.commit_batch(3).await;
     for number in [2, 3] {
         cluster.wait_for_catch_up(number).await;
         assert_eq!(cluster.applied_batches(number), one_through(3));
@@ -109,25 +109,25 @@ async fn grows_from_one_replica_to_three() {
 async fn lost_replica_is_replaced() {
     let mut cluster = Cluster::start(8).await;
     for number in 1..=10 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     let leader = cluster.leader().await;
     let (lost_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let desired_with =
+    let desired_with_replica =
         |new_id| desired_replicas(&[(new_id, lost_node), (leader, leader), (other, other)]);
     cluster.replace(lost_node, ReplicaId(17)).await;
     assert_eq!(
-        reconfigure(&cluster, leader, &desired_with(17)).await,
+        reconfigure(&cluster, leader, &desired_with_replica(17)).await,
         MembershipStep::Done
     );
-    cluster.commit(11).await;
+    cluster.commit_batch(11).await;
     cluster.wait_for_catch_up(lost_node).await;
     assert_eq!(cluster.applied_batches(lost_node), one_through(11));
     // The new replica is also lost, after its promotion. Another new replica replaces it.
     cluster.replace(lost_node, ReplicaId(18)).await;
     let leader = cluster.leader().await;
     assert_eq!(
-        reconfigure(&cluster, leader, &desired_with(18)).await,
+        reconfigure(&cluster, leader, &desired_with_replica(18)).await,
         MembershipStep::Done
     );
     cluster.wait_for_catch_up(lost_node).await;
@@ -135,16 +135,16 @@ async fn lost_replica_is_replaced() {
     let other =
         (1..=3).find(|number| *number != lost_node && cluster.role(*number) != Role::Leader);
     cluster.crash(other.unwrap(), 0).await;
-    cluster.commit(12).await;
+    cluster.commit_batch(12).await;
 }
 
 /// A new replica that is elected before its move has finished completes the move itself.
-/// Regression, found by the simulation: it waited for its own log to catch up with itself, and the
-/// move never finished.
+/// Regression, found by the simulation: the new leader waited for its own replica to catch up, and
+/// the move never finished.
 #[tokio::test(start_paused = true)]
 async fn new_leader_completes_its_own_move() {
     let mut cluster = Cluster::start(12).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
     let (lost_node, other) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
     let desired = desired_replicas(&[(17, lost_node), (old_leader, old_leader), (other, other)]);
@@ -166,14 +166,14 @@ async fn new_leader_completes_its_own_move() {
 async fn recovers_from_last_surviving_replica() {
     let mut cluster = Cluster::start(9).await;
     for number in 1..=10 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     cluster.wait_for_catch_up(1).await;
     for number in 1..=3 {
         cluster.crash(number, 0).await;
     }
     cluster.recover(1).await;
-    cluster.commit(11).await;
+    cluster.commit_batch(11).await;
     let new_id = ReplicaId(1).successor().0;
     assert_eq!(members(&cluster, 1), (vec![new_id], vec![new_id]));
     cluster.replace(2, ReplicaId(17)).await;
@@ -183,29 +183,29 @@ async fn recovers_from_last_surviving_replica() {
         reconfigure(&cluster, 1, &desired).await,
         MembershipStep::Done
     );
-    cluster.commit(12).await;
+    cluster.commit_batch(12).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
         assert_eq!(cluster.applied_batches(number), one_through(12));
     }
-    // The new replica restarts like any other.
+    // The recovered replica can be restarted like any other replica.
     cluster.crash(1, 0).await;
-    cluster.open(1).await;
-    cluster.commit(13).await;
+    cluster.start_replica(1).await;
+    cluster.commit_batch(13).await;
     cluster.wait_for_catch_up(1).await;
     assert_eq!(cluster.applied_batches(1), one_through(13));
 }
 
-/// The other nodes were partitioned rather than lost. Their group cannot overwrite the replica that
-/// was recovered without them.
+/// If the other nodes were partitioned rather than lost, their group cannot overwrite the replica
+/// that was recovered without them.
 #[tokio::test(start_paused = true)]
 async fn former_group_cannot_reach_recovered_replica() {
     let mut cluster = Cluster::start(10).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     cluster.wait_for_catch_up(1).await;
     cluster.isolate(1);
     cluster.crash(1, 0).await;
-    cluster.commit(2).await;
+    cluster.commit_batch(2).await;
     cluster.recover(1).await;
     cluster.heal();
     tokio::time::sleep(10 * Timing::LOCAL.election_max).await;
@@ -215,38 +215,38 @@ async fn former_group_cannot_reach_recovered_replica() {
     assert_eq!(cluster.applied_batches(1), one_through(1));
 }
 
-/// The leader's replica moves to a fourth node. Another replica becomes leader before the old one
-/// is demoted.
+/// When the leader's replica moves to a fourth node, another replica becomes leader before the old
+/// leader is demoted.
 #[tokio::test(start_paused = true)]
 async fn moving_leader_transfers_leadership_first() {
     let mut cluster = Cluster::start(31).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
-    let (next, other) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
-    let desired = desired_replicas(&[(17, 4), (next, next), (other, other)]);
+    let (next_leader, other) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
+    let desired = desired_replicas(&[(17, 4), (next_leader, next_leader), (other, other)]);
     cluster.replace(4, ReplicaId(17)).await;
     assert_eq!(
         reconfigure(&cluster, old_leader, &desired).await,
         MembershipStep::TransferLeader
     );
-    make_leader(&cluster, next).await;
+    make_leader(&cluster, next_leader).await;
     assert_eq!(
-        reconfigure(&cluster, next, &desired).await,
+        reconfigure(&cluster, next_leader, &desired).await,
         MembershipStep::Done
     );
     cluster.crash(old_leader, 0).await;
     cluster.crash(other, 0).await;
-    cluster.commit(2).await;
+    cluster.commit_batch(2).await;
     cluster.wait_for_catch_up(4).await;
     assert_eq!(cluster.applied_batches(4), one_through(2));
 }
 
-/// The only voter moves. No current voter remains, so the new replica is promoted first and then
-/// becomes leader.
+/// When the only voter moves, none of the current voters will remain, so the new replica is
+/// promoted first and then becomes leader.
 #[tokio::test(start_paused = true)]
 async fn moves_sole_replica() {
     let mut cluster = Cluster::start_with_nodes(1, 32).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     cluster.replace(2, ReplicaId(17)).await;
     let desired = desired_replicas(&[(17, 2)]);
     assert_eq!(
@@ -260,7 +260,7 @@ async fn moves_sole_replica() {
         MembershipStep::Done
     );
     cluster.crash(1, 0).await;
-    cluster.commit(2).await;
+    cluster.commit_batch(2).await;
     assert_eq!(cluster.applied_batches(2), one_through(2));
 }
 
@@ -270,7 +270,7 @@ async fn moves_sole_replica() {
 async fn next_leader_resumes_membership_change() {
     for is_canceled in [false, true] {
         let mut cluster = Cluster::start(33).await;
-        cluster.commit(1).await;
+        cluster.commit_batch(1).await;
         let old_leader = cluster.leader().await;
         let (leaving_node, remaining_node) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
         cluster.replace(4, ReplicaId(17)).await;
@@ -289,13 +289,13 @@ async fn next_leader_resumes_membership_change() {
         assert_eq!(step, MembershipStep::AwaitCatchUp(ReplicaId(17)));
         assert!(members(&cluster, old_leader).0.contains(&17));
         cluster.crash(old_leader, usize::MAX).await;
-        let next = cluster.leader().await;
+        let next_leader = cluster.leader().await;
         let desired = if is_canceled {
             original_replicas
         } else {
             cluster.heal();
-            // The leaving replica may have become the leader.
-            if next == leaving_node {
+            // The replica that is being removed may have become the leader.
+            if next_leader == leaving_node {
                 make_leader(&cluster, remaining_node).await;
             }
             desired
@@ -309,12 +309,12 @@ async fn next_leader_resumes_membership_change() {
 }
 
 /// The second replica dies, and a third is added. The dead replica is not promoted even though it
-/// was up to date when it died: with it as a voter, losing the third replica would make the shard
-/// unavailable. The third replica can replace it.
+/// was up to date when it died, because if it were a voter, losing the third replica would make the
+/// shard unavailable. The third replica can replace it.
 #[tokio::test(start_paused = true)]
 async fn dead_learner_is_not_promoted_and_can_be_replaced() {
     let mut cluster = Cluster::start_with_nodes(1, 34).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     cluster.replace(2, ReplicaId(17)).await;
     let two_replicas = desired_replicas(&[(1, 1), (17, 2)]);
     assert_eq!(

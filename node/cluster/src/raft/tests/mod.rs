@@ -1,4 +1,4 @@
-//! Tests of Raft groups on the in-memory store: openraft's own suite, and three replicas on one
+//! Tests for Raft groups on the in-memory store: openraft's own suite, and three replicas on one
 //! thread.
 
 #![allow(clippy::unwrap_used)]

@@ -1,4 +1,4 @@
-//! Runs openraft's storage test suite against both stores.
+//! Runs openraft's storage test suite against the in-memory store and the RocksDB store.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Crashes that lose unsynced data, at arbitrary moments and on all replicas simultaneously.
+//! Tests for crashes that lose unsynced data, at arbitrary moments and on all replicas at the same
+//! time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use roost_state::storage::{Column, keys};
 
 use super::cluster_fixture::Cluster;
 
-/// All replicas lose power after the last batch is accepted. No accepted batch is lost.
+/// Accepted batches survive when all replicas lose power right after the last batch is accepted.
 #[tokio::test(start_paused = true)]
 async fn accepted_batches_survive_cluster_wide_power_loss() {
     for seed in 0..10 {
@@ -19,7 +20,7 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
         let mut accepted = BTreeSet::new();
         for round in 0..3 {
             for number in 1..=5 {
-                cluster.commit(round * 5 + number).await;
+                cluster.commit_batch(round * 5 + number).await;
                 accepted.insert(round * 5 + number);
             }
             for number in 1..=3 {
@@ -28,7 +29,7 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
                 cluster.crash(number, surviving_batches).await;
             }
             for number in 1..=3 {
-                cluster.open(number).await;
+                cluster.start_replica(number).await;
             }
         }
         let leader = cluster.leader().await;
@@ -39,35 +40,35 @@ async fn accepted_batches_survive_cluster_wide_power_loss() {
 /// Replicas crash one after another while batches are accepted. Eventually every replica has all
 /// accepted batches.
 #[tokio::test(start_paused = true)]
-async fn rolling_crashes_lose_nothing() {
+async fn accepted_batches_survive_rolling_crashes() {
     for seed in 0..10 {
         let mut cluster = Cluster::start(100 + seed).await;
-        let mut next = 1;
+        let mut next_batch = 1;
         for round in 0..6 {
             let victim = (seed + round) % 3 + 1;
-            cluster.commit(next).await;
+            cluster.commit_batch(next_batch).await;
             cluster
                 .crash(victim, usize::try_from(round % 2).unwrap())
                 .await;
             for _ in 0..4 {
-                next += 1;
-                cluster.commit(next).await;
+                next_batch += 1;
+                cluster.commit_batch(next_batch).await;
             }
             if round % 2 == 0 {
                 for number in (1..=3).filter(|number| *number != victim) {
                     cluster.purge(number).await;
                 }
             }
-            cluster.open(victim).await;
-            next += 1;
+            cluster.start_replica(victim).await;
+            next_batch += 1;
         }
-        let accepted: BTreeSet<u64> = (1..next).collect();
+        let accepted: BTreeSet<u64> = (1..next_batch).collect();
         for number in 1..=3 {
             cluster.wait_for_catch_up(number).await;
             assert_eq!(
                 cluster.applied_batches(number),
                 accepted,
-                "seed {seed} node {number}"
+                "seed {seed}, node {number}"
             );
         }
     }
@@ -81,18 +82,18 @@ async fn snapshot_install_is_atomic() {
     let leader = cluster.leader().await;
     let victim = leader % 3 + 1;
     cluster.crash(victim, 0).await;
-    let mut last = 0;
+    let mut last_batch = 0;
     let mut generations = BTreeSet::new();
     for crash_after_ms in (0..160).step_by(8) {
         for _ in 0..60 {
-            last += 1;
-            cluster.commit(last).await;
+            last_batch += 1;
+            cluster.commit_batch(last_batch).await;
         }
         for number in (1..=3).filter(|number| *number != victim) {
             cluster.wait_for_catch_up(number).await;
             cluster.purge(number).await;
         }
-        cluster.open(victim).await;
+        cluster.start_replica(victim).await;
         tokio::time::sleep(Duration::from_millis(crash_after_ms)).await;
         generations.insert(cluster.group(victim).state().current().generation);
         let surviving_batches = usize::try_from(crash_after_ms / 8 % 5).unwrap();
@@ -102,9 +103,9 @@ async fn snapshot_install_is_atomic() {
         generations.len() > 2,
         "some installs should finish before the crash: {generations:?}"
     );
-    cluster.open(victim).await;
+    cluster.start_replica(victim).await;
     cluster.wait_for_catch_up(victim).await;
-    assert_eq!(cluster.applied_batches(victim), (1..=last).collect());
+    assert_eq!(cluster.applied_batches(victim), (1..=last_batch).collect());
 }
 
 /// Validates the tests above: if the disk only pretends to sync, accepted batches are lost.
@@ -114,19 +115,19 @@ async fn detects_disk_that_ignores_syncs() {
     for number in 1..=3 {
         cluster.disk(number).skip_syncs(true);
     }
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     for number in 1..=3 {
         cluster.crash(number, 0).await;
     }
     for number in 1..=3 {
-        cluster.open(number).await;
+        cluster.start_replica(number).await;
     }
     let leader = cluster.leader().await;
     assert!(cluster.applied_batches(leader).is_empty());
 }
 
-/// A crash just as an append or a vote is acknowledged loses no log entry or vote: at that point,
-/// the durable contents of the log column family equal its visible contents.
+/// A crash right after an append or a vote is acknowledged does not lose any log entry or vote. At
+/// that point, the durable contents of the log column family equal its visible contents.
 #[tokio::test(start_paused = true)]
 async fn votes_and_entries_are_synced_before_response() {
     let mut cluster = Cluster::start(11).await;
@@ -142,12 +143,12 @@ async fn votes_and_entries_are_synced_before_response() {
             _ => return,
         };
         let range = keys::replica_log_range(ReplicaId(number));
-        let log = |disk: &dyn roost_state::storage::Read| -> Vec<_> {
+        let log_rows = |disk: &dyn roost_state::storage::Read| -> Vec<_> {
             let rows = disk.scan(Column::Log, range.clone());
             rows.map(|row| row.unwrap()).collect()
         };
-        let visible = log(disk);
-        let durable = log(disk.durable().as_ref());
+        let visible = log_rows(disk);
+        let durable = log_rows(disk.durable().as_ref());
         assert_eq!(
             visible, durable,
             "node {number} responded before its log was durable"
@@ -155,11 +156,11 @@ async fn votes_and_entries_are_synced_before_response() {
         counts[kind].fetch_add(1, Ordering::Relaxed);
     }));
     for number in 1..=10 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     let leader = cluster.leader().await;
     cluster.crash(leader, 0).await;
-    cluster.commit(11).await;
+    cluster.commit_batch(11).await;
     assert!(check_counts[0].load(Ordering::Relaxed) > 10);
     assert!(check_counts[1].load(Ordering::Relaxed) > 0);
 }

@@ -1,4 +1,4 @@
-//! Tests of elections, proposals, crashes, snapshots and leader transfer with three replicas.
+//! Tests for elections, proposals, crashes, snapshots and leader transfer with three replicas.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -28,7 +28,7 @@ fn up_to(last: u64) -> BTreeSet<u64> {
 async fn accepted_entries_reach_every_replica() {
     let cluster = Cluster::start(1).await;
     for number in 1..=20 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
@@ -59,19 +59,22 @@ async fn follower_returns_leader_hint() {
 async fn counts_pending_appends() {
     let cluster = Cluster::start(13).await;
     let last_append = Arc::new(Mutex::new(None));
-    let recorded = last_append.clone();
+    let hook_last_append = last_append.clone();
     cluster.set_response_hook(Arc::new(move |number, _, request| {
         if let Some(request::Request::Raft(raft)) = &request.request
             && matches!(raft.body, Some(raft_request::Body::Append(_)))
         {
-            *recorded.lock() = Some((number, raft.clone()));
+            *hook_last_append.lock() = Some((number, raft.clone()));
         }
     }));
-    cluster.commit(1).await;
-    let (number, append) = last_append.lock().take().expect("appended");
+    cluster.commit_batch(1).await;
+    let (number, append) = last_append
+        .lock()
+        .take()
+        .expect("an append should have been recorded");
     let group = cluster.group(number);
-    // The cluster's own pending appends. Their number is stable, because the cluster makes no
-    // progress during this check.
+    // The appends that were already pending. Their number is stable, because the cluster does not
+    // make progress during this check.
     let baseline = group.pending_appends();
     {
         let mut duplicate = pin!(group.handle(append));
@@ -81,18 +84,18 @@ async fn counts_pending_appends() {
     assert_eq!(group.pending_appends(), baseline);
 }
 
-/// openraft times out an append after 100 ms. Entries that take longer on a slow link still arrive,
-/// and are sent only once, because duplicates would slow the link further.
+/// openraft times out an append after 100 ms. Entries that take longer than that on a slow link
+/// still arrive, and are sent only once, because duplicates would slow the link further.
 #[tokio::test(start_paused = true)]
 async fn slow_entries_are_sent_only_once() {
     let cluster = Cluster::start(14).await;
     let leader = cluster.leader().await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
     }
     let appends = Arc::new(Mutex::new(0));
-    let recorded = appends.clone();
+    let hook_appends = appends.clone();
     cluster.set_response_hook(Arc::new(move |_, _, request| {
         if let Some(request::Request::Raft(raft)) = &request.request
             && let Some(raft_request::Body::Append(append)) = &raft.body
@@ -101,7 +104,7 @@ async fn slow_entries_are_sent_only_once() {
                 .entries
                 .is_empty()
         {
-            *recorded.lock() += 1;
+            *hook_appends.lock() += 1;
         }
     }));
     cluster.set_entry_delay(Duration::from_secs(1));
@@ -111,7 +114,7 @@ async fn slow_entries_are_sent_only_once() {
     let proposals = async { tokio::join!(group.propose(batch(2)), group.propose(batch(3))) };
     let (first, second) = tokio::time::timeout(Duration::from_secs(5), proposals)
         .await
-        .expect("accepted");
+        .expect("both proposals should complete in time");
     first.unwrap();
     second.unwrap();
     for number in 1..=3 {
@@ -120,15 +123,15 @@ async fn slow_entries_are_sent_only_once() {
     }
     assert!(
         *appends.lock() <= 4,
-        "{} appends for two followers",
+        "expected at most two appends for each of the two followers, got {} in total",
         appends.lock()
     );
 }
 
-/// A partitioned leader confirms no reads and commits nothing. The other replicas elect a new
-/// leader and continue.
+/// A partitioned leader can neither confirm reads nor commit entries. The other replicas elect a
+/// new leader and continue.
 #[tokio::test(start_paused = true)]
-async fn partitioned_leader_serves_no_reads_or_writes() {
+async fn partitioned_leader_does_not_serve_reads_or_writes() {
     let cluster = Cluster::start(3).await;
     let old_leader = cluster.leader().await;
     for other in (1..=3).filter(|number| *number != old_leader) {
@@ -143,7 +146,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let proposal =
         tokio::time::timeout(Duration::from_secs(1), partitioned_group.propose(batch(99))).await;
     assert!(proposal.is_err(), "{proposal:?}");
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     assert_ne!(cluster.leader().await, old_leader);
     cluster.heal();
     cluster.wait_for_catch_up(old_leader).await;
@@ -156,7 +159,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
 async fn leader_tracks_responsive_followers() {
     let timing = Timing::LOCAL;
     let cluster = Cluster::start(12).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let leader = cluster.leader().await;
     let other = (1..=3).find(|number| *number != leader).unwrap();
     cluster.wait_for_catch_up(other).await;
@@ -173,37 +176,38 @@ async fn leader_tracks_responsive_followers() {
 #[tokio::test(start_paused = true)]
 async fn restarted_replica_catches_up_from_log() {
     let mut cluster = Cluster::start(4).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let offline_node = cluster.leader().await;
     cluster.crash(offline_node, 0).await;
     for number in 2..=30 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
-    cluster.open(offline_node).await;
+    cluster.start_replica(offline_node).await;
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.applied_batches(offline_node), up_to(30));
     let state = cluster.group(offline_node).state();
     assert_eq!(state.current().generation, 0);
 }
 
-/// A restarted replica does not know its lag until a leader has sent an append. Regression: it
-/// computed the lag from the old leader and its own log, so its node reported ready with half of
-/// its entries missing. Found by corrupting snapshots in transit.
+/// A restarted replica does not know its lag until a leader has sent it an append. Regression: the
+/// replica computed the lag from the old leader and its own log, so its node reported ready with
+/// half of its entries missing. Found by corrupting snapshots in transit.
 #[tokio::test(start_paused = true)]
 async fn lag_is_unknown_after_restart_until_first_append() {
     let mut cluster = Cluster::start(13).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let leader = cluster.leader().await;
     let offline_node = (1..=3).find(|number| *number != leader).unwrap();
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.group(leader).lag_entries(), Some(0));
     assert_eq!(cluster.group(offline_node).lag_entries(), Some(0));
-    // A former leader immediately resumes its old term, even if another replica has led since.
+    // A former leader immediately resumes its old term, even if another replica has been leader
+    // since.
     for (number, offline_node) in [(2, offline_node), (3, leader)] {
         cluster.crash(offline_node, 0).await;
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
         cluster.isolate(offline_node);
-        cluster.open(offline_node).await;
+        cluster.start_replica(offline_node).await;
         assert_eq!(cluster.group(offline_node).lag_entries(), None);
         cluster.heal();
         cluster.wait_for_catch_up(offline_node).await;
@@ -211,29 +215,32 @@ async fn lag_is_unknown_after_restart_until_first_append() {
     }
 }
 
-/// A partitioned replica, whether follower or leader, knows how long it has been out of contact.
+/// A partitioned replica, whether follower or leader, tracks how long it has been out of contact.
 /// The other replicas do not consider themselves out of contact.
 #[tokio::test(start_paused = true)]
 async fn partitioned_replica_measures_time_since_last_contact() {
-    const SILENCE_THRESHOLD: Duration = Duration::from_secs(2);
+    const CONTACT_THRESHOLD: Duration = Duration::from_secs(2);
     let cluster = Cluster::start(14).await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
     for offline_node in [follower, leader] {
         cluster.isolate(offline_node);
-        tokio::time::sleep(SILENCE_THRESHOLD + Timing::LOCAL.election_max).await;
+        tokio::time::sleep(CONTACT_THRESHOLD + Timing::LOCAL.election_max).await;
         for number in 1..=3 {
-            let silence = cluster.group(number).silence();
+            let time_since_contact = cluster.group(number).time_since_contact();
             assert_eq!(
-                silence > SILENCE_THRESHOLD,
+                time_since_contact > CONTACT_THRESHOLD,
                 number == offline_node,
-                "{number}: {silence:?}"
+                "node {number} has been out of contact for {time_since_contact:?}"
             );
         }
         cluster.heal();
-        tokio::time::sleep(SILENCE_THRESHOLD).await;
-        let silence = cluster.group(offline_node).silence();
-        assert!(silence < SILENCE_THRESHOLD, "{silence:?}");
+        tokio::time::sleep(CONTACT_THRESHOLD).await;
+        let time_since_contact = cluster.group(offline_node).time_since_contact();
+        assert!(
+            time_since_contact < CONTACT_THRESHOLD,
+            "{time_since_contact:?}"
+        );
     }
 }
 
@@ -243,24 +250,24 @@ async fn partitioned_replica_measures_time_since_last_contact() {
 #[tokio::test(start_paused = true)]
 async fn replica_behind_purged_log_receives_snapshot() {
     let mut cluster = Cluster::start(5).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let offline_node = (1..=3)
         .find(|number| cluster.role(*number) != Role::Leader)
         .unwrap();
     cluster.wait_for_catch_up(offline_node).await;
     cluster.crash(offline_node, 0).await;
     for number in 2..=300 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in (1..=3).filter(|number| *number != offline_node) {
         cluster.wait_for_catch_up(number).await;
         assert!(cluster.purge(number).await >= Some(300));
     }
-    cluster.open(offline_node).await;
+    cluster.start_replica(offline_node).await;
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.applied_batches(offline_node), up_to(300));
     assert_eq!(cluster.group(offline_node).state().current().generation, 1);
-    cluster.commit(301).await;
+    cluster.commit_batch(301).await;
     cluster.wait_for_catch_up(offline_node).await;
 
     let replica_range = keys::replica_state_range(ReplicaId(offline_node));
@@ -275,23 +282,24 @@ async fn replica_behind_purged_log_receives_snapshot() {
     assert_eq!(
         count(replica_range),
         count(current_range),
-        "the old generation must be deleted"
+        "the old generation should be deleted"
     );
 
     cluster.crash(offline_node, 0).await;
-    cluster.open(offline_node).await;
+    cluster.start_replica(offline_node).await;
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.applied_batches(offline_node), up_to(301));
 }
 
-/// A leader that was partitioned until the other logs were purged receives a snapshot, after which
-/// openraft never completes its pending proposals. Regression: the proposer waited for them, which
-/// delayed all proposals for seconds once the replica led again. Found by partitioning one leader
-/// after another. The test compares `RaftGroup::propose` with a direct proposal to openraft.
+/// A leader that was partitioned until the other replicas purged their logs receives a snapshot,
+/// after which openraft never completes its pending proposals. Regression: the proposer waited for
+/// those proposals, which delayed all new proposals for seconds once the replica became leader
+/// again. Found by partitioning one leader after another. The test compares `RaftGroup::propose`
+/// with a direct proposal to openraft.
 #[tokio::test(start_paused = true)]
 async fn snapshot_install_fails_pending_proposals() {
     let mut cluster = Cluster::start(6).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
     cluster.isolate(old_leader);
     let group = cluster.group(old_leader);
@@ -299,7 +307,7 @@ async fn snapshot_install_fails_pending_proposals() {
     let direct_proposal = tokio::spawn(direct_proposal.unwrap());
     let proposal = tokio::spawn(async move { group.propose(batch(999)).await });
     for number in 2..=300 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in (1..=3).filter(|number| *number != old_leader) {
         cluster.wait_for_catch_up(number).await;
@@ -310,11 +318,11 @@ async fn snapshot_install_fails_pending_proposals() {
             .wait_for(|state| state.purged >= purged_up_to)
             .await
             .unwrap();
-        // Restart the node so that it has no old append left to send.
+        // Restart the node to discard any old append that it could still send.
         cluster.crash(number, usize::MAX).await;
-        cluster.open(number).await;
+        cluster.start_replica(number).await;
     }
-    cluster.commit(301).await;
+    cluster.commit_batch(301).await;
     cluster.heal();
     cluster.wait_for_catch_up(old_leader).await;
     assert_eq!(cluster.group(old_leader).state().current().generation, 1);
@@ -322,13 +330,13 @@ async fn snapshot_install_fails_pending_proposals() {
     assert_eq!(result.unwrap().unwrap(), Err(ProposeError::Unknown));
     assert!(
         !direct_proposal.is_finished(),
-        "openraft now completes the proposal itself"
+        "openraft now completes the proposal itself, so the workaround may be obsolete"
     );
 }
 
 /// A snapshot that is too large to send within its timeout at the node's rate limit eventually
-/// arrives. Regression: it never did, and nothing was logged. At the initial rate, sending each
-/// chunk takes four times the timeout.
+/// arrives. Regression: the snapshot never arrived, and nothing was logged. At the initial rate,
+/// sending each chunk takes four times the timeout.
 #[tokio::test(start_paused = true)]
 async fn snapshot_slower_than_its_timeout_eventually_arrives() {
     let slow_settings = SnapshotSettings {
@@ -341,13 +349,13 @@ async fn snapshot_slower_than_its_timeout_eventually_arrives() {
         .unwrap();
     cluster.crash(offline_node, 0).await;
     for number in 1..=300 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in (1..=3).filter(|number| *number != offline_node) {
         cluster.wait_for_catch_up(number).await;
         assert!(cluster.purge(number).await >= Some(300));
     }
-    cluster.open(offline_node).await;
+    cluster.start_replica(offline_node).await;
     let restarted_at = Instant::now();
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.applied_batches(offline_node), up_to(300));
@@ -363,7 +371,7 @@ async fn snapshot_slower_than_its_timeout_eventually_arrives() {
 async fn purge_removes_entries_from_store() {
     let cluster = Cluster::start(6).await;
     for number in 1..=20 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
@@ -380,7 +388,7 @@ async fn purge_removes_entries_from_store() {
             0
         );
     }
-    cluster.commit(21).await;
+    cluster.commit_batch(21).await;
 }
 
 /// A follower learns of the last commit even if no entry follows it. The other follower is
@@ -388,23 +396,24 @@ async fn purge_removes_entries_from_store() {
 #[tokio::test(start_paused = true)]
 async fn follower_learns_of_last_commit() {
     let cluster = Cluster::start(18).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let leader = cluster.leader().await;
     let (offline_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.isolate(offline_node);
-    cluster.commit(2).await;
+    cluster.commit_batch(2).await;
     let last = cluster.group(leader).state().current().last_applied;
     let mut state = cluster.group(other).state();
     let applied = state.wait_for(|state| state.last_applied == last);
-    let applied = timeout(2 * Timing::LOCAL.core_silence_max(), applied).await;
+    let applied = timeout(2 * Timing::LOCAL.core_heartbeat_interval(), applied).await;
     applied.unwrap().unwrap();
 }
 
-/// Every log retains exactly the entries that some replica lacks, because any replica may lead
-/// next. A replica that crashes and misses some entries therefore catches up without a snapshot.
+/// Every log retains exactly the entries that some replica is missing, because any replica may
+/// become the next leader. A replica that crashes and misses some entries therefore catches up
+/// without a snapshot.
 #[tokio::test(start_paused = true)]
-async fn log_retains_entries_that_any_replica_lacks() {
-    async fn retained(cluster: &Cluster, numbers: &[u64]) -> Vec<usize> {
+async fn log_retains_entries_missing_from_any_replica() {
+    async fn retained_entry_counts(cluster: &Cluster, numbers: &[u64]) -> Vec<usize> {
         // Heartbeats report to the followers which entries all replicas have.
         tokio::time::sleep(3 * Timing::LOCAL.heartbeat).await;
         for number in numbers {
@@ -419,27 +428,30 @@ async fn log_retains_entries_that_any_replica_lacks() {
     }
     let mut cluster = Cluster::start(16).await;
     for number in 1..=20 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
-    assert_eq!(retained(&cluster, &[1, 2, 3]).await, [1, 1, 1]);
+    assert_eq!(retained_entry_counts(&cluster, &[1, 2, 3]).await, [1, 1, 1]);
     let leader = cluster.leader().await;
     let (offline_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.crash(offline_node, 0).await;
     for number in 21..=40 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
-    assert_eq!(retained(&cluster, &[leader, other]).await, [20, 20]);
-    cluster.open(offline_node).await;
+    assert_eq!(
+        retained_entry_counts(&cluster, &[leader, other]).await,
+        [20, 20]
+    );
+    cluster.start_replica(offline_node).await;
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.applied_batches(offline_node), up_to(40));
     assert_eq!(cluster.group(offline_node).state().current().generation, 0);
-    assert_eq!(retained(&cluster, &[1, 2, 3]).await, [1, 1, 1]);
+    assert_eq!(retained_entry_counts(&cluster, &[1, 2, 3]).await, [1, 1, 1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_transfers_leadership() {
     let cluster = Cluster::start(7).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
     let target = (1..=3).find(|number| *number != old_leader).unwrap();
     // A newly elected leader initially rejects its successor's vote request.
@@ -453,9 +465,9 @@ async fn leader_transfers_leadership() {
     cluster.group(target).elect().await.unwrap();
     let mut state = cluster.group(target).state();
     let election = state.wait_for(|state| state.is_serving());
-    let transferred = tokio::time::timeout(Duration::from_millis(100), election).await;
+    let transfer_result = tokio::time::timeout(Duration::from_millis(100), election).await;
     assert!(
-        transferred.is_ok(),
+        transfer_result.is_ok(),
         "{:?}",
         cluster.group(target).state().current()
     );
@@ -468,7 +480,7 @@ async fn reads_are_confirmed_on_slow_disks() {
     let cluster = Cluster::start_with_sync_latency(17).await;
     cluster.set_sync_latency(Duration::from_millis(250));
     for number in 1..7 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     let leader = cluster.group(cluster.leader().await);
     let proposer = leader.clone();
@@ -489,7 +501,7 @@ async fn reads_are_confirmed_on_slow_disks() {
 async fn stopped_group_can_be_reopened() {
     let mut cluster = Cluster::start(10).await;
     for number in 1..=5 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     let restarted_node = cluster.leader().await;
     cluster.group(restarted_node).shutdown().await;
@@ -498,25 +510,27 @@ async fn stopped_group_can_be_reopened() {
     assert_eq!(stopped.await.unwrap().failure, None);
     let group = cluster.group(restarted_node);
     assert_eq!(group.propose(batch(6)).await, Err(ProposeError::Stopped));
-    cluster.open(restarted_node).await;
-    cluster.commit(6).await;
+    cluster.start_replica(restarted_node).await;
+    cluster.commit_batch(6).await;
     cluster.wait_for_catch_up(restarted_node).await;
     assert_eq!(cluster.applied_batches(restarted_node), up_to(6));
 }
 
-/// A corrupt row stops the group with a corruption error. The replica then serves no requests.
+/// A corrupt row stops the group with a corruption error. The replica then stops serving requests.
 #[tokio::test(start_paused = true)]
 async fn corruption_stops_replica() {
     let cluster = Cluster::start(9).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let corrupt_node = (1..=3)
         .find(|number| cluster.role(*number) != Role::Leader)
         .unwrap();
     cluster.wait_for_catch_up(corrupt_node).await;
     let prefix = cluster.group(corrupt_node).view().prefix();
-    let total = Key::Applied(prefix).encode();
-    cluster.disk(corrupt_node).flip_bit(Column::State, &total);
-    cluster.commit(2).await;
+    let total_key = Key::Applied(prefix).encode();
+    cluster
+        .disk(corrupt_node)
+        .flip_bit(Column::State, &total_key);
+    cluster.commit_batch(2).await;
     cluster.wait_for_catch_up(corrupt_node).await;
     let mut state = cluster.group(corrupt_node).state();
     let stopped = state.wait_for(|state| state.role == Role::Stopped);
@@ -526,16 +540,16 @@ async fn corruption_stops_replica() {
         "{:?}",
         state.failure
     );
-    cluster.commit(3).await;
+    cluster.commit_batch(3).await;
 }
 
-/// A command that this build does not understand is never skipped. Given a batch at the next
-/// feature level, as a newer leader would write it, the replica stops with an actionable error and
-/// retains the earlier batches.
+/// A command that this build does not understand is never skipped. When a replica gets a batch at
+/// the next feature level, as a newer leader would write it, the replica stops with an actionable
+/// error and retains the earlier batches.
 #[tokio::test(start_paused = true)]
 async fn unknown_feature_level_stops_replica() {
     let cluster = Cluster::start(11).await;
-    cluster.commit(1).await;
+    cluster.commit_batch(1).await;
     let leader = cluster.leader().await;
     let group = cluster.group(leader);
     let newer_batch = batch_with_level(2, FEATURE_LEVEL + 1);
@@ -549,13 +563,14 @@ async fn unknown_feature_level_stops_replica() {
     assert_eq!(cluster.applied_batches(leader), up_to(1));
 }
 
-/// A leader that restarts quickly still leads, but its log is fully purged, so it has no entries to
-/// probe the followers' logs with. It sends no snapshot, because the followers are up to date.
+/// A leader that restarts quickly is still the leader, but its log is fully purged, so it does not
+/// have any entries with which to probe the followers' logs. It must not send a snapshot, because
+/// the followers are up to date.
 #[tokio::test(start_paused = true)]
-async fn quick_leader_restart_sends_no_snapshot() {
+async fn quick_leader_restart_does_not_send_snapshot() {
     let mut cluster = Cluster::start(11).await;
     for number in 1..=20 {
-        cluster.commit(number).await;
+        cluster.commit_batch(number).await;
     }
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
@@ -563,34 +578,40 @@ async fn quick_leader_restart_sends_no_snapshot() {
     }
     let leader = cluster.leader().await;
     cluster.crash(leader, usize::MAX).await;
-    cluster.open(leader).await;
+    cluster.start_replica(leader).await;
     let mut state = cluster.group(leader).state();
     let election = state.wait_for(|state| state.role == Role::Leader);
     let state = tokio::time::timeout(Timing::LOCAL.election_min / 2, election).await;
-    let state = state.expect("the leader resumes in time").unwrap().clone();
-    assert_eq!(state.purged, state.last_log, "the log must be fully purged");
+    let state = state
+        .expect("the leader should resume its term in time")
+        .unwrap()
+        .clone();
+    assert_eq!(
+        state.purged, state.last_log,
+        "the log should be fully purged"
+    );
     for number in (1..=3).filter(|number| *number != leader) {
         let group = cluster.group(leader);
         let caught_up = group.wait_until_caught_up(ReplicaId(number));
         let deadline = Duration::from_secs(10);
         assert_eq!(tokio::time::timeout(deadline, caught_up).await, Ok(true));
     }
-    cluster.commit(21).await;
+    cluster.commit_batch(21).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
         assert_eq!(cluster.applied_batches(number), up_to(21));
         assert_eq!(
             cluster.group(number).state().current().generation,
             0,
-            "unexpected snapshot"
+            "the replica should not have received a snapshot"
         );
     }
 }
 
-/// A new leader does not resend entries that the other replicas already have. openraft finds the
-/// matching index by sending entries. Regression: a restarted cluster resent its entire logs to
-/// each follower, and the load caused leader changes. The test counts the bytes of all appends
-/// after the leader, and then every node, crashes with a log of large entries.
+/// A new leader does not resend entries that the other replicas already have, even though openraft
+/// finds the match index by sending entries. Regression: a restarted cluster resent its entire logs
+/// to each follower, and the load caused leader changes. The test fills the log with large entries,
+/// crashes the leader and then every node, and counts the bytes of all subsequent appends.
 #[tokio::test(start_paused = true)]
 async fn new_leader_does_not_resend_replicated_entries() {
     const ENTRIES: u64 = 100;
@@ -625,43 +646,46 @@ async fn new_leader_does_not_resend_replicated_entries() {
         cluster.wait_for_catch_up(number).await;
     }
     let sent_bytes = Arc::new(Mutex::new(0));
-    let recorded = sent_bytes.clone();
+    let hook_sent_bytes = sent_bytes.clone();
     cluster.set_response_hook(Arc::new(move |_, _, request| {
         if let Some(request::Request::Raft(raft)) = &request.request
             && let Some(raft_request::Body::Append(append)) = &raft.body
         {
-            *recorded.lock() += append.len();
+            *hook_sent_bytes.lock() += append.len();
         }
     }));
     cluster.crash(leader, usize::MAX).await;
-    cluster.commit(ENTRIES + 1).await;
-    cluster.open(leader).await;
+    cluster.commit_batch(ENTRIES + 1).await;
+    cluster.start_replica(leader).await;
     cluster.wait_for_catch_up(leader).await;
     for number in 1..=3 {
         cluster.crash(number, usize::MAX).await;
     }
     for number in 1..=3 {
-        cluster.open(number).await;
+        cluster.start_replica(number).await;
     }
-    cluster.commit(ENTRIES + 2).await;
+    cluster.commit_batch(ENTRIES + 2).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
         assert_eq!(cluster.applied_batches(number), up_to(ENTRIES + 2));
     }
     let sent_bytes = *sent_bytes.lock();
-    assert!(sent_bytes < BODY_BYTES, "{sent_bytes} bytes");
+    assert!(
+        sent_bytes < BODY_BYTES,
+        "entries were resent: appends carried {sent_bytes} bytes"
+    );
 }
 
-/// After a power loss, a leader that restarts within its term confirms no read while its state
-/// lacks accepted batches (its log was synced, its state was not). Every node loses the tail of its
-/// state, and entries are delayed so that the followers confirm the leader before they report their
-/// log positions.
+/// After a power loss, a leader that restarts within its term does not confirm reads while its
+/// state is missing accepted batches (its log was synced, but its state was not). Every node loses
+/// the tail of its state, and entries are delayed so that the followers confirm the leader before
+/// they report their log positions.
 #[tokio::test(start_paused = true)]
-async fn restarted_leader_serves_no_stale_reads() {
+async fn restarted_leader_does_not_serve_stale_reads() {
     for seed in 0..10 {
         let mut cluster = Cluster::start(20 + seed).await;
         for number in 1..=5 {
-            cluster.commit(number).await;
+            cluster.commit_batch(number).await;
         }
         let leader = cluster.leader().await;
         for number in 1..=3 {
@@ -669,7 +693,7 @@ async fn restarted_leader_serves_no_stale_reads() {
         }
         cluster.set_entry_delay(Duration::from_millis(20));
         for number in 1..=3 {
-            cluster.open(number).await;
+            cluster.start_replica(number).await;
         }
         assert_ne!(
             cluster.applied_batches(leader),
@@ -680,10 +704,12 @@ async fn restarted_leader_serves_no_stale_reads() {
         let mut state = group.state();
         let election = state.wait_for(|state| state.role == Role::Leader);
         let election = tokio::time::timeout(Timing::LOCAL.election_min / 2, election).await;
-        election.expect("the leader resumes its term").unwrap();
-        let confirmed = async { while group.confirm_read().await.is_err() {} };
-        let confirmed = tokio::time::timeout(Duration::from_secs(5), confirmed).await;
-        confirmed.expect("a majority is up");
+        election
+            .expect("the leader should resume its term")
+            .unwrap();
+        let confirmation = async { while group.confirm_read().await.is_err() {} };
+        let confirmation = tokio::time::timeout(Duration::from_secs(5), confirmation).await;
+        confirmation.expect("the read should be confirmed while a majority is up");
         assert_eq!(cluster.applied_batches(leader), up_to(5));
     }
 }

@@ -42,26 +42,27 @@ pub(crate) fn encode(value: &impl Codec) -> Bytes {
 
 /// Decodes the output of [`encode`].
 pub(crate) fn decode<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T, Error> {
-    let corrupt = |detail: &str| Error::Corrupt {
-        what: kind,
+    let corruption_error = |detail: &str| Error::Corrupt {
+        row_kind: kind,
         detail: detail.to_owned(),
     };
     match u8::read(&mut bytes) {
-        None => return Err(corrupt("empty value")),
+        None => return Err(corruption_error("empty value")),
         Some(FORMAT) => {}
         Some(version) => {
             return Err(Error::UnknownFormat {
-                what: kind,
+                row_kind: kind,
                 version: version.into(),
-                known: FORMAT.into(),
+                newest_supported: FORMAT.into(),
             });
         }
     }
-    let value = T::read(&mut bytes).ok_or_else(|| corrupt("bytes do not match the layout"))?;
+    let value = T::read(&mut bytes)
+        .ok_or_else(|| corruption_error("the bytes do not match the expected layout"))?;
     if bytes.is_empty() {
         Ok(value)
     } else {
-        Err(corrupt("trailing bytes"))
+        Err(corruption_error("trailing bytes"))
     }
 }
 
@@ -90,11 +91,12 @@ pub(crate) fn encode_message(value: &impl Codec) -> Bytes {
 pub(crate) fn decode_message<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T, Error> {
     let verified_end = bytes.len().checked_sub(CHECKSUM_BYTES).filter(|&end| {
         let stored = bytes.slice(end..).get_u32();
-        stored == crc32c::crc32c(&bytes[..end]) || failpoints::on(Failpoint::SnapshotUnchecked)
+        stored == crc32c::crc32c(&bytes[..end])
+            || failpoints::is_enabled(Failpoint::SnapshotUnchecked)
     });
     let Some(end) = verified_end else {
         return Err(Error::Corrupt {
-            what: kind,
+            row_kind: kind,
             detail: "checksum mismatch".to_owned(),
         });
     };
@@ -132,7 +134,8 @@ macro_rules! fields {
                 $(self.$field.put(out);)*
             }
             fn read(input: &mut ::bytes::Bytes) -> Option<Self> {
-                // The fields of a struct expression are evaluated in source order.
+                // The read order is correct, because the fields of a struct expression are
+                // evaluated in source order.
                 Some(Self { $($field: $crate::raft::types::codec::Codec::read(input)?),* })
             }
         }
@@ -159,7 +162,7 @@ impl Codec for bool {
 
 impl Codec for Bytes {
     fn put(&self, out: &mut BytesMut) {
-        let length = u32::try_from(self.len()).expect("values are far smaller than 4 GiB");
+        let length = u32::try_from(self.len()).expect("a value should be smaller than 4 GiB");
         out.put_u32(length);
         out.put_slice(self);
     }
@@ -208,7 +211,7 @@ impl<T: Codec> Codec for Vec<T> {
 
 fn put_all<'a, T: Codec + 'a>(values: impl ExactSizeIterator<Item = &'a T>, out: &mut BytesMut) {
     u32::try_from(values.len())
-        .expect("lists have far fewer than 2^32 items")
+        .expect("a list should have fewer than 2^32 items")
         .put(out);
     values.for_each(|value| value.put(out));
 }
@@ -267,7 +270,7 @@ impl Codec for Membership {
             .map(|config| config.into_iter().collect())
             .collect();
         let nodes: BTreeMap<u64, NodeId> = Vec::<(u64, NodeId)>::read(input)?.into_iter().collect();
-        // openraft would assign a default node to a voter that has none.
+        // Reject a voter without a node, because openraft would silently assign it a default node.
         let all_voters_have_nodes = configs.iter().flatten().all(|id| nodes.contains_key(id));
         all_voters_have_nodes.then(|| Self::new(configs, nodes))
     }
@@ -356,7 +359,8 @@ impl Codec for AppendResponse {
     }
 }
 
-/// Returns the size of an entry for byte limits: its command plus a small fixed overhead.
+/// Returns the size of an entry for the purpose of byte limits: its payload plus a small fixed
+/// overhead.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     const OVERHEAD_BYTES: usize = 64;
     OVERHEAD_BYTES

@@ -96,10 +96,13 @@ proptest! {
     #[test]
     fn progress_round_trips(
         applied in prop::option::of(log_ids()),
-        at in prop::option::of(log_ids()),
+        membership_log_id in prop::option::of(log_ids()),
         membership in memberships(),
     ) {
-        let progress = Progress { applied, membership: StoredMembership::new(at, membership) };
+        let progress = Progress {
+            applied,
+            membership: StoredMembership::new(membership_log_id, membership),
+        };
         prop_assert_eq!(disk_round_trip(&progress), progress);
     }
 
@@ -188,9 +191,9 @@ fn distinguishes_newer_format_from_corruption() {
     assert!(matches!(
         decode::<Vote>("vote", bytes.into()),
         Err(Error::UnknownFormat {
-            what: "vote",
+            row_kind: "vote",
             version: 2,
-            known: 1
+            newest_supported: 1
         })
     ));
 }

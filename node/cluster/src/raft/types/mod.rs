@@ -36,8 +36,8 @@ impl RaftTypeConfig for TypeConfig {
     type Responder = openraft::impls::OneshotResponder<Self>;
 }
 
-/// An encoded `storage.Batch`. The proposer encodes it once; the same bytes go to disk and to the
-/// wire.
+/// An encoded `storage.Batch`. The proposer encodes it once, and the same bytes are written to disk
+/// and sent over the wire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BatchBytes(pub Bytes);
 
@@ -45,7 +45,8 @@ pub(super) struct BatchBytes(pub Bytes);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Outcomes(pub Vec<Outcome>);
 
-/// The apply progress of a replica's state. Every batch writes this row together with its changes.
+/// The last applied entry and the membership of a replica's state. Every batch writes this row
+/// together with its changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     /// The last applied entry.
@@ -59,13 +60,13 @@ pub(super) enum SnapshotData {
     /// No data yet.
     Empty,
     /// A snapshot of the local state, on the sender.
-    Frozen(FrozenState),
+    Local(StateSnapshot),
     /// A complete and verified snapshot, on the receiver.
     Received(ReceivedState),
 }
 
 /// The sender's point-in-time view of its state.
-pub(super) struct FrozenState {
+pub(super) struct StateSnapshot {
     pub view: Arc<dyn Read>,
     pub prefix: StatePrefix,
     pub progress: Progress,

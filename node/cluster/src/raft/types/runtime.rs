@@ -10,11 +10,12 @@ use openraft::{AsyncRuntime, TokioInstant, TokioRuntime};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-/// See the module docs. Tests control time by pausing Tokio's clock.
+/// The runtime that openraft uses; see the module docs. Tests control time by pausing Tokio's
+/// clock.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runtime;
 
-/// One year: longer than a process runs, but within a timer's range.
+/// One year, which is longer than a process runs but within the range that a timer supports.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 impl AsyncRuntime for Runtime {
@@ -77,15 +78,15 @@ impl AsyncRuntime for Runtime {
 }
 
 thread_local! {
-    /// Timeout that replaces openraft's own for the next call it awaits.
+    /// Timeout that replaces openraft's own timeout for the next call that it awaits.
     static NEXT_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
     static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng());
 }
 
-/// Overrides the timeout of the call that openraft is making. openraft 0.9 has a single vote
-/// timeout, which must be shorter than its lease, but a vote waits for a disk sync. openraft makes
-/// the call and starts its timeout in one expression, so no other call on this thread can consume
-/// the value.
+/// Overrides the timeout of the call that openraft is currently making. openraft 0.9 has a single
+/// vote timeout, which must be shorter than its lease, but a vote has to wait for a disk sync.
+/// openraft makes the call and starts its timeout in one expression, so no other call on this
+/// thread can consume the override.
 pub(crate) fn override_next_timeout(timeout: Duration) {
     NEXT_TIMEOUT.set(Some(timeout));
 }

@@ -1,14 +1,14 @@
-//! Timekeeping on a shard's leader. Clients see civil time; expiry and the dedup window use shard
-//! time.
+//! Timekeeping on a shard's leader. Clients see civil (real-world) time; expiry and the dedup
+//! window use shard time.
 //!
 //! Civil time advances with the leader's monotonic clock, and follows the leader's wall clock in
 //! steps of at most [`UNCONFIRMED_STEP_MS`]. A larger jump, for example after hours without a
-//! leader, must be confirmed by a majority of the shard's nodes, so a single wrong clock never
-//! expires a queue. Civil time can go backward, when most clocks were ahead and have been
+//! leader, must be confirmed by a majority of the shard's nodes, so a single wrong clock can never
+//! make queued messages expire. Civil time can go backward if most clocks were ahead and have been
 //! corrected.
 //!
-//! Shard time equals civil time, except that it never goes backward. While it is ahead, it runs at
-//! half speed until the two agree.
+//! Shard time equals civil time, except that it never goes backward. While shard time is ahead, it
+//! runs at half speed until the two agree.
 
 mod peer_health;
 
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 
 use crate::context::WallClock;
 
-/// Largest difference between civil time and the leader's wall clock that needs no confirmation, in
-/// milliseconds.
+/// Largest difference between civil time and the leader's wall clock that is accepted without
+/// confirmation, in milliseconds.
 pub const UNCONFIRMED_STEP_MS: u64 = 5_000;
 
 fn millis(duration: Duration) -> u64 {
@@ -53,30 +53,30 @@ impl Time {
 #[derive(Clone, Copy)]
 struct ClockState {
     civil_ms: u64,
-    at: Instant,
-    /// Amount by which shard time was ahead, in half milliseconds. Decreases by one for each
-    /// millisecond that civil time advances.
+    read_at: Instant,
+    /// Amount by which shard time was ahead of civil time, in half milliseconds. Decreases by one
+    /// for each millisecond that civil time advances.
     ahead_half_ms: u64,
 }
 
 impl ClockState {
     /// Sets civil time to `civil_ms`. If civil time goes backward, shard time stays unchanged.
     fn advance(self, civil_ms: u64, now: Instant) -> Self {
-        let back_ms = self.civil_ms.saturating_sub(civil_ms);
+        let backward_ms = self.civil_ms.saturating_sub(civil_ms);
         let elapsed_ms = civil_ms.saturating_sub(self.civil_ms);
-        // A forward jump of civil time is not elapsed time: while shard time is ahead, the jump
-        // does not advance it.
-        let jumped_ms = elapsed_ms.saturating_sub(millis(now.duration_since(self.at)) + 1);
+        // A forward jump in civil time does not count as elapsed time, so it does not advance shard
+        // time while shard time is ahead.
+        let jumped_ms = elapsed_ms.saturating_sub(millis(now.duration_since(self.read_at)) + 1);
         Self {
             civil_ms,
             // Keep the old instant until civil time changes, so that fractions of a millisecond
             // accumulate no matter how often the clock is read.
-            at: if civil_ms == self.civil_ms {
-                self.at
+            read_at: if civil_ms == self.civil_ms {
+                self.read_at
             } else {
                 now
             },
-            ahead_half_ms: (self.ahead_half_ms + 2 * back_ms)
+            ahead_half_ms: (self.ahead_half_ms + 2 * backward_ms)
                 .saturating_sub(elapsed_ms + jumped_ms),
         }
     }
@@ -92,42 +92,42 @@ impl ClockState {
 
 /// A shard's clock on its leader.
 pub struct ShardClock {
-    wall: WallClock,
+    wall_clock: WallClock,
     is_confirmed: Box<dyn Fn(u64) -> bool + Send + Sync>,
-    last: Mutex<Option<ClockState>>,
+    last_reading: Mutex<Option<ClockState>>,
     settled: AtomicBool,
 }
 
 impl ShardClock {
-    /// Creates a clock. `is_confirmed` returns whether a majority of nodes confirms a reading of
-    /// this node's wall clock, in milliseconds.
+    /// Creates a clock. `is_confirmed` takes a reading of this node's wall clock, in milliseconds,
+    /// and returns whether a majority of nodes confirms it.
     #[must_use]
     pub fn new(
         wall: WallClock,
         is_confirmed: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
-            wall,
+            wall_clock: wall,
             is_confirmed: Box::new(is_confirmed),
-            last: Mutex::new(None),
+            last_reading: Mutex::new(None),
             settled: AtomicBool::new(false),
         }
     }
 
     /// Begins a leadership term at the time stored in the state, or at `Time::default()` for a new
     /// shard.
-    pub fn begin_term(&self, state: Time) {
-        *self.last.lock() = Some(ClockState {
-            civil_ms: state.shard_ms.saturating_sub(state.ahead_ms),
-            at: Instant::now(),
-            ahead_half_ms: 2 * state.ahead_ms,
+    pub fn begin_term(&self, stored_time: Time) {
+        *self.last_reading.lock() = Some(ClockState {
+            civil_ms: stored_time.shard_ms.saturating_sub(stored_time.ahead_ms),
+            read_at: Instant::now(),
+            ahead_half_ms: 2 * stored_time.ahead_ms,
         });
         self.settled.store(false, Ordering::Relaxed);
     }
 
-    /// Whether civil time has matched the wall clock in this term. Until it has (in a new cluster,
-    /// or after a period without a leader), it may still jump forward, which would expire messages
-    /// accepted before the jump.
+    /// Whether civil time has matched the wall clock in this term. In a new cluster, or after a
+    /// period without a leader, civil time may still jump forward until it does. That jump would
+    /// expire the messages accepted before it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         // Reading the clock compares it with the wall clock and updates `settled`.
@@ -141,33 +141,33 @@ impl ShardClock {
         self.now().shard_ms
     }
 
-    /// Returns the current shard time and its lead over civil time.
+    /// Returns the current shard time and how far it is ahead of civil time.
     #[must_use]
     pub fn now(&self) -> Time {
-        let (wall_ms, at) = ((self.wall)(), Instant::now());
-        let mut last = self.last.lock();
+        let (wall_ms, read_at) = ((self.wall_clock)(), Instant::now());
+        let mut last = self.last_reading.lock();
         let previous = last.unwrap_or(ClockState {
             civil_ms: 0,
-            at,
+            read_at,
             ahead_half_ms: 0,
         });
-        let monotonic_ms = previous.civil_ms + millis(at.duration_since(previous.at));
+        let monotonic_ms = previous.civil_ms + millis(read_at.duration_since(previous.read_at));
         let follows_wall_clock = wall_ms.abs_diff(monotonic_ms) <= UNCONFIRMED_STEP_MS
             || (self.is_confirmed)(wall_ms)
-            || failpoints::on(Failpoint::AnyClock);
+            || failpoints::is_enabled(Failpoint::AnyClock);
         if follows_wall_clock {
             self.settled.store(true, Ordering::Relaxed);
         }
-        let now = previous.advance(
+        let current = previous.advance(
             if follows_wall_clock {
                 wall_ms
             } else {
                 monotonic_ms
             },
-            at,
+            read_at,
         );
-        *last = Some(now);
-        now.time()
+        *last = Some(current);
+        current.time()
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_000_000_000_000;
 
-    fn at(shard_ms: u64) -> Time {
+    fn time_at(shard_ms: u64) -> Time {
         Time {
             shard_ms,
             ahead_ms: 0,
@@ -200,14 +200,14 @@ mod tests {
         let wall = Arc::new(AtomicU64::new(1_000_000));
         let is_confirmed = Arc::new(AtomicBool::new(false));
         let clock = clock(&wall, &is_confirmed);
-        clock.begin_term(at(1_000_000));
+        clock.begin_term(time_at(1_000_000));
         assert_eq!(clock.now_ms(), 1_000_000);
 
         wall.store(1_000_000 + UNCONFIRMED_STEP_MS, Ordering::Relaxed);
         assert_eq!(
             clock.now_ms(),
             1_000_000 + UNCONFIRMED_STEP_MS,
-            "small steps are followed"
+            "a small step should be followed"
         );
 
         wall.store(u64::MAX / 2, Ordering::Relaxed);
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(
             clock.now_ms(),
             1_000_010 + UNCONFIRMED_STEP_MS,
-            "a forward jump is ignored"
+            "an unconfirmed forward jump should be ignored"
         );
 
         wall.store(10, Ordering::Relaxed);
@@ -223,40 +223,48 @@ mod tests {
         assert_eq!(
             clock.now_ms(),
             1_000_020 + UNCONFIRMED_STEP_MS,
-            "a backward jump is ignored"
+            "an unconfirmed backward jump should be ignored"
         );
 
         wall.store(90_000_000, Ordering::Relaxed);
         is_confirmed.store(true, Ordering::Relaxed);
-        assert_eq!(clock.now_ms(), 90_000_000, "a confirmed jump is followed");
+        assert_eq!(
+            clock.now_ms(),
+            90_000_000,
+            "a confirmed jump should be followed"
+        );
     }
 
-    /// Regression: after all clocks were briefly an hour ahead, every later message was dated an
-    /// hour ahead. The test moves the clocks forward an hour and back, then reads the time
-    /// repeatedly for two hours.
+    /// Regression: after all clocks were briefly an hour ahead, every later message had a timestamp
+    /// an hour in the future. The test moves the clocks forward an hour and back, then reads the
+    /// time repeatedly for two hours.
     #[tokio::test(start_paused = true)]
     async fn client_time_recovers_immediately_after_clocks_were_ahead() {
         const HOUR_MS: u64 = 3_600_000;
         let wall = Arc::new(AtomicU64::new(NOW_MS));
         let clock = clock(&wall, &Arc::new(AtomicBool::new(true)));
-        clock.begin_term(at(NOW_MS));
+        clock.begin_term(time_at(NOW_MS));
         wall.store(NOW_MS + HOUR_MS, Ordering::Relaxed);
         assert_eq!(
             clock.now(),
-            at(NOW_MS + HOUR_MS),
-            "a majority confirms the jump"
+            time_at(NOW_MS + HOUR_MS),
+            "a jump that a majority confirms should be followed"
         );
         wall.store(NOW_MS, Ordering::Relaxed);
         let mut previous = clock.now();
         assert_eq!(previous.ahead_ms, HOUR_MS);
         assert_eq!(previous.client_time_ms(7 * 24 * HOUR_MS), NOW_MS);
-        // With a one-hour dedup window, messages dated an hour back would be rejected permanently.
+        // With a one-hour dedup window, messages with a timestamp one hour behind shard time would
+        // be rejected permanently.
         assert_eq!(previous.client_time_ms(HOUR_MS), NOW_MS + HOUR_MS / 2);
         // The next leader resumes from the time in the state, even after a long gap.
         let next_clock = self::clock(&wall, &Arc::new(AtomicBool::new(true)));
         next_clock.begin_term(previous);
         wall.store(NOW_MS + HOUR_MS, Ordering::Relaxed);
-        assert!(next_clock.now().ahead_ms <= 1, "the clocks were correct");
+        assert!(
+            next_clock.now().ahead_ms <= 1,
+            "shard time should no longer be ahead once the wall clock has caught up"
+        );
         wall.store(NOW_MS, Ordering::Relaxed);
         let mut elapsed_ms = 0;
         while previous.ahead_ms > 0 {
@@ -273,41 +281,50 @@ mod tests {
         assert!((2 * HOUR_MS).abs_diff(elapsed_ms) < 120_000, "{elapsed_ms}");
     }
 
-    /// A host without a hardware clock starts in the past until it reaches a time server.
-    /// Regression: shard time advanced by half of that correction, and messages expired.
+    /// A host without a hardware clock starts with its clock in the past until it reaches a time
+    /// server. Regression: shard time advanced by half of that correction, and messages expired.
     #[tokio::test(start_paused = true)]
     async fn correcting_slow_clocks_does_not_advance_shard_time() {
         const BEHIND_MS: u64 = 90 * 24 * 3_600_000;
         let wall = Arc::new(AtomicU64::new(NOW_MS - BEHIND_MS));
         let clock = clock(&wall, &Arc::new(AtomicBool::new(true)));
-        clock.begin_term(at(NOW_MS));
+        clock.begin_term(time_at(NOW_MS));
         assert_eq!(clock.now_ms(), NOW_MS);
         wall.store(NOW_MS, Ordering::Relaxed);
         assert!(clock.now_ms() <= NOW_MS + 1, "{}", clock.now_ms());
     }
 
-    /// A new cluster, or one that was down for a long time, accepts no messages until its time has
-    /// settled, because they would expire right after the jump. Found when sends were rejected as
-    /// too old, because one shard's time had jumped and another's had not.
+    /// A new cluster, or one that was down for a long time, does not accept messages until its time
+    /// has settled, because they would expire right after the jump. Found when sends were rejected
+    /// as too old, because one shard's time had jumped and another's had not.
     #[tokio::test(start_paused = true)]
     async fn time_settles_once_it_matches_wall_clock() {
         let wall = Arc::new(AtomicU64::new(90_000_000));
         let is_confirmed = Arc::new(AtomicBool::new(false));
         let clock = clock(&wall, &is_confirmed);
-        clock.begin_term(at(0));
+        clock.begin_term(time_at(0));
         assert!(!clock.is_settled());
         is_confirmed.store(true, Ordering::Relaxed);
         assert!(clock.is_settled());
         is_confirmed.store(false, Ordering::Relaxed);
-        assert!(clock.is_settled(), "stays settled for the rest of the term");
-        clock.begin_term(at(80_000_000));
-        assert!(!clock.is_settled(), "a new term starts unsettled");
-        clock.begin_term(at(100_000_000));
-        assert!(!clock.is_settled(), "the wall clock may be behind");
+        assert!(
+            clock.is_settled(),
+            "the clock should stay settled for the rest of the term"
+        );
+        clock.begin_term(time_at(80_000_000));
+        assert!(
+            !clock.is_settled(),
+            "the clock should be unsettled at the start of a new term"
+        );
+        clock.begin_term(time_at(100_000_000));
+        assert!(
+            !clock.is_settled(),
+            "the clock should be unsettled while the wall clock may be behind"
+        );
         is_confirmed.store(true, Ordering::Relaxed);
         assert!(
             clock.is_settled(),
-            "the wall clock is confirmed, so no jump follows"
+            "the clock should settle once the wall clock is confirmed"
         );
         assert_eq!(clock.now_ms(), 100_000_000);
     }

@@ -23,9 +23,9 @@ pub struct PeerHealth {
 #[derive(Debug, Clone, Copy)]
 struct Report {
     reading: HealthReading,
-    at: Instant,
+    received_at: Instant,
     /// This node's wall clock at the time of the reading.
-    own_wall_ms: u64,
+    local_wall_ms: u64,
 }
 
 /// A node's report on its own health.
@@ -35,31 +35,32 @@ pub struct HealthReading {
     /// is not stored as an offset from the local clock, because a stale offset would still confirm
     /// the local clock after a jump.
     pub wall_ms: u64,
-    /// The node's free disk space is below its reserve.
+    /// Whether the node's free disk space is below its reserve.
     pub disk_low: bool,
-    /// The node is shutting down.
-    pub leaving: bool,
+    /// Whether the node is shutting down.
+    pub is_shutting_down: bool,
     /// Typical sync latency of the node's disk; zero if unknown.
     pub sync_latency: Duration,
-    /// The node's disk is far slower than those of the other nodes.
+    /// Whether the node's disk is much slower than those of the other nodes.
     pub disk_slow: bool,
-    /// Number of sessions on the node. `None` while it should receive no clients.
+    /// Number of sessions on the node, or `None` while clients should not be sent to it.
     pub sessions: Option<u64>,
 }
 
 impl PeerHealth {
-    /// Call this before probing a node. Its silence is measured from the first probe.
+    /// Records that a node is about to be probed. Until the node reports,
+    /// [`PeerHealth::time_since_report`] is measured from the first probe.
     pub fn record_probe(&self, node: NodeId) {
         let mut first_probed = self.first_probed.lock();
         first_probed.entry(node).or_insert_with(Instant::now);
     }
 
-    /// Records a peer's reading, taken when the local wall clock was `own_wall_ms`.
-    pub fn record(&self, node: NodeId, reading: HealthReading, own_wall_ms: u64) {
+    /// Records a peer's reading, taken when the local wall clock was `local_wall_ms`.
+    pub fn record(&self, node: NodeId, reading: HealthReading, local_wall_ms: u64) {
         let report = Report {
             reading,
-            at: Instant::now(),
-            own_wall_ms,
+            received_at: Instant::now(),
+            local_wall_ms,
         };
         self.reports.lock().insert(node, report);
     }
@@ -77,16 +78,16 @@ impl PeerHealth {
     ) -> bool {
         let agreeing_peers = self
             .fresh_reports(nodes)
-            .filter(|report| report.own_wall_ms.abs_diff(wall_ms) <= UNCONFIRMED_STEP_MS)
+            .filter(|report| report.local_wall_ms.abs_diff(wall_ms) <= UNCONFIRMED_STEP_MS)
             .filter(|report| report.reading.wall_ms.abs_diff(wall_ms) <= tolerance_ms)
             .count();
         2 * (agreeing_peers + 1) > nodes.len()
     }
 
-    /// Returns the local time `wall_ms` minus the time that most clocks of `nodes` agree on, in
-    /// milliseconds. `None` unless a majority of `nodes` has responded recently and most of their
-    /// clocks are within `tolerance_ms` of each other: when two clocks differ, either could be
-    /// wrong.
+    /// Returns the offset of the local time `wall_ms` from the time that most clocks of `nodes`
+    /// agree on, in milliseconds. The offset is positive if the local clock is ahead. Returns
+    /// `None` unless a majority of `nodes` has responded recently and most of their clocks are
+    /// within `tolerance_ms` of each other, because when two clocks differ, either could be wrong.
     #[must_use]
     pub fn clock_offset_ms(
         &self,
@@ -111,20 +112,27 @@ impl PeerHealth {
             .then(|| wall_ms.cast_signed().wrapping_sub(agreed_ms.cast_signed()))
     }
 
-    /// Returns the time since a peer's last report or, if there was none, since the first probe.
-    /// Zero if the peer was never probed.
+    /// Returns the time since a peer's last report or, if it has never reported, since the first
+    /// probe. Returns zero if the peer was never probed.
     #[must_use]
-    pub fn silence(&self, node: NodeId) -> Duration {
-        let reported_at = self.reports.lock().get(&node).map(|report| report.at);
+    pub fn time_since_report(&self, node: NodeId) -> Duration {
+        let reported_at = self
+            .reports
+            .lock()
+            .get(&node)
+            .map(|report| report.received_at);
         let since = reported_at.or_else(|| self.first_probed.lock().get(&node).copied());
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the session counts of the peers that have recently reported accepting clients.
+    /// Returns the session counts of the peers that have recently reported that they accept
+    /// clients.
     #[must_use]
     pub fn sessions(&self) -> BTreeMap<NodeId, u64> {
         let reports = self.reports.lock();
-        let fresh_reports = reports.iter().filter(|(_, report)| is_fresh(report.at));
+        let fresh_reports = reports
+            .iter()
+            .filter(|(_, report)| is_fresh(report.received_at));
         let counts =
             fresh_reports.filter_map(|(node, report)| Some((*node, report.reading.sessions?)));
         counts.collect()
@@ -135,7 +143,7 @@ impl PeerHealth {
     pub fn is_disk_low(&self, node: NodeId) -> bool {
         let reports = self.reports.lock();
         let report = reports.get(&node);
-        report.is_some_and(|report| is_fresh(report.at) && report.reading.disk_low)
+        report.is_some_and(|report| is_fresh(report.received_at) && report.reading.disk_low)
     }
 
     /// Whether a node has recently reported that its disk is neither full nor slow, and that it is
@@ -143,11 +151,16 @@ impl PeerHealth {
     #[must_use]
     pub fn can_lead(&self, node: NodeId) -> bool {
         let reports = self.reports.lock();
-        reports
-            .get(&node)
-            .is_some_and(|Report { reading, at, .. }| {
-                is_fresh(*at) && !(reading.disk_low || reading.disk_slow || reading.leaving)
-            })
+        reports.get(&node).is_some_and(
+            |Report {
+                 reading,
+                 received_at: at,
+                 ..
+             }| {
+                is_fresh(*at)
+                    && !(reading.disk_low || reading.disk_slow || reading.is_shutting_down)
+            },
+        )
     }
 
     /// Whether the local disk, with the given typical sync latency, is far slower than those of the
@@ -155,8 +168,10 @@ impl PeerHealth {
     #[must_use]
     pub fn is_disk_slow(&self, sync_latency: Duration) -> bool {
         let reports = self.reports.lock();
-        let fresh_reports = reports.values().filter(|report| is_fresh(report.at));
-        failure_detector::is_slow(
+        let fresh_reports = reports
+            .values()
+            .filter(|report| is_fresh(report.received_at));
+        failure_detector::is_disk_slow(
             sync_latency,
             fresh_reports.map(|report| report.reading.sync_latency),
         )
@@ -167,7 +182,7 @@ impl PeerHealth {
     pub fn is_clock_in_sync(&self, node: NodeId, tolerance_ms: u64) -> bool {
         let reports = self.reports.lock();
         reports.get(&node).is_some_and(|report| {
-            report.reading.wall_ms.abs_diff(report.own_wall_ms) <= tolerance_ms
+            report.reading.wall_ms.abs_diff(report.local_wall_ms) <= tolerance_ms
         })
     }
 
@@ -176,13 +191,13 @@ impl PeerHealth {
     fn fresh_reports(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = Report> + use<> {
         let reports = self.reports.lock();
         let node_reports = nodes.iter().filter_map(|node| reports.get(node));
-        let fresh_reports = node_reports.filter(|report| is_fresh(report.at));
+        let fresh_reports = node_reports.filter(|report| is_fresh(report.received_at));
         let fresh_reports: Vec<Report> = fresh_reports
             .map(|report| {
-                let elapsed_ms = millis(report.at.elapsed());
+                let elapsed_ms = millis(report.received_at.elapsed());
                 let mut report = *report;
                 report.reading.wall_ms = report.reading.wall_ms.saturating_add(elapsed_ms);
-                report.own_wall_ms = report.own_wall_ms.saturating_add(elapsed_ms);
+                report.local_wall_ms = report.local_wall_ms.saturating_add(elapsed_ms);
                 report
             })
             .collect();
@@ -190,27 +205,31 @@ impl PeerHealth {
     }
 }
 
-fn is_fresh(at: Instant) -> bool {
-    at.elapsed() < REPORT_AGE_MAX
+fn is_fresh(received_at: Instant) -> bool {
+    received_at.elapsed() < REPORT_AGE_MAX
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Otherwise the other nodes would transfer leadership back to a node that is shutting down but
-    /// still responds.
+    /// A node that is shutting down or has a full or slow disk is not eligible to lead. Otherwise
+    /// the other nodes would transfer leadership back to a node that is shutting down but still
+    /// responds.
     #[tokio::test(start_paused = true)]
-    async fn stopping_or_disk_low_node_cannot_lead() {
+    async fn node_shutting_down_or_with_unhealthy_disk_cannot_lead() {
         let health = PeerHealth::default();
         let node = NodeId::from_random([1; 16]);
-        assert!(!health.can_lead(node), "no report yet");
+        assert!(
+            !health.can_lead(node),
+            "a node that has not reported should not be eligible"
+        );
         let healthy_reading = HealthReading::default();
         for (reading, expected) in [
             (healthy_reading, true),
             (
                 HealthReading {
-                    leaving: true,
+                    is_shutting_down: true,
                     ..healthy_reading
                 },
                 false,
@@ -236,44 +255,52 @@ mod tests {
         }
         assert!(
             !health.is_clock_in_sync(NodeId::from_random([2; 16]), 10),
-            "unknown node"
+            "an unknown node should not count as in sync"
         );
-        for (own_wall_ms, in_sync) in [(0, true), (10, true), (11, false)] {
+        for (local_wall_ms, in_sync) in [(0, true), (10, true), (11, false)] {
             health.record(
                 node,
                 HealthReading {
                     wall_ms: 0,
                     ..healthy_reading
                 },
-                own_wall_ms,
+                local_wall_ms,
             );
-            assert_eq!(health.is_clock_in_sync(node, 10), in_sync, "{own_wall_ms}");
+            assert_eq!(
+                health.is_clock_in_sync(node, 10),
+                in_sync,
+                "{local_wall_ms}"
+            );
         }
         tokio::time::advance(REPORT_AGE_MAX).await;
-        assert!(!health.can_lead(node), "the report is stale");
+        assert!(
+            !health.can_lead(node),
+            "a node with a stale report should not be eligible"
+        );
     }
 
-    /// Regression: a node that had just joined counted as silent since the observing node started.
+    /// Regression: a node that had just joined was considered unresponsive for the entire time
+    /// since the observing node started.
     #[tokio::test(start_paused = true)]
-    async fn silence_is_measured_from_first_probe() {
+    async fn time_since_report_starts_at_first_probe() {
         const HOUR: Duration = Duration::from_secs(3_600);
         let health = PeerHealth::default();
         tokio::time::advance(HOUR).await;
-        assert_eq!(health.silence(node(1)), Duration::ZERO);
+        assert_eq!(health.time_since_report(node(1)), Duration::ZERO);
         for _ in 0..2 {
             health.record_probe(node(1));
             tokio::time::advance(HOUR).await;
         }
-        assert_eq!(health.silence(node(1)), 2 * HOUR);
+        assert_eq!(health.time_since_report(node(1)), 2 * HOUR);
         health.record(node(1), HealthReading::default(), 0);
-        assert_eq!(health.silence(node(1)), Duration::ZERO);
+        assert_eq!(health.time_since_report(node(1)), Duration::ZERO);
     }
 
     fn node(number: u8) -> NodeId {
         NodeId::from_random([number; 16])
     }
 
-    /// Node 0 is this node.
+    /// Returns the ids of the nodes with these numbers. Node 0 is the local node.
     fn nodes(numbers: std::ops::Range<u8>) -> BTreeSet<NodeId> {
         numbers.map(node).collect()
     }
@@ -306,7 +333,7 @@ mod tests {
         assert_eq!(
             health.clock_offset_ms(&all_nodes, now + 5_000, 30_000),
             Some(0),
-            "the peers' clocks have advanced"
+            "the peers' readings should advance with elapsed time"
         );
     }
 
@@ -323,7 +350,7 @@ mod tests {
         health.record(node, reading_at(now + TEN_MINUTES_MS), now + TEN_MINUTES_MS);
         assert!(
             health.is_clock_confirmed(&all_nodes, now + TEN_MINUTES_MS, 30_000),
-            "a reading from after the jump confirms it"
+            "a reading taken after the jump should confirm it"
         );
     }
 
@@ -337,25 +364,25 @@ mod tests {
         health.record(node(2), reading_at(now + 41_000), now);
         assert!(
             !health.is_clock_confirmed(&all_nodes, now, 30_000),
-            "both peers disagree"
+            "the clock should not be confirmed when both peers disagree"
         );
         assert_eq!(
             health.clock_offset_ms(&all_nodes, now, 30_000),
             Some(-40_000),
-            "the local clock is behind"
+            "the local clock should be reported as behind"
         );
         health.record(node(2), reading_at(now - 20), now);
         assert!(health.is_clock_confirmed(&all_nodes, now, 30_000));
         tokio::time::advance(REPORT_AGE_MAX).await;
         assert!(
             !health.is_clock_confirmed(&all_nodes, now + 10_000, 30_000),
-            "stale readings do not count"
+            "stale readings should not count"
         );
     }
 
     /// Regression: with half of a cluster down, shards that still had a majority rejected messages
-    /// and logins, because the dead nodes counted toward clock confirmation. In a five-node
-    /// cluster, only the shard's three nodes can confirm or reject a clock.
+    /// and logins, because the dead nodes counted toward the majority needed to confirm a clock. In
+    /// a five-node cluster, only the shard's three nodes can confirm or reject a clock.
     #[tokio::test(start_paused = true)]
     async fn only_shard_nodes_confirm_time() {
         let (health, now) = (PeerHealth::default(), 1_000_000);
@@ -364,7 +391,7 @@ mod tests {
         assert!(health.is_clock_confirmed(&shard, now, 30_000));
         assert!(
             !health.is_clock_confirmed(&nodes(0..5), now, 30_000),
-            "three nodes are down"
+            "two of five nodes should not be a majority"
         );
         health.record(node(1), reading_at(now + 40_000), now);
         for other in &nodes(3..5) {

@@ -23,13 +23,12 @@ const RECEIPTS_PER_PAGE: usize = 256;
 /// A session's attachment on the leader.
 pub(super) struct Attachment {
     pub(super) link: LinkId,
-    pub(super) number: u64,
+    pub(super) id: u64,
     pub(super) device: DeviceId,
     pub(super) rank: Rank,
     pushes: LinkPushes,
     queue: Option<QueueState>,
-    /// Receipts after this revision have not been pushed yet. `None` if the session did not request
-    /// receipts.
+    /// The last receipt revision that was pushed. `None` if the session did not request receipts.
     receipts_after: Option<u64>,
     /// Credits for receipts, ephemeral events, and pushes that only list expired entries. These do
     /// not count against the entry window.
@@ -39,9 +38,9 @@ pub(super) struct Attachment {
 struct QueueState {
     incarnation: u64,
     next_seq: u64,
-    /// Seq ranges of the copies of the device's own messages, immediately before `next_seq`. They
+    /// Seq ranges immediately before `next_seq` that hold copies of the device's own messages. They
     /// are reported with the next push, but do not trigger a push, because the client would then
-    /// have to acknowledge every message it sends.
+    /// have to acknowledge every message that it sends.
     own_ranges: Vec<v1::Range>,
     /// Whether the session has yet to reach the end of the queue. When it does, `own_ranges` is
     /// reported immediately, so that the client knows it has caught up.
@@ -50,8 +49,8 @@ struct QueueState {
     byte_credits: i64,
 }
 
-/// Orders a device's attachments by age: first by client start, then by session start. The order in
-/// which their requests arrive is irrelevant.
+/// Orders a device's attachments by age: first by when the client started, then by when the session
+/// started. The arrival order of the attach requests is irrelevant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     client: (u64, u64, u64),
@@ -60,8 +59,8 @@ pub(super) struct Rank {
 
 impl Rank {
     fn from_request(request: &AttachRequest) -> Self {
-        /// Two replicas may lead consecutively in the same term. The one with the lower id leads
-        /// first.
+        /// Two replicas may be leader in the same term, one after the other. The replica with the
+        /// lower id comes first.
         fn sort_key(epoch: Epoch) -> (u64, u64, u64) {
             (epoch.term, epoch.replica, epoch.counter)
         }
@@ -90,7 +89,7 @@ impl Attachment {
         });
         Self {
             link: target.link,
-            number: request.attachment,
+            id: request.attachment,
             device: DeviceId(request.device),
             rank: Rank::from_request(request),
             pushes: target.pushes,
@@ -100,16 +99,17 @@ impl Attachment {
         }
     }
 
-    pub(super) fn has_id(&self, link: LinkId, number: u64) -> bool {
-        self.link == link && self.number == number
+    pub(super) fn has_id(&self, link: LinkId, id: u64) -> bool {
+        self.link == link && self.id == id
     }
 
-    /// Whether this is a watch, which receives no queue and displaces no other session.
+    /// Whether this is a watch, which does not receive the queue and does not displace other
+    /// sessions.
     pub(super) fn is_watch(&self) -> bool {
         self.queue.is_none()
     }
 
-    /// Whether entries or receipts are pushed to this session. A send-only session gets a single
+    /// Whether entries or receipts are pushed to this session. A send-only session gets only one
     /// push, when its attachment closes.
     pub(super) fn receives_pushes(&self) -> bool {
         self.queue.is_some() || self.receipts_after.is_some()
@@ -152,13 +152,13 @@ impl Attachment {
             ENTRIES_PER_PAGE.min(usize::try_from(queue.entry_credits).unwrap_or(ENTRIES_PER_PAGE));
         let max_bytes = BYTES_PER_PAGE.min(queue.byte_credits.unsigned_abs());
         let mut page = reader.entries(user.as_str(), queue.next_seq, max_entries, max_bytes)?;
-        let mut own = queue.own_ranges.clone();
-        page.remove_own_copies(self.device, &mut own);
-        let should_report_own = queue.is_catching_up && !page.is_full && !own.is_empty();
+        let mut own_ranges = queue.own_ranges.clone();
+        page.remove_own_copies(self.device, &mut own_ranges);
+        let should_report_own = queue.is_catching_up && !page.hit_limit && !own_ranges.is_empty();
         if page.entries.is_empty() && page.skipped.is_empty() && !should_report_own {
-            (queue.next_seq, queue.own_ranges) = (page.next_seq, own);
-            queue.is_catching_up &= page.is_full;
-            return Ok(page.is_full);
+            (queue.next_seq, queue.own_ranges) = (page.next_seq, own_ranges);
+            queue.is_catching_up &= page.hit_limit;
+            return Ok(page.hit_limit);
         }
         if page.entries.is_empty() {
             if self.notice_credits <= 0 {
@@ -169,19 +169,19 @@ impl Attachment {
         let entries = prepare_entries(page.entries, clock.now_ms());
         let bytes: usize = entries.iter().map(body_bytes).sum();
         (queue.next_seq, queue.own_ranges) = (page.next_seq, Vec::new());
-        queue.is_catching_up &= page.is_full;
+        queue.is_catching_up &= page.hit_limit;
         queue.entry_credits -= entries.len() as i64;
         queue.byte_credits -= bytes as i64;
-        let mut skipped = [&own[..], &page.skipped].concat();
+        let mut skipped = [&own_ranges[..], &page.skipped].concat();
         skipped.sort_unstable_by_key(|range| range.first);
         let entries = v1::Entries {
             incarnation: queue.incarnation,
             entries,
             skipped,
-            own,
+            own: own_ranges,
         };
         self.push(push::Push::Entries(entries));
-        Ok(page.is_full)
+        Ok(page.hit_limit)
     }
 
     /// Like [`Attachment::push_entries`], but for receipts.
@@ -193,11 +193,11 @@ impl Attachment {
         let Some(after) = self.receipts_after else {
             return Ok(false);
         };
-        let max = RECEIPTS_PER_PAGE.min(usize::try_from(self.notice_credits).unwrap_or(0));
-        if max == 0 {
+        let receipts_max = RECEIPTS_PER_PAGE.min(usize::try_from(self.notice_credits).unwrap_or(0));
+        if receipts_max == 0 {
             return Ok(false);
         }
-        let page = reader.receipts(user.as_str(), after, max, BYTES_PER_PAGE)?;
+        let page = reader.receipts(user.as_str(), after, receipts_max, BYTES_PER_PAGE)?;
         let last = page.receipts.last().map(|receipt| receipt.revision);
         let revision_reached = last.unwrap_or(page.missed_up_to);
         if revision_reached <= after {
@@ -222,7 +222,7 @@ impl Attachment {
     fn push(&self, push: push::Push) {
         // Sending fails if the link is closed. `link_closed` then removes the attachment.
         drop(self.pushes.send(Push {
-            attachment: self.number,
+            attachment: self.id,
             push: Some(push),
         }));
     }

@@ -11,17 +11,18 @@ use roost_proto::v1::{self, Code};
 use super::attachment::{Attachment, rejection};
 use crate::peer::LinkId;
 
-/// Attachments, indexed by user and by their number on a link.
+/// Attachments, indexed by user and by link and attachment id.
 #[derive(Default)]
 pub(super) struct Attachments {
-    /// Set once the replica has stopped, after which nothing would be pushed.
-    closed: bool,
+    /// Whether the replica has stopped. New attachments are then rejected, because nothing would be
+    /// pushed to them.
+    is_closed: bool,
     users: BTreeMap<UserId, Vec<Attachment>>,
-    /// The user that each attachment number on a link belongs to.
-    user_by_number: BTreeMap<(LinkId, u64), UserId>,
-    /// Users with something to push; a subset of `users`.
+    /// The user that each attachment belongs to, keyed by link and attachment id.
+    user_by_id: BTreeMap<(LinkId, u64), UserId>,
+    /// Users that may have something to push. Always a subset of `users`.
     ready: BTreeSet<UserId>,
-    watches: usize,
+    watch_count: usize,
     /// Devices whose attachments have ended since the last [`Attachments::take_detached`].
     detached: BTreeSet<(UserId, DeviceId)>,
 }
@@ -30,15 +31,15 @@ impl Attachments {
     /// Adds an attachment and closes any older attachment of the same device.
     ///
     /// # Errors
-    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the attachment limit,
-    /// `UNAVAILABLE` once closed.
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` if the attachment limit is
+    /// reached, or `UNAVAILABLE` if the table has been closed.
     pub(super) fn add(
         &mut self,
         user: UserId,
         attachment: Attachment,
         max: usize,
     ) -> Result<(), v1::Error> {
-        if self.closed {
+        if self.is_closed {
             return Err(rejection(
                 Code::Unavailable,
                 "the replica has stopped",
@@ -55,7 +56,7 @@ impl Attachments {
         if !self.has_capacity(&user, &attachment, max) {
             return Err(rejection(
                 Code::Overloaded,
-                "too many sessions are attached to this shard, in total or for this user",
+                "too many sessions are attached to this shard, either in total or for this user",
                 true,
             ));
         }
@@ -65,9 +66,9 @@ impl Attachments {
             let error = (other.rank != attachment.rank).then(displaced_error);
             other.close(error, None);
         }
-        self.user_by_number
-            .insert((attachment.link, attachment.number), user.clone());
-        self.watches += usize::from(attachment.is_watch());
+        self.user_by_id
+            .insert((attachment.link, attachment.id), user.clone());
+        self.watch_count += usize::from(attachment.is_watch());
         // Most users have one device, and the first `Vec::push` would otherwise allocate space for
         // four.
         let user_attachments = self.users.entry(user.clone());
@@ -78,9 +79,9 @@ impl Attachments {
         Ok(())
     }
 
-    /// Whether there is capacity for one more attachment. A device's single queue attachment only
-    /// needs a free slot. A device may have any number of watches, so a user's watches may occupy
-    /// at most as many slots as they leave free.
+    /// Whether there is capacity for one more attachment. A device has only one queue attachment,
+    /// which is admitted as long as the table is not full. A device may have any number of watches,
+    /// so a user's watches may use at most as much capacity as they leave free for other users.
     fn has_capacity(&self, user: &UserId, attachment: &Attachment, max: usize) -> bool {
         let user_attachments = || self.users.get(user).into_iter().flatten();
         let replaced_count = user_attachments()
@@ -88,7 +89,7 @@ impl Attachments {
             .count();
         let share = rate_limits::FairShare {
             max: max as u64,
-            used: (self.user_by_number.len() - replaced_count) as u64,
+            used: (self.user_by_id.len() - replaced_count) as u64,
         };
         let user_watches = if attachment.is_watch() {
             user_attachments().filter(|other| other.is_watch()).count()
@@ -103,7 +104,8 @@ impl Attachments {
         self.users.get_mut(user).into_iter().flatten()
     }
 
-    /// Returns the attached devices, in order, of at most `users_max` users after `after`.
+    /// Returns one page of attached devices, in order. The page covers at most `users_max` users,
+    /// starting after the user `after`.
     pub(super) fn page(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let users = self.users.range::<UserId, _>((from, Bound::Unbounded));
@@ -131,10 +133,9 @@ impl Attachments {
             self.ready.remove(user);
         }
         for attached in &removed_attachments {
-            self.user_by_number
-                .remove(&(attached.link, attached.number));
+            self.user_by_id.remove(&(attached.link, attached.id));
             if attached.is_watch() {
-                self.watches -= 1
+                self.watch_count -= 1
             } else {
                 self.detached.insert((user.clone(), attached.device));
             }
@@ -149,24 +150,24 @@ impl Attachments {
 
     /// Removes and returns all attachments.
     pub(super) fn take_all(&mut self) -> Vec<Attachment> {
-        self.user_by_number.clear();
+        self.user_by_id.clear();
         self.ready.clear();
         self.detached.clear();
-        self.watches = 0;
+        self.watch_count = 0;
         std::mem::take(&mut self.users)
             .into_values()
             .flatten()
             .collect()
     }
 
-    pub(super) fn remove(&mut self, link: LinkId, number: u64) {
-        if let Some(user) = self.user_by_number.get(&(link, number)).cloned() {
-            self.take(&user, |attachment| attachment.has_id(link, number));
+    pub(super) fn remove(&mut self, link: LinkId, id: u64) {
+        if let Some(user) = self.user_by_id.get(&(link, id)).cloned() {
+            self.take(&user, |attachment| attachment.has_id(link, id));
         }
     }
 
     pub(super) fn remove_link(&mut self, link: LinkId) {
-        let link_entries = self.user_by_number.range((link, 0)..=(link, u64::MAX));
+        let link_entries = self.user_by_id.range((link, 0)..=(link, u64::MAX));
         let users: BTreeSet<UserId> = link_entries.map(|(_, user)| user.clone()).collect();
         for user in users {
             self.take(&user, |attachment| attachment.link == link);
@@ -175,7 +176,7 @@ impl Attachments {
 
     /// Adds credits to an attachment. Returns false if the attachment does not exist.
     pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
-        let Some(user) = self.user_by_number.get(&(link, grant.attachment)).cloned() else {
+        let Some(user) = self.user_by_id.get(&(link, grant.attachment)).cloned() else {
             return false;
         };
         for attachment in self.for_user(&user) {
@@ -200,12 +201,12 @@ impl Attachments {
 
     /// Rejects all new attachments from now on.
     pub(super) fn close(&mut self) {
-        self.closed = true;
+        self.is_closed = true;
     }
 
     /// Returns the number of device attachments and the number of watches.
     pub(super) fn counts(&self) -> (usize, usize) {
-        (self.user_by_number.len() - self.watches, self.watches)
+        (self.user_by_id.len() - self.watch_count, self.watch_count)
     }
 }
 

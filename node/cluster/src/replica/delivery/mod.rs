@@ -1,10 +1,10 @@
-//! Delivery on a shard's leader: pushes entries and receipts to the attached sessions, as far as
-//! their credits allow.
+//! Delivery on a shard's leader: pushes entries and receipts to the attached sessions, up to the
+//! limit of their credits.
 //!
 //! Everything is read from the applied state, and never beyond the credits that a session has
-//! granted. A slow session therefore needs no buffer in memory: its backlog stays in rows that are
-//! stored anyway. The attachment table ([`attachment_table`]) is soft state: a new leader starts with an
-//! empty table, and each session reattaches at its current position.
+//! granted. A slow session therefore does not need an in-memory buffer: its backlog stays in rows
+//! that are stored anyway. The attachment table ([`attachment_table`]) is soft state: a new leader
+//! starts with an empty table, and each session reattaches at its current position.
 
 mod attachment;
 mod attachment_table;
@@ -28,7 +28,7 @@ use super::clock::ShardClock;
 use crate::peer::{LinkId, LinkPushes};
 use crate::raft::RaftGroup;
 
-/// Returns the error for a device that may no longer have a session.
+/// Returns the error for a device that is no longer allowed to have a session.
 pub(super) fn device_rejection(reason: Code) -> v1::Error {
     let message = match reason {
         Code::RegisteredElsewhere => "the phone number was registered on another device",
@@ -60,7 +60,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Starts the delivery task, which runs until `stop` is cancelled.
+    /// Starts the delivery task, which runs until `stop` is canceled.
     pub fn start(
         shard: ShardId,
         group: Arc<RaftGroup>,
@@ -84,14 +84,14 @@ impl Delivery {
         delivery
     }
 
-    /// Allocates the epoch of a new session. It is higher than all epochs allocated before, by this
-    /// or an earlier leader. The caller must have confirmed with a quorum, after the session's
-    /// request arrived, that `replica` leads in `term`.
+    /// Allocates the epoch of a new session. It is higher than all epochs previously allocated by
+    /// this leader or an earlier one. After the session's request arrived, the caller must have
+    /// confirmed with a quorum that `replica` is the leader in `term`.
     pub fn next_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
         /// Epochs per millisecond of shard time.
         const EPOCHS_PER_MS: u64 = 1_024;
-        // A restarted leader may resume its term. It has lost its last epoch, but shard time never
-        // goes backward.
+        // Derive the counter from shard time. A restarted leader may resume its term without
+        // remembering its last epoch, but shard time never goes backward.
         let counter = self.clock.now_ms().saturating_mul(EPOCHS_PER_MS);
         let mut last = self.epoch.lock();
         *last = Epoch {
@@ -102,12 +102,13 @@ impl Delivery {
         *last
     }
 
-    /// Registers an attachment or watch. The caller must have validated leadership, device and
-    /// cursor with a confirmed read. Only receipts after revision `receipts_after` are pushed.
+    /// Registers an attachment or watch. The caller must have validated the leadership, the device
+    /// and the cursor with a confirmed read. Only receipts after revision `receipts_after` are
+    /// pushed.
     ///
     /// # Errors
-    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the attachment limit,
-    /// `UNAVAILABLE` once closed.
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` if the attachment limit is
+    /// reached, or `UNAVAILABLE` if delivery has been closed.
     pub fn attach(
         &self,
         user: UserId,
@@ -133,9 +134,9 @@ impl Delivery {
     }
 
     /// Removes the attachment of a session that has ended.
-    pub fn detach(&self, link: LinkId, number: u64) {
+    pub fn detach(&self, link: LinkId, attachment_id: u64) {
         let mut table = self.table.lock();
-        table.remove(link, number);
+        table.remove(link, attachment_id);
         self.update_metrics(&table);
     }
 
@@ -168,8 +169,8 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
-    /// Closes a user's attachments without an error. The sessions reattach and thereby learn
-    /// whether the user has multiple devices.
+    /// Closes a user's attachments without an error. The sessions then reattach, which is how they
+    /// learn whether the user has multiple devices.
     pub fn force_reattach(&self, user: &UserId) {
         let mut table = self.table.lock();
         for attachment in table.take(user, |_| true) {
@@ -192,7 +193,7 @@ impl Delivery {
 
     /// Pushes an ephemeral event to the sessions that receive the user's queue, or only to the
     /// session of `device` if one is given. Slow sessions are skipped. Returns the number of
-    /// sessions reached.
+    /// sessions that the event was pushed to.
     pub fn push_ephemeral(
         &self,
         user: &UserId,
@@ -207,7 +208,8 @@ impl Delivery {
             .sum()
     }
 
-    /// Returns the attached devices, in order, of at most `users_max` users after `after`.
+    /// Returns one page of attached devices, in order. The page covers at most `users_max` users,
+    /// starting after the user `after`.
     pub fn attached_devices(
         &self,
         after: Option<&UserId>,
@@ -216,8 +218,8 @@ impl Delivery {
         self.table.lock().page(after, users_max)
     }
 
-    /// Closes all attachments after a loss of leadership. The sessions reattach, to `leader` if it
-    /// is known.
+    /// Closes all attachments after a loss of leadership. The sessions reattach, and go to `leader`
+    /// if it is known.
     pub fn close_all(&self, leader: Option<NodeId>) {
         let mut table = self.table.lock();
         for attachment in table.take_all() {
@@ -235,20 +237,24 @@ impl Delivery {
     async fn run(&self) {
         loop {
             self.work_available.notified().await;
-            // One user at a time, so that the table is never locked for long.
-            let mut next = self.next_ready();
-            while let Some(user) = next {
+            // Process one user at a time, so that the table is never locked for long.
+            let mut next_user = self.next_ready();
+            while let Some(user) = next_user {
                 if let Err(error) = self.push_pages(&user) {
                     // The sessions retry and find the shard's next leader once this replica has
                     // stopped.
-                    tracing::error!(shard = %self.shard, %error, "failed to read a queue for delivery");
+                    tracing::error!(
+                        shard = %self.shard,
+                        %error,
+                        "failed to read a queue for delivery"
+                    );
                     self.corruption
                         .lock()
                         .get_or_insert_with(|| error.to_string());
                     self.close_all(None);
                 }
-                next = self.next_ready();
-                if next.is_some() {
+                next_user = self.next_ready();
+                if next_user.is_some() {
                     tokio::task::yield_now().await;
                 }
             }

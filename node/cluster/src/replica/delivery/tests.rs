@@ -64,8 +64,8 @@ impl TestSession {
         }
     }
 
-    /// Whether no push arrives for 60 s.
-    async fn is_silent(&mut self) -> bool {
+    /// Waits for 60 s and returns true if nothing was pushed in that time.
+    async fn receives_nothing(&mut self) -> bool {
         tokio::time::timeout(std::time::Duration::from_secs(60), self.0.recv())
             .await
             .is_err()
@@ -79,7 +79,8 @@ impl TestSession {
     }
 }
 
-/// Creates the link's only attachment. Without a cursor, the attachment is a watch.
+/// Attaches a session as the only attachment on `link`. If the request does not have a cursor, the
+/// attachment is a watch.
 fn attach(
     delivery: &Delivery,
     name: &str,
@@ -112,8 +113,8 @@ fn attach_at(
     (result.map_err(|error| error.code()), TestSession(receiver))
 }
 
-/// Returns a request for a queue from its beginning, with the given window.
-fn queue(entries: u32, bytes: u64) -> AttachRequest {
+/// Returns a request to receive a queue from its beginning, with the given window.
+fn queue_request(entries: u32, bytes: u64) -> AttachRequest {
     AttachRequest {
         cursor: Some(Cursor {
             incarnation: 1,
@@ -126,10 +127,10 @@ fn queue(entries: u32, bytes: u64) -> AttachRequest {
     }
 }
 
-fn session(epoch: Epoch) -> AttachRequest {
+fn session_request(epoch: Epoch) -> AttachRequest {
     AttachRequest {
         epoch: Some(epoch),
-        ..queue(0, 0)
+        ..queue_request(0, 0)
     }
 }
 
@@ -146,10 +147,10 @@ fn delivered_receipt(peer: &str, up_to_seq: u64) -> Receipt {
 #[tokio::test(start_paused = true)]
 async fn pushes_stop_at_window_and_resume_on_grant() {
     let (_group, delivery) = delivery().await;
-    let (result, mut receiver) = attach(&delivery, "bob", 7, queue(2, 1_000));
+    let (result, mut receiver) = attach(&delivery, "bob", 7, queue_request(2, 1_000));
     result.unwrap();
     assert_eq!(receiver.seqs().await, [1, 2]);
-    assert!(receiver.is_silent().await);
+    assert!(receiver.receives_nothing().await);
     let grant = |entries, bytes| Grant {
         attachment: 1,
         entries,
@@ -157,24 +158,31 @@ async fn pushes_stop_at_window_and_resume_on_grant() {
         ..Grant::default()
     };
     delivery.grant(LinkId(8), &grant(9, 9));
-    assert!(receiver.is_silent().await, "the grant is for another link");
+    assert!(
+        receiver.receives_nothing().await,
+        "a grant for another link should be ignored"
+    );
     delivery.grant(LinkId(7), &grant(1, 10));
     assert_eq!(receiver.seqs().await, [3]);
-    assert!(receiver.is_silent().await);
+    assert!(receiver.receives_nothing().await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn byte_window_always_admits_one_entry() {
     let (_group, delivery) = delivery().await;
-    let (_, mut receiver) = attach(&delivery, "bob", 7, queue(100, 1));
-    assert_eq!(receiver.seqs().await, [1], "larger than the window");
-    assert!(receiver.is_silent().await);
+    let (_, mut receiver) = attach(&delivery, "bob", 7, queue_request(100, 1));
+    assert_eq!(
+        receiver.seqs().await,
+        [1],
+        "an entry larger than the window should still be pushed"
+    );
+    assert!(receiver.receives_nothing().await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_entries_are_pushed_to_attached_sessions() {
     let (group, delivery) = delivery().await;
-    let (_, mut receiver) = attach(&delivery, "bob", 7, queue(100, 1_000));
+    let (_, mut receiver) = attach(&delivery, "bob", 7, queue_request(100, 1_000));
     assert_eq!(receiver.seqs().await, [1, 2, 3, 4, 5]);
     propose(&group, vec![messages("bob", 6..=6)]).await;
     delivery.wake([user("alice"), user("bob")].iter());
@@ -182,13 +190,13 @@ async fn new_entries_are_pushed_to_attached_sessions() {
     delivery.detach(LinkId(7), 1);
     assert!(
         receiver.0.recv().await.is_none(),
-        "the attachment is removed"
+        "the attachment should be removed"
     );
 }
 
 /// Returns commands that add a second device for Alice and queue, for that device, copies of two
 /// messages sent by her first device.
-fn copies() -> [command::Command; 2] {
+fn own_message_copies() -> [command::Command; 2] {
     let laptop = command::Command::AddDevice(AddDevice {
         user: "alice".to_owned(),
         name: "laptop".to_owned(),
@@ -216,16 +224,17 @@ fn copies() -> [command::Command; 2] {
     [laptop, copies]
 }
 
-/// A client should not have to acknowledge every message it sends, and must not mistake its own
-/// messages for lost ones. The leader therefore reports them only with the next message.
+/// A client should not have to acknowledge every message that it sends, and must not mistake its
+/// own messages for lost ones. The leader therefore reports the client's own messages, but only
+/// together with the next incoming message.
 #[tokio::test(start_paused = true)]
 async fn own_messages_are_reported_with_next_push() {
     let (group, delivery) = delivery().await;
-    let (_, mut phone) = attach(&delivery, "alice", 7, queue(9, 1_000));
-    assert!(phone.is_silent().await);
-    propose(&group, copies().to_vec()).await;
+    let (_, mut phone) = attach(&delivery, "alice", 7, queue_request(9, 1_000));
+    assert!(phone.receives_nothing().await);
+    propose(&group, own_message_copies().to_vec()).await;
     wake(&delivery, "alice");
-    assert!(phone.is_silent().await);
+    assert!(phone.receives_nothing().await);
 
     propose(&group, vec![messages("alice", 1..=1)]).await;
     wake(&delivery, "alice");
@@ -245,13 +254,13 @@ async fn own_messages_are_reported_with_next_push() {
 #[tokio::test(start_paused = true)]
 async fn own_messages_at_end_of_backlog_are_reported_immediately() {
     let (group, delivery) = delivery().await;
-    propose(&group, copies().to_vec()).await;
-    let (_, mut phone) = attach(&delivery, "alice", 7, queue(9, 1_000));
+    propose(&group, own_message_copies().to_vec()).await;
+    let (_, mut phone) = attach(&delivery, "alice", 7, queue_request(9, 1_000));
     let push::Push::Entries(entries) = phone.next().await else {
         panic!("expected entries");
     };
     assert_eq!(entries.own, [Range { first: 1, last: 2 }]);
-    assert!(phone.is_silent().await);
+    assert!(phone.receives_nothing().await);
 }
 
 /// Regression: a client with packet loss was displaced by its own older session, which had
@@ -260,23 +269,24 @@ async fn own_messages_at_end_of_backlog_are_reported_immediately() {
 async fn newest_session_wins_regardless_of_attach_order() {
     let (_group, delivery) = delivery().await;
     let [old, new] = [(); 2].map(|()| delivery.next_epoch(1, ReplicaId(1)));
-    let (result, mut receiver) = attach(&delivery, "bob", 1, session(new));
+    let (result, mut receiver) = attach(&delivery, "bob", 1, session_request(new));
     assert_eq!(result, Ok(()));
-    let (late_result, _) = attach(&delivery, "bob", 2, session(old));
+    let (late_result, _) = attach(&delivery, "bob", 2, session_request(old));
     assert_eq!(late_result, Err(Code::Displaced));
     assert!(
-        receiver.is_silent().await,
-        "the newer session stays attached"
+        receiver.receives_nothing().await,
+        "the newer session should stay attached"
     );
 
     // When the same session reattaches over another link, its old attachment closes without an
     // error.
-    let (reattach_result, mut reattached_receiver) = attach(&delivery, "bob", 3, session(new));
+    let (reattach_result, mut reattached_receiver) =
+        attach(&delivery, "bob", 3, session_request(new));
     assert_eq!(reattach_result, Ok(()));
     assert_eq!(receiver.close_reason().await, None);
 
     let newest = delivery.next_epoch(2, ReplicaId(1));
-    let (newest_result, _receiver) = attach(&delivery, "bob", 4, session(newest));
+    let (newest_result, _receiver) = attach(&delivery, "bob", 4, session_request(newest));
     assert_eq!(newest_result, Ok(()));
     assert_eq!(
         reattached_receiver.close_reason().await,
@@ -292,14 +302,14 @@ async fn most_recently_started_client_wins() {
     let [first, second, reconnect] = [(); 3].map(|()| delivery.next_epoch(1, ReplicaId(1)));
     let request_for = |client: Epoch, epoch: Epoch| AttachRequest {
         client: Some(client),
-        ..session(epoch)
+        ..session_request(epoch)
     };
     let (_, mut first_receiver) = attach(&delivery, "bob", 1, request_for(first, first));
     let (_, mut second_receiver) = attach(&delivery, "bob", 2, request_for(second, second));
     assert_eq!(first_receiver.close_reason().await, Some(Code::Displaced));
     let (result, _) = attach(&delivery, "bob", 3, request_for(first, reconnect));
     assert_eq!(result, Err(Code::Displaced));
-    assert!(second_receiver.is_silent().await);
+    assert!(second_receiver.receives_nothing().await);
     // The first client can attach once the second has detached.
     delivery.detach(LinkId(2), 1);
     let (retry_result, _receiver) = attach(&delivery, "bob", 3, request_for(first, reconnect));
@@ -325,7 +335,7 @@ async fn epochs_increase_across_leader_restart_in_same_term() {
     assert!((next.term, next.counter) > (last.term, last.counter));
 }
 
-/// Adds one receipt for Alice from each of `peers`.
+/// Adds one receipt for Alice from each peer in `peers`.
 async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusive<u64>) {
     let items = peers.map(|number| InboundItem {
         number,
@@ -348,7 +358,7 @@ fn wake(delivery: &Delivery, name: &str) {
     delivery.wake([user(name)].iter());
 }
 
-fn notices(window_notices: u32) -> AttachRequest {
+fn watch_request(window_notices: u32) -> AttachRequest {
     AttachRequest {
         window_notices,
         ..AttachRequest::default()
@@ -356,40 +366,43 @@ fn notices(window_notices: u32) -> AttachRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_displaces_no_session_and_sees_only_new_receipts() {
+async fn watch_does_not_displace_sessions_and_sees_only_new_receipts() {
     let (group, delivery) = delivery().await;
     add_receipts_for_alice(&group, 1..=1).await;
-    let (_, mut device) = attach_at(&delivery, "alice", 1, queue(9, 999), 0);
-    let (_, mut watch) = attach_at(&delivery, "alice", 2, notices(9), 1);
+    let (_, mut device) = attach_at(&delivery, "alice", 1, queue_request(9, 999), 0);
+    let (_, mut watch) = attach_at(&delivery, "alice", 2, watch_request(9), 1);
     assert_eq!(
         device.revisions().await,
         [1],
-        "the device has not acknowledged revision 1"
+        "the device should receive revision 1, which it has not acknowledged"
     );
-    assert!(watch.is_silent().await);
+    assert!(watch.receives_nothing().await);
     add_receipts_for_alice(&group, 2..=2).await;
     wake(&delivery, "bob");
-    assert!(watch.is_silent().await);
+    assert!(watch.receives_nothing().await);
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [2]);
     assert_eq!(device.revisions().await, [2]);
     wake(&delivery, "alice");
     assert!(
-        watch.is_silent().await && device.is_silent().await,
-        "receipts are pushed only once"
+        watch.receives_nothing().await && device.receives_nothing().await,
+        "receipts should be pushed only once"
     );
 }
 
-/// Regression: for a watch that did not read, every receipt was buffered in memory, on both the
-/// leader and the session's node.
+/// Regression: if a watch did not read its pushes, every receipt was buffered in memory, on both
+/// the leader and the session's node.
 #[tokio::test(start_paused = true)]
 async fn receipts_respect_flow_control() {
     let (group, delivery) = delivery().await;
-    let (_, mut watch) = attach_at(&delivery, "alice", 1, notices(2), 0);
+    let (_, mut watch) = attach_at(&delivery, "alice", 1, watch_request(2), 0);
     add_receipts_for_alice(&group, 1..=5).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1, 2]);
-    assert!(watch.is_silent().await, "the watch has only two credits");
+    assert!(
+        watch.receives_nothing().await,
+        "pushes should stop after the watch has used its two credits"
+    );
     let grant = Grant {
         attachment: 1,
         notices: 9,
@@ -404,7 +417,7 @@ async fn receipts_respect_flow_control() {
 #[tokio::test(start_paused = true)]
 async fn slow_watch_is_notified_of_missed_receipts() {
     let (group, delivery) = delivery().await;
-    let (_, mut watch) = attach_at(&delivery, "alice", 1, notices(1), 0);
+    let (_, mut watch) = attach_at(&delivery, "alice", 1, watch_request(1), 0);
     add_receipts_for_alice(&group, 1..=3).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1]);
@@ -426,17 +439,17 @@ async fn slow_watch_is_notified_of_missed_receipts() {
     };
     assert_eq!((page.missed_up_to, page.receipts.len()), (3, 1));
     assert_eq!(page.receipts[0].revision, 4);
-    assert!(watch.is_silent().await);
+    assert!(watch.receives_nothing().await);
 }
 
-/// Regression: pushes that only list expired entries needed no credit, so every expiry pass
-/// buffered another push for a client that did not read.
+/// Regression: pushes that only list expired entries did not require a credit, so every expiry pass
+/// buffered another push for a client that was not reading.
 #[tokio::test(start_paused = true)]
 async fn pushes_of_only_expired_entries_require_credit() {
     let (group, delivery) = delivery().await;
     let request = AttachRequest {
         window_notices: 0,
-        ..queue(9, 999)
+        ..queue_request(9, 999)
     };
     let (_, mut receiver) = attach_at(&delivery, "bob", 1, request, 0);
     assert_eq!(receiver.seqs().await, [1, 2, 3, 4, 5]);
@@ -452,8 +465,8 @@ async fn pushes_of_only_expired_entries_require_credit() {
     propose(&group, vec![ack]).await;
     wake(&delivery, "bob");
     assert!(
-        receiver.is_silent().await,
-        "entry 6 is deleted, and there is no credit to report it"
+        receiver.receives_nothing().await,
+        "the deletion of entry 6 should not be reported without a credit"
     );
     let grant = Grant {
         attachment: 1,
@@ -470,9 +483,13 @@ async fn attachments_close_with_their_device_link_or_leader() {
     let watch = AttachRequest::default;
     let (_, mut bob) = attach(&delivery, "bob", 1, watch());
     let (_, mut alice) = attach(&delivery, "alice", 2, watch());
-    let (_, mut last) = attach(&delivery, "carol", 3, watch());
+    let (_, mut carol) = attach(&delivery, "carol", 3, watch());
     let (result, _) = attach(&delivery, "dave", 4, watch());
-    assert_eq!(result, Err(Code::Overloaded), "the limit is three");
+    assert_eq!(
+        result,
+        Err(Code::Overloaded),
+        "the fourth attachment should exceed the limit"
+    );
 
     delivery.disconnect_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
     assert_eq!(bob.close_reason().await, Some(Code::RegisteredElsewhere));
@@ -480,15 +497,15 @@ async fn attachments_close_with_their_device_link_or_leader() {
     assert!(alice.0.recv().await.is_none());
     delivery.close_all(None);
     assert_eq!(
-        last.close_reason().await,
+        carol.close_reason().await,
         None,
-        "the session reattaches on another node"
+        "the attachment should close without an error, so that the session reattaches elsewhere"
     );
     assert_eq!(delivery.table.lock().counts(), (0, 0));
 }
 
-/// A device may have any number of watches. Regression: one user's watches could occupy every slot,
-/// leaving none for other users.
+/// A device may have any number of watches. Regression: one user's watches could fill the entire
+/// attachment table and lock out other users.
 #[tokio::test(start_paused = true)]
 async fn watches_of_one_user_leave_capacity_for_others() {
     let (_group, delivery) = delivery_with_limit(8).await;
@@ -497,8 +514,12 @@ async fn watches_of_one_user_leave_capacity_for_others() {
     assert_eq!(accepted_count, 4);
     let (bob, _receiver) = attach(&delivery, "bob", 9, AttachRequest::default());
     assert_eq!(bob, Ok(()));
-    let (own_queue, _receiver) = attach(&delivery, "alice", 10, queue(1, 1));
-    assert_eq!(own_queue, Ok(()), "the user's own device can still attach");
+    let (own_queue, _receiver) = attach(&delivery, "alice", 10, queue_request(1, 1));
+    assert_eq!(
+        own_queue,
+        Ok(()),
+        "the user's own device should still be able to attach"
+    );
 }
 
 /// Regression: a session that attached while a corrupt replica was stopping waited forever,
@@ -520,7 +541,7 @@ async fn stopped_replica_rejects_attachments() {
     assert_eq!(
         receiver.close_reason().await,
         None,
-        "the session is prompted to reattach"
+        "the attachment should close without an error, so that the session reattaches"
     );
     let (late_result, _receiver) = attach(&delivery, "bob", 2, request);
     assert_eq!(late_result, Err(Code::Unavailable));

@@ -29,7 +29,7 @@ fn handle_sends() {
         let frame = Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) });
         assert!(
             client.try_send(frame).is_ok(),
-            "the channel has capacity for every frame"
+            "the channel should have capacity for every frame"
         );
     };
     let mut frames = runtime.block_on(async {
@@ -70,7 +70,7 @@ pub(super) fn send(number: usize) -> Send {
     }
 }
 
-/// Authenticates every device and accepts every message without inspecting them.
+/// Authenticates every device and accepts every message without any checks.
 pub(super) fn respond(request: &Request) -> Option<Response> {
     match &request.request {
         Some(request::Request::Shard(ShardRequest {

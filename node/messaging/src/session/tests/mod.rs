@@ -41,7 +41,7 @@ pub(super) fn context(
     })
 }
 
-/// A client that sends an undecodable frame, instead of `Hello` or after it, gets an error. If it
+/// A client that sends an undecodable frame, either before or after `Hello`, gets an error. If it
 /// were merely disconnected, it would reconnect and send the same frame again.
 #[tokio::test]
 async fn undecodable_frame_gets_goodbye() {
@@ -67,8 +67,9 @@ async fn undecodable_frame_gets_goodbye() {
     }
 }
 
-/// Messages over the user's rate limit are rejected with a retry delay, while other frames pass.
-/// The default burst is 10 MiB; four more messages and a ping follow it.
+/// Messages over the user's rate limit are rejected with a retry delay, while other frames are
+/// unaffected. The client sends the default burst of 10 MiB, followed by four more messages and a
+/// ping.
 #[tokio::test(start_paused = true)]
 async fn rate_limited_messages_get_retry_delay() {
     const BURST: usize = 160;
@@ -118,9 +119,9 @@ fn authenticated_response() -> Response {
     }
 }
 
-/// A node that is partitioned from the cluster redirects its clients and accepts no new ones. Found
-/// by partition tests: clients waited for leaders that only the other nodes could reach. The node
-/// here hosts one of three replicas, and the other two never respond.
+/// A node that is partitioned from the cluster redirects its clients and does not accept new ones.
+/// The partition tests found that clients otherwise waited for leaders that only the other nodes
+/// could reach. In this test the node hosts one of three replicas, and the other two never respond.
 #[tokio::test(start_paused = true)]
 async fn partitioned_node_redirects_all_clients() {
     let peers = Arc::new(MockPeers::new(|_, _| None));
@@ -146,7 +147,7 @@ async fn partitioned_node_redirects_all_clients() {
     }
     assert!(
         futures::poll!(existing_session.next()).is_pending(),
-        "the node may just be waiting for an election"
+        "clients should not be redirected while an election may still be in progress"
     );
     tokio::time::sleep(Duration::from_millis(150)).await;
     for _ in 0..10 {
@@ -163,8 +164,9 @@ async fn partitioned_node_redirects_all_clients() {
     }
 }
 
-/// Regression: all nodes had the same default name, and a stopping node omitted every server with
-/// its own name from the goodbye. Its clients kept using the stopping node until they timed out.
+/// Regression test: all nodes had the same default name, and a stopping node omitted every server
+/// with its own name from the `Goodbye` frame. Its clients kept using the stopping node until they
+/// timed out.
 #[tokio::test]
 async fn stopping_node_lists_other_nodes_with_same_name() {
     let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))));
@@ -172,15 +174,15 @@ async fn stopping_node_lists_other_nodes_with_same_name() {
     let mut frames = sessions.spawn(idle_client, Connection::default());
     sessions.drain(Duration::from_secs(1)).await;
     let Some(Out::Goodbye(mut goodbye)) = frames.next().await.unwrap().frame else {
-        panic!("expected a goodbye");
+        panic!("expected a Goodbye frame");
     };
     goodbye.servers.sort();
     assert_eq!(goodbye.servers, ["host-2:7400", "host-3:7400"]);
 }
 
-/// Regression: after a rolling update the last node had no sessions and another had twice its
-/// share, until clients reconnected on their own. In this test the local node has 200 clients, and
-/// the two other nodes have 20 and 10.
+/// Regression test: after a rolling update, the node that restarted last had no sessions and
+/// another had twice its share, until clients reconnected on their own. In this test the local node
+/// has 200 clients, and the two other nodes have 20 and 10.
 #[tokio::test(start_paused = true)]
 async fn busiest_node_redirects_some_clients() {
     let peers =

@@ -31,10 +31,13 @@ impl AdminService {
             connection.trust();
             Ok(request.into_inner())
         } else {
-            if let Some(calls) = self.rejections.record() {
+            if let Some(rejected_count) = self.rejection_throttle.record() {
                 // Ignore a failed write: the call is rejected either way, and the write error
                 // appears in the node's log.
-                drop(self.audit(Action::Rejected, None, &calls.to_string()).await);
+                drop(
+                    self.audit(Action::Rejected, None, &rejected_count.to_string())
+                        .await,
+                );
             }
             Err(invalid_token_error())
         }
@@ -64,15 +67,16 @@ impl AdminService {
         let result = change.await;
         let outcome = match &result {
             Ok(_) => Outcome::Done(self.log_position(user).await?),
-            Err(status) if is_final(status) => Outcome::Rejected,
+            Err(status) if is_definite_rejection(status) => Outcome::Rejected,
             Err(_) => return result,
         };
         let write_result = self
             .write_line(command, Some(user), name, Some(outcome))
             .await;
         let value = result?;
-        write_result
-            .map_err(|reason| audit_log_error("was executed, but must be repeated", &reason))?;
+        write_result.map_err(|reason| {
+            audit_log_error("was executed but not logged, so run it again", &reason)
+        })?;
         Ok(value)
     }
 
@@ -81,18 +85,18 @@ impl AdminService {
         let shard = router.shard_of(user);
         let read = shard_request::Request::ReadLogPosition(ReadLogPosition {});
         match router.request(shard, read, REQUEST_TIMEOUT).await {
-            Ok(shard_response::Response::LogPosition(end)) => Ok(Position {
+            Ok(shard_response::Response::LogPosition(position)) => Ok(Position {
                 cluster: router.placement().cluster_id.clone(),
                 shard: shard.0,
-                term: end.term,
-                index: end.index,
+                term: position.term,
+                index: position.index,
             }),
             Ok(_) => Err(unexpected_response()),
             Err(error) => Err(to_status(&client_errors::from_router(&error))),
         }
     }
 
-    /// Appends a line to the audit log. Fails with the reason if the line is not on disk within
+    /// Appends a line to the audit log. Returns an error message if the line is not on disk within
     /// [`AUDIT_LOG_TIMEOUT`].
     async fn write_line(
         &self,
@@ -125,7 +129,7 @@ impl AdminService {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the disk is not responding".to_owned(),
         };
-        tracing::error!(reason, ?command, "cannot write admin.log");
+        tracing::error!(reason, ?command, "failed to write admin.log");
         Err(reason)
     }
 
@@ -135,18 +139,21 @@ impl AdminService {
         request: Request<T>,
     ) -> Result<(T, StreamPermit), Status> {
         let context = Arc::clone(&self.services.context);
-        let hash = context.placement().admin_token_hash.clone();
+        let token_hash = context.placement().admin_token_hash.clone();
         Ok((
             self.authorize(request).await?,
-            StreamPermit { context, hash },
+            StreamPermit {
+                context,
+                token_hash,
+            },
         ))
     }
 }
 
-/// The admin token with which a stream was opened.
+/// Ties a stream to the admin token with which it was opened.
 pub(super) struct StreamPermit {
     context: Arc<NodeContext>,
-    hash: Vec<u8>,
+    token_hash: Vec<u8>,
 }
 
 impl StreamPermit {
@@ -155,7 +162,7 @@ impl StreamPermit {
         self,
         stream: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Response<ResponseStream<T>> {
-        let is_authorized = move || self.context.placement().admin_token_hash == self.hash;
+        let is_authorized = move || self.context.placement().admin_token_hash == self.token_hash;
         let guarded_stream = stream.map(move |item| {
             if is_authorized() {
                 item
@@ -168,7 +175,7 @@ impl StreamPermit {
 }
 
 /// Returns whether the error guarantees that the command was not applied.
-fn is_final(status: &Status) -> bool {
+fn is_definite_rejection(status: &Status) -> bool {
     let error = roost_proto::status::decode_error(status);
     error.is_some_and(|error| !error.retryable && error.code() != Code::Internal)
 }

@@ -110,11 +110,11 @@ pub(super) fn stream_shard(router: Arc<Router>, snapshot: &ShardSnapshot) -> Res
 async fn fetch_chunk(
     router: &Router,
     node: NodeId,
-    read: ReadSnapshotChunk,
+    chunk_request: ReadSnapshotChunk,
 ) -> Result<Bytes, Error> {
     for _ in 0..CHUNK_ATTEMPTS_MAX {
         let request = Request {
-            request: Some(request::Request::ReadSnapshotChunk(read)),
+            request: Some(request::Request::ReadSnapshotChunk(chunk_request)),
         };
         let response = router
             .peers
@@ -131,8 +131,8 @@ async fn fetch_chunk(
         }
     }
     Err(unavailable(&format!(
-        "the node that holds the snapshot of shard {} has stopped or is unreachable",
-        read.shard
+        "the node that holds the snapshot of shard {} is down or unreachable",
+        chunk_request.shard
     )))
 }
 
@@ -143,8 +143,8 @@ pub(super) async fn stream_file(
     file: &OwnedFile,
 ) -> Result<Chunks, Error> {
     let file = media.find_any(&file.owner, &file.id).await?;
-    let numbers = 0..file.row.size.div_ceil(BLOCK_BYTES as u64);
-    let blocks = stream::iter(numbers).then(move |number| {
+    let block_numbers = 0..file.row.size.div_ceil(BLOCK_BYTES as u64);
+    let blocks = stream::iter(block_numbers).then(move |number| {
         let (router, media, file) = (Arc::clone(&router), Arc::clone(&media), file.clone());
         async move {
             // Use a non-retryable code, so that the caller can distinguish this from a cluster

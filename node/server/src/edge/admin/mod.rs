@@ -1,6 +1,6 @@
 //! The admin API: a gRPC service authenticated with the admin token.
 
-mod accounts;
+mod account_list_and_export;
 mod authorization;
 mod backup;
 mod nodes;
@@ -21,7 +21,7 @@ use roost_base::logging::Throttle;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::router::{Router, client_errors};
 use roost_messaging::service_handle::ServiceHandle;
-use roost_messaging::webhooks::check_url;
+use roost_messaging::webhooks::validate_url;
 use roost_proto::admin::admin_server::Admin;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{
@@ -45,7 +45,7 @@ use tonic::{Request, Response, Status};
 use super::to_status;
 
 /// Timeout for a shard to respond to an operator's request. The client waits slightly longer, so
-/// that it receives the error.
+/// that it receives this node's error instead of timing out.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a status request to a node, which may be down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ pub struct AdminService {
     services: Arc<ServiceHandle>,
     log: Arc<AuditLog>,
     log_writers: Arc<Semaphore>,
-    rejections: Throttle,
+    rejection_throttle: Throttle,
 }
 
 impl AdminService {
@@ -82,7 +82,7 @@ impl AdminService {
         Self {
             log: Arc::new(AuditLog::new(&services.context.config.data_dir)),
             log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
-            rejections: Throttle::new(),
+            rejection_throttle: Throttle::new(),
             services,
         }
     }
@@ -258,17 +258,19 @@ impl Admin for AdminService {
                     (Action::RevokeToken, name.as_str())
                 }
                 Some(Change::Webhook(webhook)) if !webhook.url.is_empty() => {
-                    check_url(&self.services.context.config.app, &webhook.url)
+                    validate_url(&self.services.context.config.app, &webhook.url)
                         .map_err(invalid_argument)?;
                     (Action::SetWebhook, "")
                 }
                 Some(Change::Webhook(_)) | None => (Action::RemoveWebhook, ""),
             };
-            let operation = sessions.accounts.change_service(&user, change.clone());
+            let operation = sessions
+                .accounts
+                .change_service_account(&user, change.clone());
             let operation = operation.map_err(|error| to_status(&error));
             self.with_audit(action, &user, name, operation).await?;
         }
-        let service = sessions.accounts.service(&user).await;
+        let service = sessions.accounts.get_service_account(&user).await;
         Ok(Response::new(service.map_err(|error| to_status(&error))?))
     }
 
@@ -284,7 +286,7 @@ impl Admin for AdminService {
         let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
-            if let Err(status) = accounts::export(&router, &user, &rows).await {
+            if let Err(status) = account_list_and_export::export(&router, &user, &rows).await {
                 // If the receiver was dropped, there is no one to report the error to.
                 drop(rows.send(Err(status)).await);
             }
@@ -304,7 +306,9 @@ impl Admin for AdminService {
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
             for shard in router.placement().user_shards() {
-                if let Err(status) = accounts::list_shard(&router, shard, &accounts).await {
+                if let Err(status) =
+                    account_list_and_export::list_shard(&router, shard, &accounts).await
+                {
                     // If the receiver was dropped, there is no one to report the error to.
                     drop(accounts.send(Err(status)).await);
                     return;
@@ -327,7 +331,8 @@ impl Admin for AdminService {
         request: Request<SetNodeStateRequest>,
     ) -> Result<Response<SetNodeStateResponse>, Status> {
         let request = self.authorize(request).await?;
-        // Log only real node names: other input could be anything, including a phone number.
+        // Log the name only if it belongs to a node: any other input could be anything, including a
+        // phone number.
         let is_node = nodes::resolve_node(&self.router()?.placement(), &request.node).is_ok();
         if is_node && !request.dry_run {
             let description = format!("{} {}", request.node, request.state().as_str_name());
@@ -390,11 +395,11 @@ impl Admin for AdminService {
                 .feature_levels()
                 .fold(placement.active_level, u32::max),
         };
-        let raise = storage::RaiseLevel {
+        let raise_level = storage::RaiseLevel {
             level,
             waits: false,
         };
-        self.change_cluster(command::Command::RaiseLevel(raise))
+        self.change_cluster(command::Command::RaiseLevel(raise_level))
             .await?;
         Ok(Response::new(FinishUpgradeResponse {
             active_level: level,
@@ -441,7 +446,11 @@ impl Admin for AdminService {
             (Some(Part::File(file)), Some(media)) => {
                 backup::stream_file(router, Arc::clone(media), &file).await
             }
-            _ => return Err(invalid_argument("the request does not specify a part")),
+            _ => {
+                return Err(invalid_argument(
+                    "the request does not specify which part of the backup to read",
+                ));
+            }
         };
         let chunks = chunks
             .map_err(|error| to_status(&error))?

@@ -6,8 +6,8 @@ use futures::future::join_all;
 use roost_base::failure_detector::REPORT_AGE_MAX;
 use roost_base::ids::NodeId;
 use roost_cluster::context::Placement;
+use roost_cluster::controller::disk_loss_impact::analyze_loss;
 use roost_cluster::controller::join_requests::propose_change;
-use roost_cluster::controller::loss_analysis::analyze_loss;
 use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::admin::{SetNodeStateRequest, SetNodeStateResponse, ShardLoss};
@@ -49,17 +49,22 @@ pub(super) async fn set_node_state(
         }
         NodeState::Lost if is_reachable(router, node).await => {
             return reject(
-                "the node is responding, so its disk is not lost; remove it without --lost",
+                "the node is still responding, so its disk is not lost; remove it without --lost",
             );
         }
         _ => {}
     }
-    let set = SetNodeState {
+    let set_state = SetNodeState {
         node: node.to_string(),
         state: request.state,
         accepts_loss: false,
     };
-    let result = propose_change(router, command::Command::SetNodeState(set), REQUEST_TIMEOUT).await;
+    let result = propose_change(
+        router,
+        command::Command::SetNodeState(set_state),
+        REQUEST_TIMEOUT,
+    )
+    .await;
     result.map_err(|error| to_status(&error))?;
     Ok(SetNodeStateResponse {
         node: node.to_string(),
@@ -67,9 +72,9 @@ pub(super) async fn set_node_state(
     })
 }
 
-/// Reports the data that would be lost with the node's disk.
+/// Reports the data that would be lost if the node's disk were lost.
 async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, Status> {
-    // The meta shard may have no quorum.
+    // Fall back to the cached placement, because the meta shard may not have a quorum.
     let result = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = result.unwrap_or_else(|_| router.placement());
     let node = resolve_node(&placement, name)?;
@@ -84,7 +89,8 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, St
     })
 }
 
-/// Returns the reason why the replicas of a leaving or lost node cannot currently be moved.
+/// Returns the reason, if any, why the replicas of a leaving or lost node cannot currently be
+/// moved.
 pub(super) fn blocked_reason(
     placement: &Placement,
     view: &ClusterView,
@@ -115,7 +121,7 @@ pub(super) fn wait_reasons(
         .all_shards()
         .flat_map(|shard| placement.replicas(shard));
     let has_replicas = all_replicas.any(|(_, host)| *host == node);
-    let files = match responses.get(&node).and_then(Option::as_ref) {
+    let files_reason = match responses.get(&node).and_then(Option::as_ref) {
         _ if has_replicas || state == Some(NodeState::Lost) => None,
         Some(status) => status
             .has_files
@@ -126,13 +132,13 @@ pub(super) fn wait_reasons(
         ),
     };
     let is_unreachable = |other: &NodeId| {
-        let is_used = placement.node_state(*other) != Some(NodeState::Lost);
-        *other != node && is_used && responses.get(other).is_some_and(Option::is_none)
+        let is_not_lost = placement.node_state(*other) != Some(NodeState::Lost);
+        *other != node && is_not_lost && responses.get(other).is_some_and(Option::is_none)
     };
     let others = placement.nodes().iter();
     let unreachable = others.filter(|(id, _)| is_unreachable(id));
     let unreachable = unreachable.map(|(_, other)| format!("{} is not responding", other.name));
-    let reasons: Vec<String> = files
+    let reasons: Vec<String> = files_reason
         .map(str::to_owned)
         .into_iter()
         .chain(unreachable)
@@ -140,8 +146,8 @@ pub(super) fn wait_reasons(
     reasons.join("; ")
 }
 
-/// Rejects finishing an upgrade while a node is down, because that node may need to run the old
-/// binary again.
+/// Fails if any node is down. An upgrade must not be finished in that case, because that node may
+/// need to run the old binary again.
 pub(super) async fn ensure_all_nodes_up(
     router: &Router,
     placement: &Placement,
@@ -174,7 +180,7 @@ pub(super) async fn ensure_all_nodes_up(
 
 async fn is_reachable(router: &Router, node: NodeId) -> bool {
     node == router.context.node_id
-        || router.replicas.peer_health.silence(node) < REPORT_AGE_MAX
+        || router.replicas.peer_health.time_since_report(node) < REPORT_AGE_MAX
         || router.replicas.is_reachable(node).await
 }
 
@@ -188,7 +194,7 @@ pub(super) fn resolve_node(placement: &Placement, name: &str) -> Result<NodeId, 
     match candidates.as_slice() {
         [node] => Ok(*node),
         [] => {
-            let reason = format!("the cluster has no node {name}; see `roost node list`");
+            let reason = format!("node {name} is not in the cluster; see `roost node list`");
             Err(to_status(&client_errors::permanent(
                 Code::NotFound,
                 &reason,

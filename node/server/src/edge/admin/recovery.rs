@@ -19,8 +19,9 @@ use super::nodes::resolve_node;
 use super::{REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::edge::to_status;
 
-/// Timeout for a node to report its replica of a shard. The node first probes the other nodes.
-const SURVEY_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Timeout for a node to report the state of its replica of a shard. The node probes the other
+/// nodes first.
+const REPLICA_QUERY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Timeout for a node to start a recovery.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,7 +36,8 @@ pub(super) async fn recover(
     // The refresh may fail, because the meta shard itself may have lost its quorum.
     let refresh_result = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = refresh_result.unwrap_or_else(|_| router.placement());
-    // A recovered meta shard may not know of a node that joined recently and then died.
+    // Accept unknown node ids, because a recovered meta shard may have no record of a node that
+    // joined recently and then died.
     let lost_nodes = request.lost.iter().map(|name| match NodeId::parse(name) {
         Ok(id) => Ok(id),
         Err(_) => resolve_node(&placement, name),
@@ -50,8 +52,8 @@ pub(super) async fn recover(
     for (node, name) in lost_nodes.iter().zip(&request.lost) {
         if responses.contains_key(node) {
             return Err(reject(&format!(
-                "node {name} is responding, so it is not lost. If it is running but has lost its \
-                 store, stop it first"
+                "node {name} is still responding, so it is not lost. If it is running but has \
+                 lost its store, stop it first"
             )));
         }
     }
@@ -96,7 +98,13 @@ async fn query_replicas(
     recover_request: &RecoverRequest,
 ) -> BTreeMap<NodeId, Option<RecoverResponse>> {
     let calls = placement.nodes().keys().map(async |node| {
-        let response = call_node(router, *node, recover_request.clone(), SURVEY_TIMEOUT).await;
+        let response = call_node(
+            router,
+            *node,
+            recover_request.clone(),
+            REPLICA_QUERY_TIMEOUT,
+        )
+        .await;
         Some((*node, response?.ok()))
     });
     join_all(calls).await.into_iter().flatten().collect()
@@ -134,11 +142,14 @@ fn choose_replica(
 
 fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
     if replica.is_leader {
-        return "loses nothing: it has a leader".to_owned();
+        return "loses nothing, because it still has a leader".to_owned();
     }
     let end = UNIX_EPOCH + Duration::from_millis(replica.newest_ms);
     let end = humantime::format_rfc3339_seconds(end);
-    format!("loses what was accepted after {end}, when the log of the replica on {node} ends")
+    format!(
+        "loses everything accepted after {end}, which is where the log of the replica on {node} \
+         ends"
+    )
 }
 
 async fn start_recovery(
@@ -190,12 +201,12 @@ async fn record_lost(router: &Router, lost_nodes: &[NodeId]) -> Result<(), Statu
         if placement.node_state(*node).is_none() {
             continue;
         }
-        let set = command::Command::SetNodeState(SetNodeState {
+        let set_state = command::Command::SetNodeState(SetNodeState {
             node: node.to_string(),
             state: NodeState::Lost.into(),
             accepts_loss: true,
         });
-        let result = propose_change(router, set, REQUEST_TIMEOUT).await;
+        let result = propose_change(router, set_state, REQUEST_TIMEOUT).await;
         result.map_err(|error| to_status(&error))?;
     }
     Ok(())

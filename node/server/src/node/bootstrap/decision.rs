@@ -11,7 +11,7 @@ use roost_proto::storage::{ClusterState, NodeRecord, Plan};
 
 /// The decision after one round.
 pub(super) enum Decision {
-    /// Join a cluster that knows this node.
+    /// Join a cluster that has a record of this node.
     Join(Box<JoinInfo>),
     /// Create the cluster: all nodes are empty, their settings match, and this node is the first.
     Create(Vec<NodeRecord>),
@@ -50,11 +50,11 @@ pub(super) fn decide(
         }
     }
     let members = successful_responses().filter(|(_, response)| response.plan.is_some());
-    // Prefer a member that already knows this node over one that does not yet.
+    // Prefer a member that already has a record of this node.
     if let Some((address, response)) =
         members.max_by_key(|(_, response)| response.cluster.is_some())
     {
-        return join(local, address, response);
+        return decide_join(local, address, response);
     }
     let is_token_mismatch =
         |response: &Result<_, _>| matches!(response, Err(ConnectError::TokenMismatch { .. }));
@@ -68,18 +68,18 @@ pub(super) fn decide(
     }
     if !local.cluster_id.is_empty() {
         return wait(format!(
-            "rebuilding: no node in cluster.initial_nodes that knows cluster {} is responding. \
-             Start the other nodes. If there are none, or they all report this, no usable store \
-             is left: delete nothing (the quarantined stores are kept) and see \"All nodes are \
-             corrupt\" in docs/RUNBOOK.md",
+            "rebuilding: none of the nodes in cluster.initial_nodes that belong to cluster {} \
+             are responding. Start the other nodes. If there are no other nodes, or they all \
+             report this, no usable store is left: delete nothing (the quarantined stores are \
+             kept) and see \"All nodes are corrupt\" in docs/RUNBOOK.md",
             local.cluster_id
         ));
     }
     let own_address = local.node.as_ref().map(|node| &node.peer_address);
     if !own_address.is_some_and(|own_address| local.initial_nodes.contains(own_address)) {
         return wait(
-            "this node's address is not in cluster.initial_nodes, so it must join the cluster of \
-             those nodes, but no member of a cluster is responding there",
+            "this node's address is not in cluster.initial_nodes, so it must join an existing \
+             cluster, but no cluster member is responding at those addresses",
         );
     }
     let mut initial_nodes = responses;
@@ -89,7 +89,7 @@ pub(super) fn decide(
             return wait(format!("the node at {address} {reason}"));
         }
     }
-    create(
+    decide_creation(
         local,
         initial_nodes
             .into_iter()
@@ -102,7 +102,11 @@ fn wait(reason: impl Into<String>) -> anyhow::Result<Decision> {
 }
 
 /// Decides whether to join the existing cluster of the node at `address`.
-fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow::Result<Decision> {
+fn decide_join(
+    local: &Introduction,
+    address: &str,
+    response: &Introduction,
+) -> anyhow::Result<Decision> {
     let Some(plan) = response.plan.clone() else {
         bail!("the node at {address} does not belong to a cluster");
     };
@@ -115,7 +119,7 @@ fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow:
         );
     }
     check_not_removed(response)?;
-    fixed_settings(local).check_immutable(plan.shards, plan.replication_factor)?;
+    immutable_settings(local).check_immutable(plan.shards, plan.replication_factor)?;
     match &response.cluster {
         Some(cluster) => Ok(Decision::Join(Box::new(JoinInfo {
             token: AdminToken::parse(&response.admin_token)?,
@@ -143,7 +147,7 @@ pub(super) fn check_not_removed(response: &Introduction) -> anyhow::Result<()> {
 /// Checks that a cluster can be created together with the responder.
 ///
 /// # Errors
-/// Returns the obstacle, phrased to follow "the node at ADDRESS".
+/// Returns the reason why not, phrased to follow "the node at ADDRESS".
 fn check_bootstrap_node(
     local: &Introduction,
     response: Option<&Introduction>,
@@ -158,7 +162,7 @@ fn check_bootstrap_node(
     }
     let settings = |introduction: &Introduction| {
         (
-            fixed_settings(introduction).bootstrap_params(),
+            immutable_settings(introduction).bootstrap_params(),
             introduction.initial_nodes.clone(),
         )
     };
@@ -174,7 +178,7 @@ fn check_bootstrap_node(
 }
 
 /// Returns the node's settings that are fixed at cluster creation.
-pub(super) fn fixed_settings(node: &Introduction) -> config::Cluster {
+pub(super) fn immutable_settings(node: &Introduction) -> config::Cluster {
     config::Cluster {
         shards: node.shards,
         replication_factor: node.replication_factor,
@@ -182,9 +186,9 @@ pub(super) fn fixed_settings(node: &Introduction) -> config::Cluster {
     }
 }
 
-/// Decides which node creates the cluster once all bootstrap nodes are ready: the first node in the
-/// list.
-fn create(
+/// Decides which node creates the cluster once all bootstrap nodes are ready. The first node in the
+/// list does.
+fn decide_creation(
     local: &Introduction,
     nodes: impl Iterator<Item = NodeRecord>,
 ) -> anyhow::Result<Decision> {
@@ -227,7 +231,7 @@ pub(super) fn check_not_cloned(
 /// Checks that this node and a peer support a common feature level.
 ///
 /// # Errors
-/// Describes the mismatch.
+/// Fails with a description of the mismatch if they do not.
 pub(super) fn check_versions(other: &Introduction) -> Result<(), String> {
     let node = other.node.clone().unwrap_or_default();
     versions::check_levels(node.feature_level_min, node.feature_level)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Time after the last contact during which a foreign node is still reported.
+/// How long a foreign node is still reported after the last contact with it.
 const CONTACT_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of foreign nodes listed in a warning. Any others are omitted.
 const FOREIGN_NODES_MAX: usize = 16;
@@ -65,7 +65,10 @@ mod tests {
         let mut foreign = ForeignNodes::default();
         assert!(foreign.record("b:7500", Some("old")));
         tokio::time::advance(CONTACT_TTL / 2).await;
-        assert!(!foreign.record("b:7500", Some("old")), "logged only once");
+        assert!(
+            !foreign.record("b:7500", Some("old")),
+            "a known address must not be reported as new"
+        );
         tokio::time::advance(CONTACT_TTL / 2).await;
         assert!(foreign.warning().is_some());
         tokio::time::advance(CONTACT_TTL).await;

@@ -1,25 +1,25 @@
 //! Bootstraps a cluster exactly once, and discovers the cluster that a node belongs to.
 //!
 //! A node's identity is a random id, generated with its data directory. A cluster is created once
-//! *every* address in `cluster.initial_nodes` has reported that it has no cluster on disk and that
-//! its settings match. The node at the first address then writes the plan, which holds everything
-//! decided at creation, and the other nodes copy it. While any node is unresponsive, all nodes
-//! wait, stay unready and report which node they are waiting for.
+//! the node at *every* address in `cluster.initial_nodes` has reported that it has no cluster on
+//! disk and that its settings match. The node at the first address then writes the plan, which
+//! holds everything decided at creation, and the other nodes copy it. While any node is
+//! unresponsive, all nodes wait, stay unready and report which node they are waiting for.
 //!
-//! A node that already knows a cluster is never ignored, so no second cluster can be created while
-//! the disk of any bootstrap node survives. If no such disk survives, or all bootstrap nodes have
-//! been replaced, the nodes of the existing cluster still introduce themselves at the bootstrap
-//! addresses ([`addresses`]). Empty bootstrap nodes therefore listen for a while first, and join
-//! the cluster of any member that contacts them.
+//! A node that already belongs to a cluster is never ignored, so a second cluster cannot be created
+//! while the disk of any bootstrap node survives. If none of those disks survive, or all bootstrap
+//! nodes have been replaced, the nodes of the existing cluster still introduce themselves at the
+//! bootstrap addresses ([`peer_address_tracking`]). Empty bootstrap nodes therefore listen for a
+//! while first, and join the cluster of any member that contacts them.
 //!
 //! A node that is unknown to the cluster joins as a new member. This happens if its address is not
 //! in `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction
 //! requests admission from the meta shard (`controller/join_requests.rs`). A node that lost only
 //! its store (see `rebuild`) rejoins its old cluster and never creates a new one.
 
-mod addresses;
 mod decision;
 mod foreign_nodes;
+mod peer_address_tracking;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +38,7 @@ use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::peer::grpc;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_cluster::peer::server::AdmissionPolicy;
-use roost_cluster::rocks::crash_points;
+use roost_cluster::rocks::disk_step_hooks;
 use roost_cluster::tls::peer_mtls::ClusterTls;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::{ClusterState, IdentityFile, NodeRecord, Plan, SyncCount};
@@ -55,8 +55,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the response from one address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that empty bootstrap nodes listen for an existing cluster before creating one. The nodes of
-/// an existing cluster make contact within a few seconds; see [`addresses`]. Skipped on loopback,
-/// where `roost dev` runs all nodes.
+/// an existing cluster make contact within a few seconds; see [`peer_address_tracking`]. Skipped on
+/// loopback, where `roost dev` runs all nodes.
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(5);
 /// Number of rounds between log lines while waiting.
 const ROUNDS_PER_LOG_LINE: u32 = 25;
@@ -74,7 +74,7 @@ pub(crate) struct Bootstrap {
     /// node.
     announced_addresses: Mutex<BTreeMap<NodeId, String>>,
     /// Address of the last node that introduced itself with a newer cluster state than this node's.
-    /// This node may not belong to a cluster yet.
+    /// It is set even if this node does not belong to a cluster yet.
     newer_peer: Mutex<Option<String>>,
     foreign_nodes: Mutex<ForeignNodes>,
 }
@@ -91,13 +91,13 @@ impl Bootstrap {
         let data_dir = &context.config.data_dir;
         let plan: Option<Plan> = value::get(&*context.store, &Key::Plan)?;
         if let Some(identity_file) = &identity_file {
-            let other_cluster = plan
+            let is_other_cluster = plan
                 .as_ref()
                 .is_some_and(|plan| plan.cluster_id != identity_file.cluster_id);
-            if identity_file.node != context.node_id.to_string() || other_cluster {
+            if identity_file.node != context.node_id.to_string() || is_other_cluster {
                 bail!(
                     "the identity file in {} belongs to node {} of cluster {}, but the store \
-                     next to it does not; use a matching identity file and store",
+                     next to it does not; use an identity file and a store from the same node",
                     data_dir.display(),
                     identity_file.node,
                     identity_file.cluster_id
@@ -164,7 +164,7 @@ impl Bootstrap {
 
     fn check_sync_count(&self, id: NodeId, requester: &NodeRecord) -> Option<SyncCount> {
         if let Err(reason) = self.context.sync_counts.check(id, requester.sync_count?) {
-            tracing::error!(node = %id, reason, "peer rejected");
+            tracing::error!(node = %id, reason, "rejected a peer");
         }
         Some(self.context.sync_counts.last_known(id))
     }
@@ -185,7 +185,7 @@ impl Bootstrap {
 
     /// Warns if the node at `address` belongs to another cluster. `cluster_id` is empty for a node
     /// without a cluster, and `None` for one that rejects this cluster's tokens.
-    fn check_foreign(&self, address: &str, cluster_id: Option<&str>) {
+    fn warn_if_foreign(&self, address: &str, cluster_id: Option<&str>) {
         let own_cluster_id = self.cluster_id();
         if own_cluster_id.is_empty()
             || cluster_id.is_some_and(|id| id.is_empty() || id == own_cluster_id)
@@ -193,13 +193,13 @@ impl Bootstrap {
             return;
         }
         let is_new = self.foreign_nodes.lock().record(address, cluster_id);
-        if is_new && let Some(warning) = self.report_foreign() {
+        if is_new && let Some(warning) = self.update_foreign_warning() {
             tracing::warn!("{warning}");
         }
     }
 
     /// Updates and returns the warning about other clusters that `roost status` shows.
-    fn report_foreign(&self) -> Option<String> {
+    fn update_foreign_warning(&self) -> Option<String> {
         let warning = self.foreign_nodes.lock().warning();
         self.context
             .health
@@ -218,9 +218,11 @@ impl Bootstrap {
                 return Ok(plan.clone());
             }
             let newer_peer = self.newer_peer.lock().clone();
-            let contacts: BTreeSet<String> =
+            let peer_addresses: BTreeSet<String> =
                 self.initial_nodes().into_iter().chain(newer_peer).collect();
-            let responses = self.send_introductions(contacts, RESPONSE_TIMEOUT).await;
+            let responses = self
+                .send_introductions(peer_addresses, RESPONSE_TIMEOUT)
+                .await;
             let decision = match decision::decide(&self.introduction(), responses)? {
                 Decision::Create(nodes) => {
                     match self.reason_to_defer_creation(started_at.elapsed()) {
@@ -268,12 +270,12 @@ impl Bootstrap {
         if let Some(newer_peer) = &*self.newer_peer.lock() {
             return Some(format!(
                 "not creating a cluster, because the node at {newer_peer} already belongs to one \
-                 and has contacted this node; joining that cluster as soon as it responds"
+                 and has contacted this node; will join that cluster as soon as it responds"
             ));
         }
         let is_local = self.context.config.listen.peer.ip().is_loopback();
         (!is_local && elapsed < DISCOVERY_WINDOW)
-            .then(|| "the node listens for an existing cluster before creating one".to_owned())
+            .then(|| "listening for an existing cluster before creating a new one".to_owned())
     }
 
     fn introduction(&self) -> Introduction {
@@ -339,8 +341,8 @@ impl Bootstrap {
     }
 
     /// Makes the plan and this node's initial replicas durable before any other node learns of
-    /// them. A node that previously belonged to a cluster has lost its initial replicas and opens
-    /// none. `cluster` is the current state if the cluster already exists.
+    /// them. A node that previously belonged to a cluster has lost its initial replicas, so it does
+    /// not open them. `cluster` is the current state if the cluster already exists.
     pub(super) fn adopt(
         &self,
         plan: Plan,
@@ -350,10 +352,10 @@ impl Bootstrap {
         let (store, data_dir) = (&self.context.store, &self.context.config.data_dir);
         let path = admin_secrets::path(data_dir);
         if !path.exists() {
-            token.write_new(&path)?;
+            token.write_new_file(&path)?;
         } else if self.identity_file.is_none() && AdminToken::read(&path)?.hash() != token.hash() {
-            // A node that lost only its store may have missed a token rotation, and catches up
-            // later.
+            // The check is skipped for a node that lost only its store: it may have missed a token
+            // rotation, and catches up later.
             bail!(
                 "{} holds the token of another cluster; remove it if that cluster no longer exists",
                 path.display()
@@ -380,9 +382,9 @@ impl Bootstrap {
             batch.put_row(&Key::ClusterCache, &cluster);
         }
         store.write(batch)?;
-        crash_points::passed("the plan is written");
+        disk_step_hooks::reached("the plan is written");
         store.sync()?;
-        crash_points::passed("the plan is durable");
+        disk_step_hooks::reached("the plan is durable");
         load_placement(&self.context, &plan)?;
         if self.identity_file.is_none() {
             identity::update_file(
@@ -402,7 +404,7 @@ impl Bootstrap {
 /// compatible with it.
 fn load_placement(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
     let placement = Placement::from_state(&load_cluster_state(context, plan)?)?;
-    let result = context.check_level(placement.active_level);
+    let result = context.check_feature_level(placement.active_level);
     result.map_err(anyhow::Error::msg)?;
     context
         .config
@@ -426,7 +428,7 @@ impl AdmissionPolicy for Bootstrap {
         };
         if plan.cluster_id != cluster_id {
             return Err(format!(
-                "this node belongs to another cluster, {}",
+                "this node belongs to another cluster ({})",
                 plan.cluster_id
             ));
         }
@@ -455,13 +457,13 @@ impl AdmissionPolicy for Bootstrap {
         Ok(())
     }
 
-    /// Only cluster members receive the admin token.
+    /// Responds to an introduction. Only cluster members receive the admin token.
     fn introduce(&self, node: NodeId, requester: Introduction) -> Introduction {
-        let requester_settings = decision::fixed_settings(&requester);
+        let requester_settings = decision::immutable_settings(&requester);
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
         let record = requester.node.unwrap_or_default();
-        self.check_foreign(&record.peer_address, Some(&requester.cluster_id));
+        self.warn_if_foreign(&record.peer_address, Some(&requester.cluster_id));
         let own_cluster_id = &introduction.cluster_id;
         let is_compatible = own_cluster_id.is_empty() || *own_cluster_id == requester.cluster_id;
         if is_compatible && requester.epoch > introduction.epoch {

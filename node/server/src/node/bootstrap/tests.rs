@@ -64,7 +64,7 @@ fn open(config: &Config) -> Arc<Bootstrap> {
 }
 
 /// Returns a cluster state with the given members.
-fn state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
+fn cluster_state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
     let member = |node: &&Node| Member {
         record: Some(node.record()),
         ..Member::default()
@@ -98,23 +98,23 @@ async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
     let plan = current.bootstrap.wait_for_cluster().await.unwrap();
     let context = &current.bootstrap.context;
     context
-        .update_placement(&state(&plan, 1, &[&current]))
+        .update_placement(&cluster_state(&plan, 1, &[&current]))
         .unwrap();
     current.announce_to(&empty).await;
 
-    let waiting = Arc::clone(&empty.bootstrap);
-    let joined = tokio::spawn(async move { waiting.wait_for_cluster().await.unwrap() });
+    let empty_bootstrap = Arc::clone(&empty.bootstrap);
+    let joined = tokio::spawn(async move { empty_bootstrap.wait_for_cluster().await.unwrap() });
     while context.join_requests.pending().is_empty() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
-    let admitted = state(&plan, 2, &[&current, &empty]);
-    context.update_placement(&admitted).unwrap();
+    let state_with_new_member = cluster_state(&plan, 2, &[&current, &empty]);
+    context.update_placement(&state_with_new_member).unwrap();
     let joined = tokio::time::timeout(TIMEOUT, joined).await.unwrap();
     assert_eq!(joined.unwrap().cluster_id, plan.cluster_id);
 }
 
-/// Regression test: a node was down while every node that it knew was replaced. It rejected the new
-/// members and never found its cluster again.
+/// Regression test: a node was down while all the other nodes in its cluster state were replaced.
+/// It rejected the new members and never found its cluster again.
 #[tokio::test]
 async fn stale_node_discovers_current_members() {
     let (stale, former, current) = (Node::start(), Node::start(), Node::start());
@@ -126,20 +126,20 @@ async fn stale_node_discovers_current_members() {
     };
     let context = &stale.bootstrap.context;
     context
-        .update_placement(&state(&plan, 1, &[&stale, &former]))
+        .update_placement(&cluster_state(&plan, 1, &[&stale, &former]))
         .unwrap();
-    let latest = state(&plan, 7, &[&stale, &current]);
-    let adopted = current
+    let latest = cluster_state(&plan, 7, &[&stale, &current]);
+    let adopt_result = current
         .bootstrap
         .adopt(plan.clone(), Some(latest), token().unwrap());
-    adopted.unwrap();
+    adopt_result.unwrap();
 
-    let admits = || {
+    let try_admit = || {
         stale
             .bootstrap
             .admit(&plan.cluster_id, current.bootstrap.context.node_id)
     };
-    assert!(admits().is_err());
+    assert!(try_admit().is_err());
     current.announce_to(&stale).await;
     let targets = stale.bootstrap.addresses_to_probe(&BTreeSet::new());
     assert!(
@@ -147,7 +147,7 @@ async fn stale_node_discovers_current_members() {
         "{targets:?}"
     );
     stale.bootstrap.announce_to(targets).await.unwrap();
-    assert_eq!(admits(), Ok(()));
+    assert_eq!(try_admit(), Ok(()));
     assert_eq!(context.placement().epoch, 7);
 }
 

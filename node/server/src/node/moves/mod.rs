@@ -1,7 +1,7 @@
 //! Replica moves: replacing failed or lost replicas, and relocating replicas to other nodes.
 //!
 //! The meta shard starts a move and assigns the new replica's id, which is tied to one node and one
-//! store. That node opens the new replica empty. The shard's leader adds it, removes the old
+//! store. That node opens the new replica with no data. The shard's leader adds it, removes the old
 //! replica once the new one has caught up, and reports completion. The old replica's node then
 //! deletes its data. Every step resumes after a restart, because the rows on the nodes and in the
 //! meta shard show what remains to be done.
@@ -9,8 +9,9 @@
 //! A node deletes a replica, and a leader changes its shard's membership, only after a confirmed
 //! read of the meta shard. A replica whose data was deleted therefore never becomes a member again.
 //!
-//! The leader makes one change at a time and rechecks before each. While waiting for a replica that
-//! may be dead, it makes the changes that do not depend on that replica.
+//! The leader makes one membership change at a time, and rechecks the placement before each change.
+//! While waiting for a replica that may be dead, it makes the changes that do not depend on that
+//! replica.
 
 #[cfg(test)]
 mod model_check;
@@ -76,7 +77,8 @@ impl Moves {
         if cached.epoch == 0 || !rows.iter().any(|row| is_moved(&cached, row)) {
             return Ok(());
         }
-        // After a crash, the placement on disk may be older than a local replica.
+        // Confirm with the meta shard, because after a crash the placement on disk may be older
+        // than a local replica.
         let Ok(placement) = self.router.refresh_placement(META_TIMEOUT).await else {
             return Ok(());
         };
@@ -87,7 +89,11 @@ impl Moves {
                 self.router.replicas.close(shard).await;
             }
             replica_records::retire(&*self.router.context.store, row)?;
-            tracing::info!(%shard, replica = row.replica, "deleted the data of a replaced or moved replica");
+            tracing::info!(
+                %shard,
+                replica = row.replica,
+                "deleted the data of a replaced or moved replica"
+            );
         }
         Ok(())
     }
@@ -100,8 +106,8 @@ impl Moves {
         let shard = ShardId(local.shard);
         let placement = self.router.placement();
         // Skip the request if the replacement is already in progress or another move must finish
-        // first. The exception is a move whose new replica has failed: it continues with another
-        // new replica.
+        // first. The exception is a move whose new replica has failed: that move continues with a
+        // different new replica.
         let must_wait = placement
             .move_of(shard)
             .is_some_and(|existing| existing.to != local.replica || existing.cancelled);
@@ -119,14 +125,23 @@ impl Moves {
         let response = self.router.propose(ShardId::META, command, META_TIMEOUT);
         match response.await.map(|outcome| outcome.outcome) {
             Ok(Some(outcome::Outcome::Move(new_move))) => {
-                tracing::info!(%shard, old = local.replica, new = new_move.to, "replica replacement scheduled");
+                tracing::info!(
+                    %shard,
+                    old = local.replica,
+                    new = new_move.to,
+                    "replica replacement scheduled"
+                );
             }
             // The next round retries.
             Ok(other) => {
                 tracing::warn!(%shard, ?other, "the meta shard rejected a replica replacement")
             }
             Err(error) => {
-                tracing::warn!(%shard, %error, "failed to request a replica replacement from the meta shard");
+                tracing::warn!(
+                    %shard,
+                    %error,
+                    "failed to request a replica replacement from the meta shard"
+                );
                 return Err(MetaUnavailable);
             }
         }
@@ -162,8 +177,8 @@ impl Moves {
             target.active_move.is_none()
                 && replica.group().next_step(&target.desired) == MembershipStep::Done
         };
-        let must_record = placement.must_report_replicas(shard, replica.id());
-        if placement.epoch == 0 || !replica.is_serving() || !must_record && is_settled() {
+        let must_report = placement.must_report_replicas(shard, replica.id());
+        if placement.epoch == 0 || !replica.is_serving() || !must_report && is_settled() {
             return;
         }
         if !self.reconfiguring.lock().insert(shard) {
@@ -172,7 +187,7 @@ impl Moves {
         let (router, replica) = (Arc::clone(&self.router), Arc::clone(replica));
         let reconfiguring = Arc::clone(&self.reconfiguring);
         self.router.context.spawn(async move {
-            while advance(&router, &replica).await {}
+            while advance_membership(&router, &replica).await {}
             reconfiguring.lock().remove(&shard);
         });
     }
@@ -183,7 +198,7 @@ struct MembershipTarget {
     desired: DesiredReplicas,
     /// The shard's move, if any.
     active_move: Option<Move>,
-    /// Whether the move is cancelled, in which case `desired` excludes its new replica.
+    /// Whether the move is canceled, in which case `desired` excludes its new replica.
     is_cancelled: bool,
 }
 
@@ -206,21 +221,23 @@ impl MembershipTarget {
     }
 
     /// Returns the active move if it adds a replica and is blocked only by `lagging`, which has
-    /// been unresponsive for too long. The new replica then replaces `lagging`, which is a learner
-    /// and is further behind.
+    /// been unresponsive for too long. In that case the new replica replaces `lagging`, which is a
+    /// learner and is further behind than the new replica.
     fn move_blocked_by(&self, lagging: ReplicaId, group: &RaftGroup) -> Option<&Move> {
         let replica_move = self.active_move.as_ref()?;
-        let is_old = self.desired.incoming.is_some_and(|new| new != lagging);
-        (replica_move.from == 0 && is_old && group.silence_of(lagging) > SILENT_LEARNER_TIMEOUT)
+        let is_existing_replica = self.desired.incoming.is_some_and(|new| new != lagging);
+        (replica_move.from == 0
+            && is_existing_replica
+            && group.time_since_response(lagging) > SILENT_LEARNER_TIMEOUT)
             .then_some(replica_move)
     }
 }
 
 /// Makes the next membership change in a shard that this replica leads. Returns whether another
 /// change may follow immediately.
-async fn advance(router: &Router, replica: &Replica) -> bool {
+async fn advance_membership(router: &Router, replica: &Replica) -> bool {
     let (shard, group) = (replica.shard(), replica.group());
-    // The cached placement is good enough for deciding to wait.
+    // The cached placement is sufficient if the decision is merely to wait.
     let placement = router.placement();
     let cached = MembershipTarget::new(shard, &placement, group);
     if let MembershipStep::AwaitCatchUp(lagging) = group.next_step(&cached.desired)
@@ -240,7 +257,7 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
     if placement.must_report_replicas(shard, replica.id()) {
         // Ignore errors, since the next round retries.
         let _ = router
-            .report_replicas(shard, &members(&placement, replica))
+            .report_replicas(shard, &current_members(&placement, replica))
             .await;
         return false;
     }
@@ -274,24 +291,24 @@ async fn advance(router: &Router, replica: &Replica) -> bool {
 }
 
 /// Returns the members of a shard that `leader` leads: the leader, then the other voters, then the
-/// learners. If a recovered meta shard does not know a node, that node soon sends its record. If
-/// the node is dead, the shard continues without it.
-fn members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> {
+/// learners. If a recovered meta shard has no record of a member's node, that node will send its
+/// record shortly. If that node is dead, the member is left out and the shard continues without it.
+fn current_members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> {
     let (leader_id, group) = (leader.id(), leader.group());
     let state = group.state().current();
     let members = state.members.iter().map(|(id, node)| (*id, *node));
     let mut members: Vec<_> = members
         .filter(|(id, node)| {
             let is_known = *id == leader_id || placement.node_state(*node).is_some();
-            is_known || group.silence_of(*id) < SILENT_LEARNER_TIMEOUT
+            is_known || group.time_since_response(*id) < SILENT_LEARNER_TIMEOUT
         })
         .collect();
     members.sort_by_key(|(id, _)| (*id != leader_id, !state.voters.contains(id)));
     members
 }
 
-/// Makes a move's new replica replace the `lagging` one. Returns whether the meta shard updated the
-/// move.
+/// Updates a move so that its new replica replaces the `lagging` replica. Returns whether the meta
+/// shard accepted the update.
 async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: ReplicaId) -> bool {
     let start = StartMove {
         shard: replica_move.shard,
@@ -307,12 +324,18 @@ async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: R
         response.map(|outcome| outcome.outcome),
         Ok(Some(outcome::Outcome::Move(_)))
     );
-    tracing::info!(%shard, old = %lagging, new = to, replaced, "replacing a silent learner with a new replica");
+    tracing::info!(
+        %shard,
+        old = %lagging,
+        new = to,
+        replaced,
+        "replacing an unresponsive learner with a new replica"
+    );
     replaced
 }
 
 /// Returns the replicas that a shard's leader must establish, and whether the move's new replica is
-/// excluded because the move is cancelled. Once the new replica is a voter, it is too late to
+/// excluded because the move is canceled. Once the new replica is a voter, it is too late to
 /// cancel.
 fn target_replicas(
     assigned_replicas: &[(ReplicaId, NodeId)],
@@ -320,12 +343,12 @@ fn target_replicas(
     members: &BTreeMap<ReplicaId, NodeId>,
     voters: &[ReplicaId],
 ) -> (DesiredReplicas, bool) {
-    let settled = |all: Vec<_>| DesiredReplicas {
+    let without_incoming = |all: Vec<_>| DesiredReplicas {
         replicas: all,
         incoming: None,
     };
     let Some(replica_move) = replica_move else {
-        return (settled(assigned_replicas.to_vec()), false);
+        return (without_incoming(assigned_replicas.to_vec()), false);
     };
     let (from, to) = (ReplicaId(replica_move.from), ReplicaId(replica_move.to));
     if !replica_move.cancelled || voters.contains(&to) {
@@ -336,14 +359,15 @@ fn target_replicas(
         return (desired, false);
     }
     if replica_move.from == 0 || members.contains_key(&from) {
-        return (settled(assigned_replicas.to_vec()), true);
+        return (without_incoming(assigned_replicas.to_vec()), true);
     }
-    // A previous new replica replaced the old replica and was then lost. Both may be dead, so keep
-    // the current members until the next move, or until the old replica is added again.
+    // The old replica was already replaced by an earlier new replica, which was then lost. Both may
+    // be dead, so keep the current members until the next move, or until the old replica is added
+    // again.
     let mut other_members: Vec<_> = members.iter().map(|(id, node)| (*id, *node)).collect();
     other_members.retain(|(id, _)| *id != to);
     other_members.sort_by_key(|(id, _)| !voters.contains(id));
-    (settled(other_members), true)
+    (without_incoming(other_members), true)
 }
 
 /// Returns the replicas that a shard will have after its move, preferred leader first.
@@ -401,13 +425,21 @@ async fn transfer_leadership(router: &Router, replica: &Replica, replicas: &[(Re
         *id != replica.id() && may_lead && replica.can_transfer_to(*id)
     };
     let Some((id, node)) = replicas.iter().find(is_eligible) else {
-        tracing::warn!(%shard, "the leader must be replaced, but no other replica can lead yet");
+        tracing::warn!(
+            %shard,
+            "the leader must be replaced, but no other replica is eligible to lead yet"
+        );
         return;
     };
     let result = replica
         .transfer_leadership(&*router.peers, *node, *id)
         .await;
-    tracing::info!(%shard, %node, ok = result.is_ok(), "leader transfer attempted because the leader's replica is being replaced");
+    tracing::info!(
+        %shard,
+        %node,
+        ok = result.is_ok(),
+        "attempted a leader transfer because the leader's replica is being replaced"
+    );
     if result.is_err() {
         tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
     }

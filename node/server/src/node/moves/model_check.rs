@@ -1,12 +1,13 @@
 //! Exhaustive model check of the move protocol in a small cluster. It explores every interleaving
 //! of the meta shard, the planner, the nodes and the shard's leader. The faults are a lost disk, an
-//! administrator who removes nodes and then reverts that, and a meta shard recovered from a stale
-//! replica.
+//! administrator who starts removing nodes and then cancels the removal, and a meta shard recovered
+//! from a stale replica.
 //!
 //! The meta shard's commands, the planner and the leader's next step are the real code. The glue
 //! between them mirrors `moves/mod.rs`. A leader changes the membership based on the placement that
 //! it has read, even if the meta shard has a newer one, and may lose leadership or restart before
-//! doing so. A node deletes a replica some time after reading that it may.
+//! doing so. A node deletes a replica at some point after reading a placement that no longer needs
+//! it.
 //!
 //! Safety: in every state, a majority of the voters has all messages, and no deleted replica is a
 //! voter. Liveness: from every state, the moves can finish if there are no further faults.
@@ -34,10 +35,10 @@ const SHARD: ShardId = ShardId(0);
 
 /// The contents of a replica's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Data {
+enum ReplicaData {
     /// No data yet.
     Empty,
-    /// Every accepted message.
+    /// The replica has every accepted message.
     Complete,
     /// The data was lost with the disk.
     Lost,
@@ -77,7 +78,7 @@ struct World {
     stale_cluster: Option<ClusterState>,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
-    replicas: BTreeMap<u64, (NodeId, Data)>,
+    replicas: BTreeMap<u64, (NodeId, ReplicaData)>,
     /// Each node's store id, or `None` while the node is dead.
     stores: BTreeMap<NodeId, Option<u64>>,
     /// Replicas that a node is about to delete.
@@ -107,7 +108,7 @@ fn raw_ids(ids: impl IntoIterator<Item = ReplicaId>) -> BTreeSet<u64> {
 }
 
 impl World {
-    /// Creates nodes 1 to `nodes`. The first `holders` of them host the shard, whose replication
+    /// Creates nodes 1 to `nodes`. The first `hosts` of them host the shard, whose replication
     /// factor is three.
     fn new(nodes: u8, hosts: u8, faults: FaultBudget) -> Self {
         let record = |number| NodeRecord {
@@ -128,15 +129,17 @@ impl World {
             ..placement::initial_state(&plan)
         };
         // The meta shard's replicas move in the same way, so modeling one shard is enough.
-        state.placement.retain(|placed| placed.shard == SHARD.0);
-        let placed = Placement::from_state(&state).unwrap();
+        state
+            .placement
+            .retain(|initial_placement| initial_placement.shard == SHARD.0);
+        let initial_placement = Placement::from_state(&state).unwrap();
         let mut world = Self {
-            voters: voters(placed.replicas(SHARD)),
+            voters: voters(initial_placement.replicas(SHARD)),
             learners: BTreeSet::new(),
-            replicas: placed
+            replicas: initial_placement
                 .replicas(SHARD)
                 .iter()
-                .map(|(id, host)| (id.0, (*host, Data::Complete)))
+                .map(|(id, host)| (id.0, (*host, ReplicaData::Complete)))
                 .collect(),
             stores: (1..=nodes).map(|number| (node(number), Some(1))).collect(),
             pending_deletion: BTreeSet::new(),
@@ -167,11 +170,11 @@ impl World {
         let command = Command {
             command: Some(command),
         };
-        // A rejection changes nothing, as in the cluster.
+        // Ignore the result: as in a real cluster, a rejected command does not change anything.
         let _ = meta::dispatch(&mut self.cluster, &command, 0);
     }
 
-    fn has_data(&self, id: u64, data: Data) -> bool {
+    fn has_data(&self, id: u64, data: ReplicaData) -> bool {
         self.replicas.get(&id).is_some_and(|entry| entry.1 == data)
     }
 
@@ -179,7 +182,7 @@ impl World {
     fn can_commit(&self, voters: &BTreeSet<u64>) -> bool {
         let complete = voters
             .iter()
-            .filter(|id| self.has_data(**id, Data::Complete));
+            .filter(|id| self.has_data(**id, ReplicaData::Complete));
         2 * complete.count() > voters.len()
     }
 
@@ -205,7 +208,7 @@ impl World {
 
     /// Describes the first violated invariant, if any.
     fn violated_invariant(&self) -> Option<String> {
-        let deleted = |id: &&u64| self.has_data(**id, Data::Deleted);
+        let deleted = |id: &&u64| self.has_data(**id, ReplicaData::Deleted);
         if let Some(id) = self.voters.iter().find(deleted) {
             return Some(format!("replica {id} is a voter but was deleted"));
         }
@@ -214,7 +217,7 @@ impl World {
     }
 
     /// Drops state that can no longer have any effect, and renumbers the replicas. Otherwise,
-    /// equivalent states would differ by their history.
+    /// equivalent states would count as different because of how they were reached.
     fn canonicalize(mut self) -> Self {
         let moves = self.cluster.moves.iter();
         let moves: Vec<(u64, u64)> = moves
@@ -222,8 +225,11 @@ impl World {
             .collect();
         let is_current = |report: &Report| moves.contains(&(report.from, report.to));
         self.report = self.report.filter(is_current);
-        let old = self.stale_cluster.iter().flat_map(|old| &old.placement);
-        let placed = self.cluster.placement.iter().chain(old);
+        let stale_placement = self
+            .stale_cluster
+            .iter()
+            .flat_map(|stale_placement| &stale_placement.placement);
+        let placed = self.cluster.placement.iter().chain(stale_placement);
         let placed = placed.flat_map(|shard| &shard.replicas);
         let target_entries = self
             .target
@@ -233,45 +239,48 @@ impl World {
         referenced.extend(target_entries.map(|(id, _)| id.0));
         referenced.extend(moves.iter().flat_map(|(from, to)| [*from, *to]));
         referenced.extend(self.voters.iter().chain(&self.learners));
-        let is_live = |data: &Data| matches!(data, Data::Complete | Data::Empty);
+        let is_live =
+            |data: &ReplicaData| matches!(data, ReplicaData::Complete | ReplicaData::Empty);
         self.replicas
             .retain(|id, (_, data)| referenced.contains(id) || is_live(data));
         referenced.extend(self.replicas.keys());
         // 0 means no replica.
         referenced.insert(0);
-        let number = |id: u64| {
+        let renumber = |id: u64| {
             referenced
                 .iter()
                 .position(|entry| *entry == id)
                 .unwrap_or(0) as u64
         };
         let renumber_report = |report: Report| Report {
-            from: number(report.from),
-            to: number(report.to),
+            from: renumber(report.from),
+            to: renumber(report.to),
             ..report
         };
-        let renumber_all = |ids: &BTreeSet<u64>| ids.iter().map(|id| number(*id)).collect();
+        let renumber_all = |ids: &BTreeSet<u64>| ids.iter().map(|id| renumber(*id)).collect();
         (self.voters, self.learners) = (renumber_all(&self.voters), renumber_all(&self.learners));
         self.pending_deletion = renumber_all(&self.pending_deletion);
         let replicas = self.replicas.iter();
-        self.replicas = replicas.map(|(id, entry)| (number(*id), *entry)).collect();
-        let old = self
+        self.replicas = replicas
+            .map(|(id, entry)| (renumber(*id), *entry))
+            .collect();
+        let stale_placement = self
             .stale_cluster
             .iter_mut()
-            .flat_map(|old| &mut old.placement);
-        for placed in self.cluster.placement.iter_mut().chain(old) {
+            .flat_map(|stale_placement| &mut stale_placement.placement);
+        for placed in self.cluster.placement.iter_mut().chain(stale_placement) {
             for entry in &mut placed.replicas {
-                entry.replica = number(entry.replica);
+                entry.replica = renumber(entry.replica);
             }
         }
         for replica_move in &mut self.cluster.moves {
             (replica_move.from, replica_move.to) =
-                (number(replica_move.from), number(replica_move.to));
+                (renumber(replica_move.from), renumber(replica_move.to));
         }
         if let Some(target) = &mut self.target {
             let desired = target.desired.replicas.iter_mut().map(|(id, _)| id);
             for id in desired.chain(&mut target.desired.incoming) {
-                id.0 = number(id.0);
+                id.0 = renumber(id.0);
             }
             target.report = target.report.map(renumber_report);
         }
@@ -284,8 +293,8 @@ impl World {
     fn fingerprint(&self) -> u128 {
         let mut hasher = Xxh3::new();
         hasher.write(&self.cluster.encode_to_vec());
-        if let Some(old) = &self.stale_cluster {
-            hasher.write(&old.encode_to_vec());
+        if let Some(stale_cluster) = &self.stale_cluster {
+            hasher.write(&stale_cluster.encode_to_vec());
         }
         let parts = (&self.voters, &self.learners, &self.replicas, &self.stores);
         parts.hash(&mut hasher);
@@ -314,12 +323,12 @@ impl World {
         step(&World::deliver_report);
         for (id, entry) in &self.replicas {
             match entry.1 {
-                Data::Empty if self.is_member(*id) && self.can_commit(&self.voters) => {
-                    step(&|world| world.set_data(*id, Data::Complete));
+                ReplicaData::Empty if self.is_member(*id) && self.can_commit(&self.voters) => {
+                    step(&|world| world.set_data(*id, ReplicaData::Complete));
                 }
                 _ if self.pending_deletion.contains(id) => step(&|world| {
                     world.pending_deletion.remove(id);
-                    world.set_data(*id, Data::Deleted);
+                    world.set_data(*id, ReplicaData::Deleted);
                 }),
                 _ => {}
             }
@@ -345,14 +354,14 @@ impl World {
         }
         for node in self.stores.keys() {
             let state = self.placement().node_state(*node);
-            let to = match state {
+            let new_state = match state {
                 Some(NodeState::Serving) => NodeState::Leaving,
                 _ => NodeState::Serving,
             };
             if self.faults.node_state_changes > 0 && state != Some(NodeState::Lost) {
                 let mut world = self.clone();
                 world.faults.node_state_changes -= 1;
-                world.set_node_state(*node, to);
+                world.set_node_state(*node, new_state);
                 next.push(world);
             }
             if self.faults.disk_losses > 0 && !self.hosts_essential_voter(*node) {
@@ -383,7 +392,7 @@ impl World {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 
-    fn set_data(&mut self, id: u64, data: Data) {
+    fn set_data(&mut self, id: u64, data: ReplicaData) {
         if let Some(entry) = self.replicas.get_mut(&id) {
             entry.1 = data;
         }
@@ -402,11 +411,11 @@ impl World {
     fn lose_disk(&mut self, node: NodeId, rejoins: bool) {
         let local = self.replicas.iter().filter(|(_, entry)| entry.0 == node);
         let lost: Vec<u64> = local
-            .filter(|(_, entry)| matches!(entry.1, Data::Complete | Data::Empty))
+            .filter(|(_, entry)| matches!(entry.1, ReplicaData::Complete | ReplicaData::Empty))
             .map(|(id, _)| *id)
             .collect();
         for id in lost {
-            self.set_data(id, Data::Lost);
+            self.set_data(id, ReplicaData::Lost);
             self.pending_deletion.remove(&id);
         }
         self.stores.insert(node, rejoins.then_some(2));
@@ -439,7 +448,8 @@ impl World {
             return;
         };
         let mut local = self.replicas.values().filter(|entry| entry.0 == node_id);
-        let is_free = local.all(|entry| matches!(entry.1, Data::Lost | Data::Deleted));
+        let is_free =
+            local.all(|entry| matches!(entry.1, ReplicaData::Lost | ReplicaData::Deleted));
         let is_assigned_here =
             replica_move.node == node_id.to_string() && replica_move.store == store;
         if is_assigned_here
@@ -448,17 +458,18 @@ impl World {
             && !self.replicas.contains_key(&replica_move.to)
         {
             self.replicas
-                .insert(replica_move.to, (node_id, Data::Empty));
+                .insert(replica_move.to, (node_id, ReplicaData::Empty));
         }
     }
 
     /// See [`Moves::retire_moved`].
     fn retire_moved(&mut self, node_id: NodeId) {
         let placement = self.placement();
-        let is_unneeded = |(id, entry): &(&u64, &(NodeId, Data))| {
-            let is_local = entry.0 == node_id && matches!(entry.1, Data::Complete | Data::Empty);
-            let mut placed = placement.replicas(SHARD).iter();
-            let is_placed = placed.any(|(placed, _)| placed.0 == **id);
+        let is_unneeded = |(id, entry): &(&u64, &(NodeId, ReplicaData))| {
+            let is_local =
+                entry.0 == node_id && matches!(entry.1, ReplicaData::Complete | ReplicaData::Empty);
+            let mut assigned = placement.replicas(SHARD).iter();
+            let is_placed = assigned.any(|(assigned, _)| assigned.0 == **id);
             let is_needed = placement.needs_replica(SHARD, ReplicaId(**id));
             is_local && !is_placed && (self.deletes_early || !is_needed)
         };
@@ -470,8 +481,8 @@ impl World {
     fn request_replacement(&mut self, node_id: NodeId, store: u64) {
         let placement = self.placement();
         let replica_move = placement.move_of(SHARD);
-        let placed = placement.replicas(SHARD).iter();
-        let placed = placed
+        let assigned = placement.replicas(SHARD).iter();
+        let assigned = assigned
             .filter(|(_, host)| *host == node_id)
             .map(|(id, _)| id.0);
         let incoming = replica_move
@@ -482,9 +493,9 @@ impl World {
         let is_lost = |id: &u64| {
             self.replicas
                 .get(id)
-                .is_none_or(|entry| entry.1 == Data::Lost)
+                .is_none_or(|entry| entry.1 == ReplicaData::Lost)
         };
-        let Some(lost) = placed.chain(incoming).find(is_lost) else {
+        let Some(lost) = assigned.chain(incoming).find(is_lost) else {
             return;
         };
         if replica_move.is_some_and(|entry| entry.to != lost || entry.cancelled) {
@@ -515,9 +526,9 @@ impl World {
             let members = self.voters.union(&self.learners);
             let members = members.map(|id| (ReplicaId(*id), self.node_of(*id)));
             let voters: Vec<ReplicaId> = self.voters.iter().map(|id| ReplicaId(*id)).collect();
-            let placed = placement.replicas(SHARD);
+            let assigned = placement.replicas(SHARD);
             let (desired, cancelled) =
-                target_replicas(placed, replica_move, &members.collect(), &voters);
+                target_replicas(assigned, replica_move, &members.collect(), &voters);
             let replica_move = replica_move.map(|replica_move| Report {
                 from: replica_move.from,
                 to: replica_move.to,
@@ -544,7 +555,7 @@ impl World {
                 }
             }
             MembershipStep::TransferLeader => {
-                unreachable!("a remaining replica leads whenever there is one")
+                unreachable!("the model always picks a remaining replica as leader if there is one")
             }
             MembershipStep::Remove(removed) => {
                 let removed = raw_ids(removed);
@@ -559,13 +570,13 @@ impl World {
         let mut voters = self.voters.iter();
         ReplicaId(
             *voters
-                .find(|id| self.has_data(**id, Data::Complete))
+                .find(|id| self.has_data(**id, ReplicaData::Complete))
                 .unwrap(),
         )
     }
 
-    /// See [`super::members`]. Replicas that were never opened are omitted, because only their
-    /// moves record where they are.
+    /// See [`super::current_members`]. Replicas that were never opened are omitted, because only
+    /// their moves record which node they are on.
     fn report_replicas(&mut self) {
         let members = self.voters.union(&self.learners).copied();
         let mut members: Vec<u64> = members
@@ -584,7 +595,7 @@ impl World {
 
     fn members(&self, desired: &DesiredReplicas) -> Members {
         let expected = voters(&desired.replicas);
-        let complete = |id: &&u64| self.has_data(**id, Data::Complete);
+        let complete = |id: &&u64| self.has_data(**id, ReplicaData::Complete);
         let candidates = || self.voters.iter().filter(complete);
         let leader = candidates()
             .find(|id| expected.contains(id))
@@ -594,7 +605,7 @@ impl World {
             leader: ReplicaId(*leader.unwrap()),
             all: ids(&self.voters.union(&self.learners).copied().collect()),
             voters: ids(&self.voters),
-            is_changing: false,
+            is_joint: false,
             caught_up: ids(&self.learners.iter().filter(complete).copied().collect()),
         }
     }
@@ -708,8 +719,8 @@ fn single_replica_grows_to_three_despite_disk_loss() {
     println!("{} states", search(World::new(4, 1, faults)));
 }
 
-/// Regression test: the stale state lacked the latest moves, so nodes deleted replicas that had all
-/// messages.
+/// Regression test: the stale state was missing the latest moves, so nodes deleted replicas that
+/// had all messages.
 #[test]
 fn messages_survive_meta_shard_recovery_from_stale_replica() {
     let faults = FaultBudget {

@@ -9,7 +9,8 @@
 //!
 //! A node without an `identity` file is a new node. A corrupt store is not quarantined while any
 //! shard needs this node for its majority, because the replica could not be replaced and the
-//! corruption may be repairable. If the store is missing, the node always queries its peers.
+//! corruption may be repairable. If the store is missing, the node always fetches the cluster state
+//! from its peers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::context::Placement;
-use roost_cluster::rocks::{Options, RocksStore, corruption};
+use roost_cluster::rocks::{Options, RocksStore, quarantine};
 use roost_proto::storage::{IdentityFile, LocalReplica, NodeIdentity, ReplicaState};
 use roost_state::storage;
 use roost_state::storage::keys::Key;
@@ -31,7 +32,7 @@ use super::identity;
 
 /// Maximum number of quarantined stores: the original store, plus any replacements that became
 /// corrupt before the rebuild finished. Each may hold data that no other node has, so a store is
-/// never deleted to free a slot.
+/// never deleted to make space for another.
 const QUARANTINED_STORES_MAX: usize = 4;
 
 /// Opens the store in a data directory. Also returns the node's identity, if it has ever belonged
@@ -58,34 +59,39 @@ pub(crate) fn open(
             if !identity_file.is_replaceable {
                 bail!(
                     "the store in {} is corrupt: {reason}. When this node last ran, some shards \
-                     had no majority without it, so the node does not replace the store, and \
-                     nothing was changed. Repair the disk or restore the files. If the other \
-                     nodes serve every shard without this one, move the store away to rebuild the \
-                     node. To give up the data that only this node has, move its whole data \
-                     directory away; it then starts as a new node",
+                     did not have a majority without it, so the node does not replace the store \
+                     automatically; nothing was changed. Repair the disk or restore the files. If \
+                     the other nodes can serve every shard without this node, move the store \
+                     elsewhere to rebuild the node. To abandon the data that exists only on this \
+                     node, move its whole data directory elsewhere; it then starts as a new node",
                     path.display()
                 );
             }
-            let Some(quarantine) =
-                quarantine_paths(&config.data_dir).find(|quarantine| !quarantine.exists())
+            let Some(quarantine_path) = quarantine_paths(&config.data_dir)
+                .find(|quarantine_path| !quarantine_path.exists())
             else {
                 bail!(
                     "{reason}. {QUARANTINED_STORES_MAX} stores are already quarantined in {}, \
-                     and no rebuild has finished since. Check the disk first. If roost status \
-                     shows that every shard is served without this node, remove them and restart; \
-                     otherwise keep them",
+                     and no rebuild has finished since. Check the disk first. If `roost status` \
+                     shows that every shard is available without this node, delete the \
+                     quarantined stores and restart; otherwise keep them",
                     config.data_dir.display()
                 );
             };
-            tracing::error!(reason, aside = %quarantine.display(), "the store is corrupt; quarantining it and rebuilding");
-            corruption::set_aside(&path, &quarantine)?;
+            tracing::error!(
+                reason,
+                quarantine_path = %quarantine_path.display(),
+                "the store is corrupt; quarantining it and rebuilding"
+            );
+            quarantine::move_aside(&path, &quarantine_path)?;
             RocksStore::open(&path, &options)
         }
         _ => open_result,
     };
     let store: Arc<dyn Store> =
-        Arc::new(store.with_context(|| format!("cannot open the store in {}", path.display()))?);
-    // Also true after a crash between renaming the old store and writing the new store's first row.
+        Arc::new(store.with_context(|| format!("failed to open the store in {}", path.display()))?);
+    // This condition also holds after a crash between renaming the old store and writing the new
+    // store's first row.
     if let Some(identity_file) = &identity_file
         && value::get::<NodeIdentity>(&*store, &Key::Identity)?.is_none()
     {
@@ -105,7 +111,7 @@ pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
     let error = error.downcast_ref();
     let corruption = error.filter(|error| matches!(error, storage::Error::Corrupt { .. }));
     if let Some(corruption) = corruption {
-        corruption::mark_corrupt(&store_path(config), &corruption.to_string());
+        quarantine::mark_corrupt(&store_path(config), &corruption.to_string());
     }
     corruption.is_some()
 }
@@ -133,11 +139,11 @@ fn store_path(config: &Config) -> PathBuf {
 
 /// Returns the paths for quarantined stores, in order of use.
 fn quarantine_paths(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let name = |n| match n {
+    let name = |number| match number {
         1 => "store.damaged".to_owned(),
-        n => format!("store.damaged-{n}"),
+        number => format!("store.damaged-{number}"),
     };
-    (1..=QUARANTINED_STORES_MAX).map(move |n| data_dir.join(name(n)))
+    (1..=QUARANTINED_STORES_MAX).map(move |number| data_dir.join(name(number)))
 }
 
 /// Returns the replicas that are placed on this node but missing from its disk, because they were
@@ -151,7 +157,7 @@ pub(crate) fn find_lost_replicas(
 ) -> Vec<LocalReplica> {
     // The bootstrap plan does not reflect later replacements. Only the meta shard's placement is
     // authoritative.
-    if placement.epoch == 0 && !failpoints::on(Failpoint::IdReused) {
+    if placement.epoch == 0 && !failpoints::is_enabled(Failpoint::IdReused) {
         return Vec::new();
     }
     let assigned = assigned_replicas(node_id, placement).map(|(shard, id)| (shard.0, id.0));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use roost_base::auth::AdminToken;
-use roost_cluster::rocks::crash_points;
+use roost_cluster::rocks::disk_step_hooks;
 use roost_proto::storage::{ClusterState, NodeRecord, Plan};
 use roost_state::placement;
 use roost_state::storage::{Batch, Column};
@@ -137,7 +137,7 @@ impl CorruptNode {
         );
         drop((store, bootstrap));
         let path = store_path(&config);
-        corruption::mark_corrupt(&path, "for a test");
+        quarantine::mark_corrupt(&path, "for a test");
         let files = read_files(&path);
         Self {
             dir,
@@ -149,7 +149,7 @@ impl CorruptNode {
     }
 
     /// Checks that the old store is complete, whether in place or quarantined, and that none of its
-    /// replicas is reopened.
+    /// replicas are reopened.
     fn check(&self, data_dir: &Path, label: &str) {
         let config = config(data_dir);
         let (store, bootstrap) = start(&config, &self.plan);
@@ -186,14 +186,14 @@ fn quarantine_survives_crash_at_any_step() {
     let (captured_images, dir) = (Rc::clone(&images), corrupt_node.dir.path().to_owned());
     let watcher = move |step| captured_images.borrow_mut().push((step, crash_image(&dir)));
     let config = config(corrupt_node.dir.path());
-    let node = crash_points::watch(watcher, || start(&config, &corrupt_node.plan));
+    let node = disk_step_hooks::watch(watcher, || start(&config, &corrupt_node.plan));
     drop(node);
     let images = images.take();
     let steps: Vec<&str> = images.iter().map(|(step, _)| *step).collect();
     for step in [
-        "the store is set aside",
-        "the sync mark is written",
-        "the database is there",
+        "the store is moved aside",
+        "the sync marker is written",
+        "the database is opened",
         "the identity is durable",
         "the plan is written",
     ] {
@@ -206,10 +206,12 @@ fn quarantine_survives_crash_at_any_step() {
     corrupt_node.check(corrupt_node.dir.path(), "undisturbed");
 }
 
-/// A corrupt store is quarantined only if other nodes can replace its replicas. Regression test:
-/// the decision was based on the replica count at cluster creation instead of the current cluster.
-/// A single-node cluster fails to start with a corrupt store. After the store is repaired and the
-/// cluster has grown, the next corrupt store is quarantined.
+/// A corrupt store is quarantined only if other nodes can replace its replicas. A single-node
+/// cluster fails to start with a corrupt store. After the store is repaired and the cluster has
+/// grown, the next corrupt store is quarantined.
+///
+/// Regression test: the decision used to be based on the replica count at cluster creation instead
+/// of the current cluster.
 #[tokio::test]
 async fn corrupt_store_is_quarantined_only_if_replaceable() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +234,7 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
         .adopt(single_node_plan.unwrap(), None, token())
         .unwrap();
     drop(bootstrap);
-    corruption::mark_corrupt(&store_path(&config), "for a test");
+    quarantine::mark_corrupt(&store_path(&config), "for a test");
     let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
     assert!(error.contains("nothing was changed"), "{error}");
     fs::remove_file(store_path(&config).join("DAMAGED")).unwrap();
@@ -253,7 +255,7 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
         () = becomes_replaceable => {}
     }
     drop(bootstrap);
-    corruption::mark_corrupt(&store_path(&config), "for a test");
+    quarantine::mark_corrupt(&store_path(&config), "for a test");
     drop(open(&config, OPEN_FILES_MAX).unwrap());
     assert!(has_quarantined_store(dir.path()));
 }
@@ -284,9 +286,9 @@ fn old_store_deletion_resumes_after_crash() {
     }
 }
 
-/// A node that is corrupted again before its rebuild finishes starts another rebuild under the same
-/// id, and deletes no store. Once the maximum number of stores is quarantined, the next start fails
-/// and changes nothing.
+/// If a node's store becomes corrupt again before its rebuild finishes, the node starts another
+/// rebuild under the same id and keeps all quarantined stores. Once the maximum number of stores is
+/// quarantined, the next start fails without changing anything.
 #[test]
 fn store_corrupted_during_rebuild_is_also_quarantined() {
     let corrupt_node = CorruptNode::new();
@@ -305,24 +307,24 @@ fn store_corrupted_during_rebuild_is_also_quarantined() {
                 .all(|local| local.state() == ReplicaState::Lost)
         );
         drop((store, bootstrap));
-        for (quarantine, before) in &stores {
+        for (quarantine, files_before) in &stores {
             assert!(
-                read_files(quarantine) == *before,
+                read_files(quarantine) == *files_before,
                 "{} changed",
                 quarantine.display()
             );
         }
-        corruption::mark_corrupt(&path, "again");
+        quarantine::mark_corrupt(&path, "again");
     }
     assert_eq!(stores.len(), QUARANTINED_STORES_MAX);
-    let before = read_files(corrupt_node.dir.path());
+    let files_before = read_files(corrupt_node.dir.path());
     for _ in 0..2 {
         let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
         assert!(
             error.contains("4 stores are already quarantined"),
             "{error}"
         );
-        assert!(read_files(corrupt_node.dir.path()) == before);
+        assert!(read_files(corrupt_node.dir.path()) == files_before);
     }
     assert!(delete_quarantined_stores(corrupt_node.dir.path()).unwrap());
     assert!(!has_quarantined_store(corrupt_node.dir.path()));

@@ -24,8 +24,8 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Account {
     pub(super) device: Device,
     pub(super) key: [u8; 32],
-    /// Whether the device's senders watch receipts and query any that they missed. Otherwise, they
-    /// rely on the attached session's receipts.
+    /// Whether the device's senders watch for receipts and query the status of any that they
+    /// missed. Otherwise, they rely on the attached session's receipts.
     pub(super) watches_receipts: bool,
 }
 

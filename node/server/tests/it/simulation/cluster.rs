@@ -31,9 +31,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::InstrumentedStore;
-use super::observer::Observer;
-use super::{replica_equality, shard_agreement};
+use super::instrumented_store::InstrumentedStore;
+use super::raft_invariants::Observer;
+use super::{cross_shard_invariants, replica_equality};
 
 /// Number of bootstrap nodes, which is also the replication factor.
 pub(super) const NODES: usize = 3;
@@ -44,11 +44,11 @@ pub(super) const BODY_BYTES_MAX: usize = 1024;
 pub(super) const CLOCK_ERROR_MAX_MS: u64 = 2_000;
 /// Noon on 2024-10-04 (UTC).
 const EPOCH_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
-/// Shorter than the default, so that requests time out during a fault.
+/// Request timeout. It is shorter than the default, so that requests time out during a fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval between log purges. A node that was down for longer needs a snapshot.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time that a node must be silent before a new disk may replace it.
+/// Time that a node must be unresponsive before a node with a new disk may replace it.
 pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(20);
 /// Timeout for a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,7 +78,7 @@ struct Node {
 }
 
 struct RunningNode {
-    /// Represents the process: cancelling it stops everything.
+    /// Stands in for the process: canceling it stops everything.
     shutdown: CancellationToken,
     core: Core,
 }
@@ -91,7 +91,7 @@ impl Cluster {
         let ids: Vec<NodeId> = (1..=NODES as u128)
             .map(|index| NodeId::from_bytes(index.to_be_bytes()))
             .collect();
-        let records = ids.iter().copied().map(record);
+        let records = ids.iter().copied().map(node_record);
         let plan = roost_state::placement::plan(
             "simulated".to_owned(),
             records.collect(),
@@ -125,12 +125,12 @@ impl Cluster {
         cluster
     }
 
-    /// Adds a node, which holds no replicas yet.
+    /// Adds a node that does not have any replicas yet.
     pub(super) async fn add_node(&self, router: &Router) {
-        let index = self.size();
+        let index = self.node_count();
         let id = NodeId::from_bytes((index as u128 + 1).to_be_bytes());
         let join = JoinNode {
-            node: Some(record(id)),
+            node: Some(node_record(id)),
         };
         // Retry, because the join is rejected until the meta shard has recorded the plan.
         loop {
@@ -153,11 +153,12 @@ impl Cluster {
     }
 
     /// Returns the number of nodes, running or not.
-    pub(super) fn size(&self) -> usize {
+    pub(super) fn node_count(&self) -> usize {
         self.nodes.borrow().len()
     }
 
-    /// Returns a command that moves the shard's replica at index `replica` to a node that has none.
+    /// Returns a command that moves the shard's replica at index `replica` to a node that does not
+    /// have a replica of that shard.
     pub(super) fn plan_move(&self, shard: ShardId, replica: usize) -> Option<StartMove> {
         let placement = self.latest_placement();
         let assigned_replicas = placement.replicas(shard);
@@ -201,18 +202,18 @@ impl Cluster {
         disk
     }
 
-    pub(super) fn id(&self, index: usize) -> NodeId {
+    pub(super) fn node_id(&self, index: usize) -> NodeId {
         self.nodes.borrow()[index].id
     }
 
     /// Returns the node that leads a shard, if any.
     pub(super) fn leader(&self, shard: ShardId) -> Option<usize> {
         let nodes = self.nodes.borrow();
-        let leads = |node: &Node| {
+        let is_leader = |node: &Node| {
             let replica = node.running.as_ref()?.core.replicas.get(shard)?;
             Some(replica.is_serving())
         };
-        nodes.iter().position(|node| leads(node) == Some(true))
+        nodes.iter().position(|node| is_leader(node) == Some(true))
     }
 
     pub(super) fn is_up(&self, index: usize) -> bool {
@@ -242,7 +243,7 @@ impl Cluster {
         Some(Arc::clone(&nodes[index].running.as_ref()?.core.router))
     }
 
-    /// Returns a running node's sessions, and a token that is cancelled when the node stops.
+    /// Returns a running node's sessions, and a token that is canceled when the node stops.
     pub(super) fn sessions(&self, index: usize) -> Option<(Arc<Sessions>, CancellationToken)> {
         let nodes = self.nodes.borrow();
         let running = nodes[index].running.as_ref()?;
@@ -261,8 +262,8 @@ impl Cluster {
     }
 
     /// Returns the number of batches that the node could lose if it crashed now.
-    pub(super) fn unsynced(&self, index: usize) -> usize {
-        self.nodes.borrow()[index].disk.unsynced()
+    pub(super) fn unsynced_batch_count(&self, index: usize) -> usize {
+        self.nodes.borrow()[index].disk.unsynced_batches()
     }
 
     /// Returns the keys of the queue entries on a node's disk.
@@ -299,14 +300,14 @@ impl Cluster {
         nodes[index].offset_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 
-    /// Simulates a power loss in which the first `keep` unsynced batches survive.
-    pub(super) fn crash(&self, index: usize, keep: usize) {
+    /// Simulates a power loss in which the first `surviving_batches` unsynced batches survive.
+    pub(super) fn crash(&self, index: usize, surviving_batches: usize) {
         let mut nodes = self.nodes.borrow_mut();
         let node = &mut nodes[index];
         let Some(RunningNode { shutdown, core }) = node.running.take() else {
             return;
         };
-        node.disk = node.disk.crash(keep);
+        node.disk = node.disk.crash(surviving_batches);
         node.disk.skip_syncs(self.skip_syncs.get());
         self.network.crash(node.id);
         shutdown.cancel();
@@ -320,7 +321,7 @@ impl Cluster {
     }
 
     /// Replaces a stopped node's disk with an empty one. The node keeps only its id, like a real
-    /// node, whose id is in a file next to its store.
+    /// node, whose id is stored in a file next to its store.
     pub(super) fn wipe(&self, index: usize) {
         let node = &mut self.nodes.borrow_mut()[index];
         assert!(node.running.is_none(), "only a stopped node can be wiped");
@@ -366,8 +367,8 @@ impl Cluster {
         }));
         let context = Arc::new(NodeContext {
             node_id: id,
-            record: record(id),
-            reloaded: watch::Sender::new(Arc::new(config.clone())),
+            record: node_record(id),
+            current_config: watch::Sender::new(Arc::new(config.clone())),
             config,
             request_timeout: REQUEST_TIMEOUT,
             store,
@@ -426,7 +427,8 @@ impl Cluster {
         ids.iter().filter(|id| id.0 >= first_new_id).count() as u64
     }
 
-    /// Whether every node is running, and every placed replica exists and needs no replacement.
+    /// Whether every node is running, and every placed replica exists and does not need to be
+    /// replaced.
     pub(super) fn is_healthy(&self) -> bool {
         self.health_problems().is_empty()
     }
@@ -444,7 +446,9 @@ impl Cluster {
                 let local: LocalReplica =
                     value::decode("a replica", &key, bytes).expect("this row is never corrupted");
                 if matches!(local.state(), ReplicaState::Failed | ReplicaState::Lost) {
-                    problems.push(format!("node {index} has {local:?}"));
+                    problems.push(format!(
+                        "node {index} has a failed or lost replica: {local:?}"
+                    ));
                 }
             }
             let Some(running) = node.running.as_ref() else {
@@ -453,10 +457,12 @@ impl Cluster {
             };
             let placement = running.core.router.placement();
             if placement.epoch == 0 {
-                problems.push(format!("node {index} has no placement"));
+                problems.push(format!("node {index} has not received a placement yet"));
             }
             for replica_move in placement.moves() {
-                problems.push(format!("node {index} sees {replica_move:?}"));
+                problems.push(format!(
+                    "node {index} reports a move in progress: {replica_move:?}"
+                ));
             }
             for shard in placement.all_shards() {
                 let expected = placement.replicas(shard).iter();
@@ -492,7 +498,7 @@ impl Cluster {
             .nodes
             .borrow()
             .iter()
-            .filter_map(|n| n.running.as_ref())
+            .filter_map(|node| node.running.as_ref())
         {
             for replica in running.core.replicas.all() {
                 shards.entry(replica.shard()).or_default().push(replica);
@@ -506,13 +512,13 @@ impl Cluster {
                 comparison.lagging.push(shard);
                 continue;
             }
-            // Reading all rows also finds corrupt rows that no client reads anymore. The node then
+            // Reading all rows also detects corrupt rows that clients no longer read. The node then
             // replaces the replica.
-            let state = |replica: &Arc<Replica>| {
+            let read_rows = |replica: &Arc<Replica>| {
                 let rows = replica_equality::rows(&replica.view());
                 rows.map_err(|error| replica.handle_read_error(error)).ok()
             };
-            let replica_rows: Vec<_> = replicas.iter().map(state).collect();
+            let replica_rows: Vec<_> = replicas.iter().map(read_rows).collect();
             let has_equal_rows =
                 |pair: &[Option<replica_equality::Rows>]| pair[0].is_some() && pair[0] == pair[1];
             if !replica_rows.windows(2).all(has_equal_rows) {
@@ -525,7 +531,7 @@ impl Cluster {
     /// Returns the facts on which two shards disagree. Requires the replicas of each shard to be
     /// identical.
     pub(super) fn disagreements(&self) -> Vec<String> {
-        let routers: Vec<_> = (0..self.size())
+        let routers: Vec<_> = (0..self.node_count())
             .filter_map(|index| self.router(index))
             .collect();
         let view = |shard| routers.iter().find_map(|router| router.replicas.get(shard));
@@ -537,11 +543,11 @@ impl Cluster {
         let shards = views
             .iter()
             .map(|view| (view.store().as_ref() as _, view.prefix()));
-        shard_agreement::disagreements(&shards.collect::<Vec<_>>())
+        cross_shard_invariants::disagreements(&shards.collect::<Vec<_>>())
     }
 
     /// Calls `visit` for every row on a node's disk.
-    pub(super) fn dump(&self, index: usize, mut visit: impl FnMut(&[u8], &[u8])) {
+    pub(super) fn for_each_row(&self, index: usize, mut visit: impl FnMut(&[u8], &[u8])) {
         let disk = self.nodes.borrow()[index].disk.clone();
         for column in [Column::Node, Column::Log, Column::State] {
             for (key, value) in disk.scan(column, all_keys()).filter_map(Result::ok) {
@@ -566,7 +572,7 @@ fn all_keys() -> std::ops::Range<bytes::Bytes> {
     bytes::Bytes::new()..bytes::Bytes::from_static(&[u8::MAX; 9])
 }
 
-fn record(id: NodeId) -> NodeRecord {
+fn node_record(id: NodeId) -> NodeRecord {
     NodeRecord {
         id: id.to_string(),
         name: id.to_string(),

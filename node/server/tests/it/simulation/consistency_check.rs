@@ -26,20 +26,26 @@ fn only_replica_diverging_from_majority_is_replaced() {
                 let config: &mut roost_base::config::Config = Arc::make_mut(config);
                 config.raft.consistency_check_interval_ms = CHECK_INTERVAL.as_millis() as u64;
             };
-            router.context.reloaded.send_modify(set_interval);
+            router.context.current_config.send_modify(set_interval);
         }
         sleep(3 * CHECK_INTERVAL).await;
         assert!(cluster.is_healthy() && cluster.replaced_count() == 0);
 
-        let last = ShardId(NODES as u32);
-        let leader = cluster.leader(ShardId(0)).expect("a leader");
-        let follower = |shard| (cluster.leader(ShardId(shard)).expect("a leader") + 1) % NODES;
+        let last_shard = ShardId(NODES as u32);
+        let leader = cluster.leader(ShardId(0)).expect("the shard has a leader");
+        let follower = |shard| {
+            (cluster
+                .leader(ShardId(shard))
+                .expect("the shard has a leader")
+                + 1)
+                % NODES
+        };
         let outliers = [(leader, 0), (follower(1), 1), (follower(2), 2)];
         let outliers =
             outliers.map(|(node, shard)| cluster.inject_row(node, ShardId(shard), "odd"));
         let all_diverged = ["a", "b", "c"].into_iter().enumerate();
         let all_diverged: Vec<_> = all_diverged
-            .map(|(node, user)| cluster.inject_row(node, last, user))
+            .map(|(node, user)| cluster.inject_row(node, last_shard, user))
             .collect();
         sleep(3 * CHECK_INTERVAL).await;
 
@@ -55,6 +61,6 @@ fn only_replica_diverging_from_majority_is_replaced() {
         );
         assert_eq!(cluster.health_problems(), [""; 0]);
         assert_eq!(cluster.replaced_count(), 3);
-        assert_eq!(cluster.compare_replicas().diverged, [last]);
+        assert_eq!(cluster.compare_replicas().diverged, [last_shard]);
     });
 }

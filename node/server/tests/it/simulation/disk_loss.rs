@@ -29,14 +29,14 @@ fn wiped_node_regains_replicas_within_seconds() {
         };
         let bootstrap_result = timeout(BOOTSTRAP_TIMEOUT, wait_until_healthy()).await;
         bootstrap_result.expect("a new cluster becomes healthy");
-        for number in 0..NODES {
-            cluster.crash(number, 0);
-            cluster.wipe(number);
-            cluster.power_on(number).await;
+        for node_index in 0..NODES {
+            cluster.crash(node_index, 0);
+            cluster.wipe(node_index);
+            cluster.power_on(node_index).await;
             let rebuild_result = timeout(REBUILD_TIMEOUT, wait_until_healthy()).await;
             assert!(
                 rebuild_result.is_ok(),
-                "node {number}: {:?}",
+                "node {node_index} did not regain its replicas in time: {:?}",
                 cluster.health_problems()
             );
         }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::group::GroupWorkload;
+use super::group_workload::GroupWorkload;
 use super::scenario::Scenario;
 use super::{plan, run};
 
 /// Number of messages per writer.
-const MESSAGES: usize = 40;
+const MESSAGES_PER_WRITER: usize = 40;
 /// Amount by which the delay between a message and the crash grows with each crash.
 const DELAY_STEP: Duration = Duration::from_millis(2);
 /// Number of steps after which the delay wraps around. By then, the last member has acknowledged
@@ -19,14 +19,14 @@ const DELAY_STEPS: u32 = 30;
 /// Time that a crashed node stays down while other nodes take over.
 const DOWNTIME: Duration = Duration::from_millis(800);
 
-/// Every member receives every message once and in the same order, whichever leader crashes during
-/// the fan-out. After each message, the leader of the group's shard or of a member's shard loses
-/// power, slightly later each time.
+/// Every member receives every message exactly once and in the same order, no matter which leader
+/// crashes during the fan-out. After each message, the leader of the group's shard or of a member's
+/// shard loses power, slightly later each time.
 #[test]
 fn fan_out_survives_leader_crash_at_each_step() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
-        let workload = GroupWorkload::new(&scenario, MESSAGES).await;
+        let workload = GroupWorkload::new(&scenario, MESSAGES_PER_WRITER).await;
         let (shards, kills) = (workload.shards(), Cell::new(0));
         let kill_leaders = async {
             for shard in shards.iter().cycle() {

@@ -93,10 +93,10 @@ impl FaultInjector<'_> {
 
     /// Cuts power to all nodes at once.
     async fn crash_all(&mut self, rng: &mut StdRng) {
-        for node in 0..self.scenario.cluster.size() {
+        for node in 0..self.scenario.cluster.node_count() {
             self.crash(rng, node);
         }
-        for node in 0..self.scenario.cluster.size() {
+        for node in 0..self.scenario.cluster.node_count() {
             sleep(Duration::from_millis(rng.random_range(50..1_000))).await;
             self.restart(node).await;
         }
@@ -106,9 +106,11 @@ impl FaultInjector<'_> {
     async fn partition_one_way(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let (from, to) = random_pair(rng);
-        self.record_fault(format!("traffic from {from} to {to} is blocked"));
-        self.scenario.count_event("cut");
-        cluster.network.block(cluster.id(from), cluster.id(to));
+        self.record_fault(format!("traffic from node {from} to node {to} is blocked"));
+        self.scenario.count_event("partition");
+        cluster
+            .network
+            .block(cluster.node_id(from), cluster.node_id(to));
         sleep(Duration::from_millis(rng.random_range(100..4_000))).await;
         if rng.random_bool(0.3) {
             self.crash_one(rng).await;
@@ -121,12 +123,12 @@ impl FaultInjector<'_> {
     async fn isolate(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let node = rng.random_range(0..NODES);
-        self.record_fault(format!("{node} is isolated"));
-        self.scenario.count_event("cut");
-        for other in (0..cluster.size()).filter(|other| *other != node) {
+        self.record_fault(format!("node {node} is isolated"));
+        self.scenario.count_event("partition");
+        for other in (0..cluster.node_count()).filter(|other| *other != node) {
             cluster
                 .network
-                .partition(cluster.id(node), cluster.id(other));
+                .partition(cluster.node_id(node), cluster.node_id(other));
         }
         self.scenario.isolated_node.set(Some(node));
         sleep(Duration::from_millis(rng.random_range(500..6_000))).await;
@@ -143,16 +145,16 @@ impl FaultInjector<'_> {
         let isolate = |node: usize| {
             for other in (0..NODES).filter(|other| *other != node) {
                 let cluster = &self.scenario.cluster;
-                network.partition(cluster.id(node), cluster.id(other));
+                network.partition(cluster.node_id(node), cluster.node_id(other));
             }
         };
-        self.record_fault(format!("{former_leader} is isolated"));
-        self.scenario.count_event("cut");
+        self.record_fault(format!("node {former_leader} is isolated"));
+        self.scenario.count_event("partition");
         isolate(former_leader);
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
         self.crash(rng, voter);
         network.heal();
-        self.record_fault(format!("{leader} is isolated"));
+        self.record_fault(format!("node {leader} is isolated"));
         isolate(leader);
         self.restart(voter).await;
         sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
@@ -174,7 +176,7 @@ impl FaultInjector<'_> {
         sleep(Duration::from_millis(rng.random_range(1_000..2_000))).await;
         self.crash(rng, leader);
         self.crash(rng, faulty_node);
-        self.record_fault(format!("{faulty_node} loses its disk"));
+        self.record_fault(format!("node {faulty_node} loses its disk"));
         self.scenario.count_event("wiped disk");
         self.scenario.cluster.wipe(faulty_node);
         self.restart(stale_node).await;
@@ -183,13 +185,13 @@ impl FaultInjector<'_> {
         self.restart(leader).await;
     }
 
-    /// Moves a replica to the node that has no replica of its shard. Often a node crashes during
-    /// the move, and sometimes the move is cancelled.
+    /// Moves a replica to the node that does not have a replica of its shard. Often a node crashes
+    /// during the move, and sometimes the move is canceled.
     async fn move_replica(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let shard = match rng.random_range(0..=SHARDS) {
             SHARDS => ShardId::META,
-            user => ShardId(user),
+            user_shard => ShardId(user_shard),
         };
         let start = cluster.plan_move(shard, rng.random_range(0..NODES));
         let router = (0..NODES).find_map(|node| cluster.router(node));
@@ -205,7 +207,7 @@ impl FaultInjector<'_> {
         };
         if rng.random_bool(0.5) {
             sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
-            let node = rng.random_range(0..cluster.size());
+            let node = rng.random_range(0..cluster.node_count());
             self.crash(rng, node);
             sleep(Duration::from_millis(rng.random_range(50..2_000))).await;
             self.restart(node).await;
@@ -234,24 +236,28 @@ impl FaultInjector<'_> {
 
     fn reset_links(&self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
-        let (a, b) = random_pair(rng);
-        self.record_fault(format!("links between {a} and {b} are reset"));
-        cluster.network.reset(cluster.id(a), cluster.id(b));
+        let (node_a, node_b) = random_pair(rng);
+        self.record_fault(format!(
+            "links between nodes {node_a} and {node_b} are reset"
+        ));
+        cluster
+            .network
+            .reset(cluster.node_id(node_a), cluster.node_id(node_b));
     }
 
-    /// Skews one clock for a while. Its node may be a leader, or become one in the meantime.
+    /// Skews one node's clock for a while. The node may be a leader, or become one in the meantime.
     async fn skew_clock(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
         let node = rng.random_range(0..NODES);
         let by_ms = CLOCK_SKEWS_MS[rng.random_range(0..CLOCK_SKEWS_MS.len())];
-        self.record_fault(format!("the clock of {node} is off by {by_ms} ms"));
-        self.scenario.count_event("wrong clock");
+        self.record_fault(format!("the clock of node {node} is off by {by_ms} ms"));
+        self.scenario.count_event("clock skew");
         cluster.shift_clock(node, by_ms);
         sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
         if rng.random_bool(0.3) {
             self.crash_one(rng).await;
         }
-        self.record_fault(format!("the clock of {node} is right"));
+        self.record_fault(format!("the clock of node {node} is corrected"));
         cluster.shift_clock(node, -by_ms);
     }
 
@@ -262,7 +268,7 @@ impl FaultInjector<'_> {
         }
         let node = self.faulty_disk_node;
         self.crash(rng, node);
-        self.record_fault(format!("{node} loses its disk"));
+        self.record_fault(format!("node {node} loses its disk"));
         self.scenario.count_event("wiped disk");
         self.scenario.cluster.wipe(node);
         sleep(Duration::from_millis(rng.random_range(50..1_000))).await;
@@ -277,10 +283,10 @@ impl FaultInjector<'_> {
         }
         let key = &keys[rng.random_range(0..keys.len())];
         self.record_fault(format!(
-            "a bit flips on the disk of {}",
+            "a bit flips on the disk of node {}",
             self.faulty_disk_node
         ));
-        self.scenario.count_event("flipped row");
+        self.scenario.count_event("corrupted row");
         self.scenario.cluster.flip_bit(self.faulty_disk_node, key);
     }
 
@@ -289,19 +295,19 @@ impl FaultInjector<'_> {
         if !cluster.is_up(node) {
             return;
         }
-        let unsynced = cluster.unsynced(node);
-        let keep = rng.random_range(0..=unsynced);
+        let unsynced = cluster.unsynced_batch_count(node);
+        let surviving_batches = rng.random_range(0..=unsynced);
         self.record_fault(format!(
-            "{node} loses power and keeps {keep} of {unsynced} unsynced batches"
+            "node {node} loses power and keeps {surviving_batches} of {unsynced} unsynced batches"
         ));
-        cluster.crash(node, keep);
+        cluster.crash(node, surviving_batches);
         self.crashes += 1;
         self.scenario.count_event("crash");
     }
 
     async fn restart(&self, node: usize) {
         self.scenario.cluster.power_on(node).await;
-        self.record_fault(format!("{node} restarted"));
+        self.record_fault(format!("node {node} restarts"));
     }
 
     fn record_fault(&self, description: String) {

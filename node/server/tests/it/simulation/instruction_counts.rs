@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: u64 = 32;
 fn end_to_end_delivery() {
     let runtime = run::runtime();
     let scenario = runtime.block_on(Scenario::new(plan(1)));
-    // Both users have one device, so no copies are made.
+    // Each user has a single device, so no copies are sent to other devices.
     let (from, to) = (&scenario.accounts[5], &scenario.accounts[4]);
     let (mut sender, now_ms) = runtime.block_on(connect(&scenario, 0, from));
     let (mut receiver, _) = runtime.block_on(connect(&scenario, 1, to));
@@ -38,7 +38,7 @@ fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Opens an attached session. Returns it with the node's time.
+/// Opens an attached session. Returns the connection and the node's current time.
 pub(super) async fn connect(
     scenario: &Scenario,
     node: usize,
@@ -75,14 +75,14 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
     let send_message =
         |conn: &ClientConnection, position| conn.send_frame(message(to, position, now_ms));
     (1..=IN_FLIGHT_MAX).for_each(|position| send_message(conn, position));
-    let (mut next, mut delivered) = (IN_FLIGHT_MAX + 1, 0);
+    let (mut next_position, mut delivered) = (IN_FLIGHT_MAX + 1, 0);
     while delivered < MESSAGES {
         match conn.next_frame().await {
             Some(FromServer::Send(response)) => {
                 assert_eq!(response.status(), Status::Accepted, "{response:?}");
-                if next <= MESSAGES {
-                    send_message(conn, next);
-                    next += 1;
+                if next_position <= MESSAGES {
+                    send_message(conn, next_position);
+                    next_position += 1;
                 }
             }
             Some(FromServer::Receipts(receipts)) => {
@@ -91,7 +91,7 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
                 let revision = last.revision;
                 conn.send_frame(ToServer::ReceiptAck(ReceiptAck { revision }));
             }
-            other => panic!("unexpected {other:?}"),
+            other => panic!("unexpected frame: {other:?}"),
         }
     }
 }
@@ -113,7 +113,7 @@ async fn receive_all(conn: &mut ClientConnection) {
             Some(FromServer::Ack(response)) => {
                 acked = response.cursor.expect("the ack succeeded").seq
             }
-            other => panic!("unexpected {other:?}"),
+            other => panic!("unexpected frame: {other:?}"),
         }
     }
 }

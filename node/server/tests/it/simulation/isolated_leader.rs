@@ -37,14 +37,14 @@ fn leader_log_does_not_grow_without_quorum() {
         for (node_a, node_b) in [(0, 1), (1, 2), (2, 0)] {
             cluster
                 .network
-                .partition(cluster.id(node_a), cluster.id(node_b));
+                .partition(cluster.node_id(node_a), cluster.node_id(node_b));
         }
-        let lengths = || -> Vec<Option<u64>> {
+        let last_log_indexes = || -> Vec<Option<u64>> {
             let logs = leaders.iter();
             logs.map(|(node, shard)| cluster.last_log(*node, *shard))
                 .collect()
         };
-        let before = lengths();
+        let before = last_log_indexes();
         let isolated_until = Instant::now() + ISOLATION_TIME;
         let callers = leaders.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("the node is running");
@@ -54,7 +54,7 @@ fn leader_log_does_not_grow_without_quorum() {
             }
         });
         join_all(callers).await;
-        for (before, after) in before.into_iter().zip(lengths()) {
+        for (before, after) in before.into_iter().zip(last_log_indexes()) {
             // Allow for the proposal that was in flight when the partition began, and one retry.
             assert!(
                 after <= before.map(|before| before + 2),

@@ -36,7 +36,7 @@ fn long_queue_drains_without_pauses() {
             }
             match sender.next_frame().await {
                 Some(FromServer::Send(response)) => assert_eq!(response.status(), Status::Accepted),
-                other => panic!("unexpected {other:?}"),
+                other => panic!("unexpected frame: {other:?}"),
             }
         }
 
@@ -51,7 +51,7 @@ fn long_queue_drains_without_pauses() {
                     Some(FromServer::Ack(response)) => {
                         acked = response.cursor.expect("the ack succeeded").seq
                     }
-                    other => panic!("unexpected {other:?}"),
+                    other => panic!("unexpected frame: {other:?}"),
                 }
                 if ack_sent == acked && received > ack_sent {
                     ack_sent = received;
@@ -64,6 +64,9 @@ fn long_queue_drains_without_pauses() {
             }
         };
         let drain = timeout(DRAIN_TIMEOUT, drain).await;
-        assert!(drain.is_ok(), "{acked} of {MESSAGES}");
+        assert!(
+            drain.is_ok(),
+            "only {acked} of {MESSAGES} messages were acknowledged before the timeout"
+        );
     });
 }

@@ -1,46 +1,46 @@
-//! A small but complete cluster on one thread and tokio's paused clock: three nodes, four shards
-//! and the meta shard. Each node runs its real core (replicas, Raft, router, outbox relay,
-//! sessions, controller, supervisor) on an in-memory network and an in-memory disk that loses
-//! unsynced writes. Users send, receive, disconnect and reconnect while nodes lose power and disks,
-//! clocks are wrong and the network is partitioned. Other users write to a group whose membership
-//! changes. In some runs, a fourth node joins and replicas move. Afterward, the checker used for
-//! real clusters verifies the history, the replicas of each shard must hold the same state, and
-//! shards must agree on the facts that they share.
+//! A small but complete cluster that runs on one thread with tokio's paused clock: three nodes,
+//! four shards and the meta shard. Each node runs its real core (replicas, Raft, router, outbox
+//! relay, sessions, controller, supervisor) on an in-memory network and an in-memory disk that
+//! loses unsynced writes. Users send, receive, disconnect and reconnect while nodes lose power and
+//! disks, clocks are skewed and the network is partitioned. Other users write to a group whose
+//! membership changes. In some runs, a fourth node joins and replicas move. Afterward, the checker
+//! used for real clusters verifies the history, the replicas of each shard must hold the same
+//! state, and shards must agree on the facts that they share.
 //!
 //! The seed determines everything, including the random values that tokio and `HashMap` get from
 //! the OS: each seed runs in a separate process that overrides them (`subprocess`). A seed always
 //! produces the same history and the same bytes on every disk.
 //!
-//! Covered only by tests with real processes: RocksDB, gRPC, real clocks, real disk syncs and
-//! threads.
+//! RocksDB, gRPC, real clocks, real disk syncs and threads are covered only by tests with real
+//! processes.
 //!
 //! Set `ROOST_SIMULATION_SEEDS=17` or `=100-200` to override the default seeds.
 
 mod client;
 mod cluster;
 mod consistency_check;
-mod counters;
-mod disk;
+mod cross_shard_invariants;
 mod disk_loss;
 mod fan_out;
 mod faults;
-mod group;
+mod group_workload;
 mod instruction_counts;
+mod instrumented_store;
 mod isolated_leader;
 mod long_queue;
+mod metrics_capture;
 mod node_absence;
-mod observer;
 mod partial_partition;
+pub(crate) mod process_per_seed;
+mod raft_invariants;
 mod receipts;
 mod receiver;
 mod recorder;
-mod recovery;
 mod replica_equality;
 pub(crate) mod run;
 mod scenario;
 mod sender;
-mod shard_agreement;
-pub(crate) mod subprocess;
+mod shard_rollback;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -50,7 +50,7 @@ use run::{FaultBias, Plan, RunResult};
 /// Seeds for a quick run. `cargo xtask test` runs more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
 /// Minimum activity that each seed must reach for a passing run to be meaningful.
-const ACCEPTED_MIN: u64 = 200;
+const ACCEPTED_MESSAGES_MIN: u64 = 200;
 const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, in seconds.
 const CLIENT_TIMEOUT_S: u64 = 300;
@@ -75,14 +75,14 @@ const REQUIRED_EVENTS: [&str; 13] = [
 /// replicas never diverge.
 #[test]
 fn every_seed_upholds_all_guarantees() {
-    if subprocess::run_if_child() {
+    if process_per_seed::run_if_child() {
         return;
     }
     let (seeds, started_at) = (seeds(), Instant::now());
     let plans: Vec<Plan> = seeds.iter().map(|&seed| plan(seed)).collect();
     let mut event_counts: BTreeMap<String, u64> = BTreeMap::new();
     let (mut accepted, mut virtual_s, mut failures) = (0, 0, Vec::new());
-    subprocess::run_all(&plans, None, |result| {
+    process_per_seed::run_all(&plans, None, |result| {
         match result {
             Ok(result) => {
                 for (event, count) in &result.event_counts {
@@ -118,11 +118,11 @@ fn every_seed_upholds_all_guarantees() {
     );
 }
 
-/// Running a seed in two processes yields identical histories and disk contents, while another seed
-/// does not.
+/// Running a seed in two processes yields identical histories and disk contents, while a different
+/// seed yields different ones.
 #[test]
 fn same_seed_reproduces_same_run() {
-    let digest = |seed| subprocess::run_one(plan(seed), None).map(|result| result.digest);
+    let digest = |seed| process_per_seed::run_one(plan(seed), None).map(|result| result.digest);
     for seed in [1, 2, 3] {
         let first = digest(seed).expect("the run completes");
         assert_eq!(
@@ -149,7 +149,7 @@ fn detects_disks_that_skip_syncs() {
     };
     let plans: Vec<Plan> = SEEDS.map(without_syncs).collect();
     let mut detected = false;
-    subprocess::run_all(&plans, None, |result| {
+    process_per_seed::run_all(&plans, None, |result| {
         let loss_kinds = ["Lost", "ConflictingResponses", "RemovedEarly"];
         let result = result.map(|result| result.findings).unwrap_or_default();
         detected |= result
@@ -202,9 +202,10 @@ fn describe_failure(result: &RunResult) -> Option<String> {
         ));
     }
     let crashes = result.event_counts.get("crash").copied().unwrap_or(0);
-    (result.accepted < ACCEPTED_MIN || crashes < CRASHES_MIN).then(|| {
+    (result.accepted < ACCEPTED_MESSAGES_MIN || crashes < CRASHES_MIN).then(|| {
         format!(
-            "seed {} had too little activity: {} accepted, {crashes} crashes\n{repro_command}",
+            "seed {} had too little activity: {} accepted messages, {crashes} \
+             crashes\n{repro_command}",
             result.seed, result.accepted
         )
     })
@@ -217,7 +218,7 @@ fn seeds() -> Vec<u64> {
     let number = |text: &str| {
         let number = text.trim().parse::<u64>();
         number.unwrap_or_else(|_| {
-            panic!("ROOST_SIMULATION_SEEDS must be a seed or a range, first-last")
+            panic!("ROOST_SIMULATION_SEEDS must be a seed or a range of the form FIRST-LAST")
         })
     };
     match text.split_once('-') {

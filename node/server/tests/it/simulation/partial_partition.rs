@@ -1,4 +1,4 @@
-//! Two nodes that cannot reach each other, and a third that reaches both.
+//! Two nodes that cannot reach each other, and a third that can reach both.
 
 use std::time::Duration;
 
@@ -34,22 +34,28 @@ fn unreachable_leader_is_reached_through_third_node() {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
         sleep(SETTLE_TIME).await;
-        cluster.network.partition(cluster.id(0), cluster.id(1));
+        cluster
+            .network
+            .partition(cluster.node_id(0), cluster.node_id(1));
         // Requests in flight when the partition begins are resent once the links time out.
         for (latency, label) in request_all_shards(cluster).await {
             assert!(
                 latency < Network::BREAK_AFTER + LATENCY_LIMIT,
-                "{label}: {latency:?}"
+                "{label}: the request took {latency:?}"
             );
         }
         sleep(SETTLE_TIME).await;
-        let partitioned = (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
+        let affected_shards =
+            (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
         assert!(
-            partitioned.count() > 0,
+            affected_shards.count() > 0,
             "no shard's leader is affected by the partition"
         );
         for (latency, label) in request_all_shards(cluster).await {
-            assert!(latency < LATENCY_LIMIT, "{label}: {latency:?}");
+            assert!(
+                latency < LATENCY_LIMIT,
+                "{label}: the request took {latency:?}"
+            );
         }
     });
 }
@@ -57,8 +63,8 @@ fn unreachable_leader_is_reached_through_third_node() {
 /// Sends a request from every node to every shard concurrently. Returns the latency of each.
 async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
-    let pending = pairs.map(async |(node, shard)| {
-        let (router, pending) = (
+    let requests = pairs.map(async |(node, shard)| {
+        let (router, started_at) = (
             cluster.router(node).expect("the node is running"),
             Instant::now(),
         );
@@ -67,9 +73,9 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
             .await;
         let label = format!("node {node}, shard {shard}");
         assert!(response.is_ok(), "{label}: {response:?}");
-        (pending.elapsed(), label)
+        (started_at.elapsed(), label)
     });
-    join_all(pending).await
+    join_all(requests).await
 }
 
 /// Returns a message to a nonexistent user, which the shard's leader rejects.

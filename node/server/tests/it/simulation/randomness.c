@@ -1,10 +1,10 @@
 /*
- * Replaces getrandom(2) for one run of the simulation.
+ * Replaces getrandom(2) with a seeded generator for a simulation run.
  *
- * Random values of the system decide which ready branch a select! of tokio takes first and how a HashMap is ordered.
- * Stable tokio has no other way to seed them. Rust's standard library calls getrandom through a weak symbol "to allow
- * interposition", so a library that is loaded first can make all of these values follow from the seed. Each thread
- * draws its own sequence (splitmix64), which does not depend on other threads.
+ * OS randomness determines which ready branch tokio's select! picks and the iteration order of a
+ * HashMap, and stable tokio offers no other way to seed it. Rust's standard library calls getrandom
+ * through a weak symbol "to allow interposition", so a preloaded library can derive all of these
+ * values from the seed. Each thread generates its own independent sequence (splitmix64).
  */
 #include <stddef.h>
 #include <stdint.h>
@@ -31,10 +31,10 @@ static uint64_t next(void)
 ssize_t getrandom(void *buffer, size_t length, unsigned int flags)
 {
     unsigned char *bytes = buffer;
-    size_t at;
+    size_t i;
 
     (void)flags;
-    for (at = 0; at < length; at++)
-        bytes[at] = (unsigned char)next();
+    for (i = 0; i < length; i++)
+        bytes[i] = (unsigned char)next();
     return (ssize_t)length;
 }

@@ -19,14 +19,14 @@ use super::scenario::Scenario;
 
 /// Maximum number of sessions per client.
 const SESSIONS_MAX: usize = 3;
-/// Fraction of sessions that last until the device has all messages, however often their node
+/// Fraction of sessions that last until the device has all messages, no matter how often their node
 /// reattaches them.
 const LONG_SESSION_PROBABILITY: f64 = 0.25;
 /// Fraction of committed acks that are followed by an ack for an entry that was never delivered.
 const INVALID_ACK_PROBABILITY: f64 = 0.05;
-/// Interval between checks of whether the device has all messages.
+/// How often to check whether the device has all messages.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// In a cluster without faults, a session receives all queued entries within this time.
+/// Time within which a session must receive all queued entries in a cluster without faults.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives until the device has all messages.
@@ -62,7 +62,7 @@ struct Receiver<'a> {
     seen_refs: BTreeSet<MessageRef>,
 }
 
-/// The state of one client run.
+/// The state of one client run, which may span several sessions.
 struct ClientState {
     client: ClientId,
     cursor: Option<Cursor>,
@@ -78,15 +78,15 @@ struct ClientState {
 
 impl Receiver<'_> {
     /// Whether the device has all messages and, if its sender relies on this session's receipts,
-    /// whether that sender has received them all.
+    /// whether that sender has received all its receipts.
     fn is_done(&self) -> bool {
-        let settled = || {
+        let is_settled = || {
             self.scenario
                 .settled_devices
                 .borrow()
                 .contains(&self.account.device)
         };
-        self.has_all_messages() && (self.account.watches_receipts || settled())
+        self.has_all_messages() && (self.account.watches_receipts || is_settled())
     }
 
     fn has_all_messages(&self) -> bool {
@@ -100,7 +100,7 @@ impl Receiver<'_> {
 
     async fn run_client(&mut self) {
         let cursor = self.saved_cursor.filter(|_| self.rng.random_bool(0.6));
-        let mut run = self.start_client(cursor);
+        let mut client_state = self.start_client(cursor);
         for _ in 0..self.rng.random_range(1..=SESSIONS_MAX) {
             let is_long = self.rng.random_bool(LONG_SESSION_PROBABILITY);
             let duration = if is_long {
@@ -108,7 +108,8 @@ impl Receiver<'_> {
             } else {
                 Duration::from_millis(self.rng.random_range(200..6_000))
             };
-            self.run_session(&mut run, Instant::now() + duration).await;
+            self.run_session(&mut client_state, Instant::now() + duration)
+                .await;
         }
     }
 
@@ -127,20 +128,20 @@ impl Receiver<'_> {
         }
     }
 
-    async fn connect(&mut self, run: &mut ClientState) -> Option<ClientConnection> {
+    async fn connect(&mut self, client_state: &mut ClientState) -> Option<ClientConnection> {
         // A cursor in `hello` also counts as an ack.
-        if let Some(cursor) = run.cursor {
+        if let Some(cursor) = client_state.cursor {
             self.scenario.recorder.record(Event::AckCalled {
-                client: run.client,
+                client: client_state.client,
                 cursor: to_message_ref(cursor),
             });
         }
         let hello = Hello {
             attach: Some(Attach {
-                cursor: run.cursor,
+                cursor: client_state.cursor,
                 window_entries: self.rng.random_range(0..=8),
                 window_bytes: 0,
-                client: run.epoch,
+                client: client_state.epoch,
                 on_first_frame: true,
                 received_seqs: Vec::new(),
             }),
@@ -152,20 +153,20 @@ impl Receiver<'_> {
             sleep(Duration::from_millis(self.rng.random_range(20..300))).await;
             return None;
         };
-        run.epoch = run.epoch.or(welcome.epoch);
+        client_state.epoch = client_state.epoch.or(welcome.epoch);
         conn.send_frame(client_frame::Frame::Ping(Ping::default()));
-        if let Some(cursor) = run.cursor {
-            self.record_ack_committed(run, cursor);
+        if let Some(cursor) = client_state.cursor {
+            self.record_ack_committed(client_state, cursor);
         }
         Some(conn)
     }
 
-    async fn run_session(&mut self, run: &mut ClientState, deadline: Instant) {
-        let Some(mut conn) = self.connect(run).await else {
+    async fn run_session(&mut self, client_state: &mut ClientState, deadline: Instant) {
+        let Some(mut conn) = self.connect(client_state).await else {
             return;
         };
-        run.last_ack = None;
-        run.invalid_ack = None;
+        client_state.last_ack = None;
+        client_state.invalid_ack = None;
         let mut last_frame_at = Instant::now();
         loop {
             let frame = tokio::select! {
@@ -176,21 +177,26 @@ impl Receiver<'_> {
                     if self.is_done() {
                         return;
                     }
-                    let is_stalled = self.is_missing_messages() && last_frame_at.elapsed() >= DELIVERY_TIMEOUT;
+                    let is_stalled =
+                        self.is_missing_messages() && last_frame_at.elapsed() >= DELIVERY_TIMEOUT;
                     if is_stalled && self.scenario.is_fault_free_for(DELIVERY_TIMEOUT) {
-                        return self.report_unexpected(&"nothing, although entries are pending");
+                        return self.report_unexpected(&"no entries, although some are pending");
                     }
-                    self.ack(run, &conn);
+                    self.ack(client_state, &conn);
                     continue;
                 }
             };
             last_frame_at = Instant::now();
             match frame {
                 Some(server_frame::Frame::Entries(entries)) => {
-                    self.handle_entries(run, &conn, entries)
+                    self.handle_entries(client_state, &conn, entries)
                 }
-                Some(server_frame::Frame::Ack(response)) => self.handle_ack(run, &conn, &response),
-                Some(server_frame::Frame::Read(response)) => self.handle_read(run, &response),
+                Some(server_frame::Frame::Ack(response)) => {
+                    self.handle_ack(client_state, &conn, &response)
+                }
+                Some(server_frame::Frame::Read(response)) => {
+                    self.handle_read(client_state, &response)
+                }
                 Some(server_frame::Frame::Receipts(receipts)) => {
                     self.handle_receipts(&conn, &receipts);
                 }
@@ -212,7 +218,12 @@ impl Receiver<'_> {
 
     /// Handles entries, which arrive at least once. A client that keeps its cursor consumes each
     /// entry exactly once. Expired ranges are merged with the entries in seq order.
-    fn handle_entries(&mut self, run: &mut ClientState, conn: &ClientConnection, entries: Entries) {
+    fn handle_entries(
+        &mut self,
+        client_state: &mut ClientState,
+        conn: &ClientConnection,
+        entries: Entries,
+    ) {
         let incarnation = entries.incarnation;
         let own_ranges = entries.own;
         let reason = |range: &Range| {
@@ -225,26 +236,26 @@ impl Receiver<'_> {
         let mut skipped = entries.skipped.into_iter().peekable();
         for entry in entries.entries {
             while let Some(range) = skipped.next_if(|range| range.first < entry.seq) {
-                self.skip_range(run, incarnation, range, reason(&range));
+                self.skip_range(client_state, incarnation, range, reason(&range));
             }
-            self.consume_entry(run, incarnation, entry);
+            self.consume_entry(client_state, incarnation, entry);
         }
         for range in skipped {
-            self.skip_range(run, incarnation, range, reason(&range));
+            self.skip_range(client_state, incarnation, range, reason(&range));
         }
         if self.rng.random_bool(0.7) {
-            self.ack(run, conn);
+            self.ack(client_state, conn);
         }
     }
 
-    fn consume_entry(&mut self, run: &mut ClientState, incarnation: u64, entry: Entry) {
-        let position = Cursor {
+    fn consume_entry(&mut self, client_state: &mut ClientState, incarnation: u64, entry: Entry) {
+        let entry_cursor = Cursor {
             incarnation,
             seq: entry.seq,
         };
-        if run
+        if client_state
             .cursor
-            .is_some_and(|cursor| to_message_ref(position) <= to_message_ref(cursor))
+            .is_some_and(|cursor| to_message_ref(entry_cursor) <= to_message_ref(cursor))
         {
             return;
         }
@@ -254,11 +265,11 @@ impl Receiver<'_> {
             assert_eq!(envelope.from, self.account.device.user);
             assert_ne!(envelope.device, self.account.device.device);
             let (first, last) = (entry.seq, entry.seq);
-            return self.skip_range(run, incarnation, Range { first, last }, "copy");
+            return self.skip_range(client_state, incarnation, Range { first, last }, "copy");
         }
         self.scenario.recorder.record(Event::Delivered {
-            client: run.client,
-            message_ref: to_message_ref(position),
+            client: client_state.client,
+            message_ref: to_message_ref(entry_cursor),
             from: Device {
                 user: envelope.from.clone(),
                 device: envelope.device,
@@ -266,39 +277,39 @@ impl Receiver<'_> {
             id: envelope.id,
             body: Digest::of(&envelope.body),
         });
-        run.last_sender = Some(envelope.from);
-        self.seen_refs.insert(to_message_ref(position));
-        self.advance_cursor(run, position);
+        client_state.last_sender = Some(envelope.from);
+        self.seen_refs.insert(to_message_ref(entry_cursor));
+        self.advance_cursor(client_state, entry_cursor);
     }
 
     fn skip_range(
         &mut self,
-        run: &mut ClientState,
+        client_state: &mut ClientState,
         incarnation: u64,
         range: Range,
         reason: &'static str,
     ) {
-        let cursor_seq = run.cursor.map_or(0, |cursor| cursor.seq);
+        let cursor_seq = client_state.cursor.map_or(0, |cursor| cursor.seq);
         let first = range.first.max(cursor_seq + 1);
         if first > range.last {
             return;
         }
-        let position = |seq| Cursor { incarnation, seq };
+        let cursor_at = |seq| Cursor { incarnation, seq };
         self.scenario.recorder.record(Event::Skipped {
-            client: run.client,
-            first: to_message_ref(position(first)),
+            client: client_state.client,
+            first: to_message_ref(cursor_at(first)),
             last: range.last,
         });
         self.seen_refs
-            .extend((first..=range.last).map(|seq| to_message_ref(position(seq))));
+            .extend((first..=range.last).map(|seq| to_message_ref(cursor_at(seq))));
         self.scenario.count_event(reason);
-        self.advance_cursor(run, position(range.last));
+        self.advance_cursor(client_state, cursor_at(range.last));
     }
 
-    fn advance_cursor(&mut self, run: &mut ClientState, position: Cursor) {
-        run.cursor = Some(position);
-        if self.saved_cursor.map(to_message_ref) < Some(to_message_ref(position)) {
-            self.saved_cursor = Some(position);
+    fn advance_cursor(&mut self, client_state: &mut ClientState, new_cursor: Cursor) {
+        client_state.cursor = Some(new_cursor);
+        if self.saved_cursor.map(to_message_ref) < Some(to_message_ref(new_cursor)) {
+            self.saved_cursor = Some(new_cursor);
         }
     }
 
@@ -328,16 +339,16 @@ impl Receiver<'_> {
     }
 
     /// Acknowledges everything received so far, unless it is already acknowledged.
-    fn ack(&self, run: &mut ClientState, conn: &ClientConnection) {
-        if run.cursor.map(to_message_ref) <= run.last_ack.map(to_message_ref) {
+    fn ack(&self, client_state: &mut ClientState, conn: &ClientConnection) {
+        if client_state.cursor.map(to_message_ref) <= client_state.last_ack.map(to_message_ref) {
             return;
         }
-        run.last_ack = run.cursor;
-        let Some(cursor) = run.cursor else {
+        client_state.last_ack = client_state.cursor;
+        let Some(cursor) = client_state.cursor else {
             return;
         };
         self.scenario.recorder.record(Event::AckCalled {
-            client: run.client,
+            client: client_state.client,
             cursor: to_message_ref(cursor),
         });
         let ack = Ack {
@@ -347,48 +358,49 @@ impl Receiver<'_> {
     }
 
     /// Acknowledges an entry that the device never received, as a buggy client might.
-    fn send_invalid_ack(&self, run: &mut ClientState, conn: &ClientConnection) {
-        if let Some(cursor) = run.cursor
-            && run.invalid_ack.is_none()
+    fn send_invalid_ack(&self, client_state: &mut ClientState, conn: &ClientConnection) {
+        if let Some(cursor) = client_state.cursor
+            && client_state.invalid_ack.is_none()
         {
             // Pick a seq beyond the largest window, because acknowledging entries that are in
             // flight to the device is allowed.
             let seq = cursor.seq + u64::from(WINDOW_ENTRIES_MAX) + 1;
-            run.invalid_ack = Some(Cursor { seq, ..cursor });
+            client_state.invalid_ack = Some(Cursor { seq, ..cursor });
             conn.send_frame(client_frame::Frame::Ack(Ack {
-                cursor: run.invalid_ack,
+                cursor: client_state.invalid_ack,
             }));
         }
     }
 
     fn handle_ack(
         &mut self,
-        run: &mut ClientState,
+        client_state: &mut ClientState,
         conn: &ClientConnection,
         response: &AckResponse,
     ) {
-        let is_invalid_ack = run.invalid_ack.is_some() && response.cursor == run.invalid_ack;
+        let is_invalid_ack =
+            client_state.invalid_ack.is_some() && response.cursor == client_state.invalid_ack;
         let cursor = match (&response.error, response.cursor) {
             (Some(error), _) if is_invalid_ack && error.code() == Code::BadCursor => {
-                run.invalid_ack = None;
+                client_state.invalid_ack = None;
                 return;
             }
             (None, Some(cursor)) => cursor,
             (Some(error), _) if error.retryable => {
-                run.last_ack = None;
+                client_state.last_ack = None;
                 return;
             }
             _ => return self.report_unexpected(response),
         };
-        self.record_ack_committed(run, cursor);
+        self.record_ack_committed(client_state, cursor);
         if self.rng.random_bool(INVALID_ACK_PROBABILITY) {
-            self.send_invalid_ack(run, conn);
+            self.send_invalid_ack(client_state, conn);
         }
-        let (Some(from), true) = (&run.last_sender, self.rng.random_bool(0.3)) else {
+        let (Some(from), true) = (&client_state.last_sender, self.rng.random_bool(0.3)) else {
             return;
         };
         self.scenario.recorder.record(Event::ReadCalled {
-            client: run.client,
+            client: client_state.client,
             from: from.clone(),
             cursor: to_message_ref(cursor),
         });
@@ -399,12 +411,12 @@ impl Receiver<'_> {
         }));
     }
 
-    fn handle_read(&mut self, run: &ClientState, response: &ReadResponse) {
+    fn handle_read(&mut self, client_state: &ClientState, response: &ReadResponse) {
         match &response.error {
             Some(error) if error.retryable => {}
             Some(_) => self.report_unexpected(response),
             None => self.scenario.recorder.record(Event::ReadCommitted {
-                client: run.client,
+                client: client_state.client,
                 from: response.from.clone(),
                 cursor: to_message_ref(response.up_to.unwrap_or_default()),
             }),
@@ -419,18 +431,18 @@ impl Receiver<'_> {
         ));
     }
 
-    fn record_ack_committed(&self, run: &ClientState, cursor: Cursor) {
+    fn record_ack_committed(&self, client_state: &ClientState, cursor: Cursor) {
         self.scenario.recorder.record(Event::AckCommitted {
-            client: run.client,
+            client: client_state.client,
             cursor: to_message_ref(cursor),
         });
     }
 
-    /// Reconnects with the saved cursor until it is acknowledged.
+    /// Reconnects with the saved cursor until the server has accepted it as an ack.
     async fn acknowledge_all(&mut self) {
-        let mut run = self.start_client(self.saved_cursor);
+        let mut client_state = self.start_client(self.saved_cursor);
         while !self.scenario.is_past_deadline() {
-            if let Some(mut conn) = self.connect(&mut run).await {
+            if let Some(mut conn) = self.connect(&mut client_state).await {
                 let entries = async {
                     loop {
                         match conn.next_frame().await {
@@ -443,12 +455,14 @@ impl Receiver<'_> {
                 // Any further entry would be a duplicate, which the checker must see.
                 let extra_entries = timeout(Duration::from_secs(1), entries).await;
                 if let Ok(Some(entries)) = extra_entries {
-                    self.handle_entries(&mut run, &conn, entries);
+                    self.handle_entries(&mut client_state, &conn, entries);
                 }
                 return;
             }
         }
-        self.scenario
-            .report_violation(format!("{} failed to acknowledge", self.account.device));
+        self.scenario.report_violation(format!(
+            "{} failed to acknowledge its messages before the deadline",
+            self.account.device
+        ));
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use roost_chaos_tests::history::{ClientId, Device, Event, MessageRef, Record};
 use tokio::time::Instant;
 
-/// Records events in the order in which they are observed.
+/// Records events in the order they are observed.
 pub(super) struct Recorder {
     start: Instant,
     records: RefCell<Vec<Record>>,
@@ -16,7 +16,8 @@ pub(super) struct Recorder {
     accepted_refs: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
     /// Earliest expiry times of messages with a short TTL, in microseconds, by recipient and id.
     expiries: RefCell<BTreeMap<(String, String), u64>>,
-    /// The message ref up to which a reader is known to have read a sender's messages.
+    /// The message ref up to which a reader is known to have read a sender's messages, by reader
+    /// and sender.
     read_marks: RefCell<BTreeMap<(String, String), MessageRef>>,
     devices: RefCell<BTreeMap<ClientId, Device>>,
 }
@@ -101,8 +102,8 @@ impl Recorder {
         self.record(Event::Fault { description });
     }
 
-    /// Whether any message that was accepted for `user` and cannot have expired is missing from
-    /// `seen`, the refs that a device has received.
+    /// Whether `seen`, the refs that a device has received, is missing any message that was
+    /// accepted for `user` and cannot have expired yet.
     pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<MessageRef>) -> bool {
         let now_us = self.now_us();
         let accepted = self.accepted_refs.borrow();
@@ -120,7 +121,7 @@ impl Recorder {
     }
 
     /// Returns the number of accepted messages.
-    pub(super) fn accepted_refs(&self) -> usize {
+    pub(super) fn accepted_count(&self) -> usize {
         self.accepted_refs
             .borrow()
             .values()
@@ -158,7 +159,7 @@ pub(super) fn relevant_lines(
             Event::Fault { .. } => return true,
             _ => return false,
         };
-        let id = format!("message {id} of ");
+        let id = format!("message {id} from ");
         violations.iter().any(|violation| violation.contains(&id))
     };
     records

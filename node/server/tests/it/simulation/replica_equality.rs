@@ -18,7 +18,7 @@ pub(super) type Rows = BTreeMap<Bytes, Bytes>;
 /// Fails on the first corrupt row.
 pub(super) fn rows(view: &View) -> Result<Rows, Error> {
     let range = generation_range(view.prefix());
-    let prefix = range.start.len();
+    let prefix_len = range.start.len();
     let rows = view.store().scan(Column::State, range);
     rows.map(|row| {
         let (key, value) = row?;
@@ -27,7 +27,7 @@ pub(super) fn rows(view: &View) -> Result<Rows, Error> {
         } else {
             value::decode_raw("row", &key, value)?
         };
-        Ok((key.slice(prefix..), payload))
+        Ok((key.slice(prefix_len..), payload))
     })
     .collect()
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use roost_chaos_tests::checker;
 use serde::{Deserialize, Serialize};
 
-use super::counters::Counters;
+use super::metrics_capture::Counters;
 use super::recorder;
 use super::scenario::Scenario;
 
@@ -18,7 +18,7 @@ use super::scenario::Scenario;
 pub(crate) enum FaultBias {
     /// No bias.
     None,
-    /// A node is partitioned without knowing it.
+    /// A node is partitioned from the others without being aware of it.
     IsolatedNode,
     /// A node restarts after a new leader is elected, and can then reach only the former leader.
     RestartBetweenLeaders,
@@ -37,7 +37,8 @@ pub(crate) struct Plan {
     pub(crate) skip_syncs: bool,
     /// The dominant kind of fault.
     pub(crate) fault_bias: FaultBias,
-    /// Virtual time after which clients give up, in seconds. A passing run takes a fraction of it.
+    /// Virtual time after which clients give up, in seconds. A passing run takes only a fraction of
+    /// this time.
     pub(crate) timeout_s: u64,
 }
 
@@ -74,8 +75,8 @@ const HISTORY_LINES_MAX: usize = 60;
 /// continue.
 pub(crate) fn run(plan: Plan) -> RunResult {
     thread_local!(static PANICS: Cell<usize> = const { Cell::new(0) });
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+    static PANIC_HOOK_INSTALLED: Once = Once::new();
+    PANIC_HOOK_INSTALLED.call_once(|| {
         let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             PANICS.set(PANICS.get() + 1);

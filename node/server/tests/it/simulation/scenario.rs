@@ -16,11 +16,11 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::client::Account;
 use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES};
-use super::group::GroupWorkload;
+use super::group_workload::GroupWorkload;
 use super::receipts::Watermarks;
 use super::recorder::{self, Recorder};
 use super::run::{FaultBias, Plan};
-use super::{faults, group, receiver, sender};
+use super::{faults, group_workload, receiver, sender};
 
 /// Users and their device counts.
 const USERS: [(&str, u32); 4] = [
@@ -30,12 +30,12 @@ const USERS: [(&str, u32); 4] = [
     ("news", 1),
 ];
 /// Number of messages that each device sends.
-pub(super) const MESSAGES: usize = 48;
+pub(super) const MESSAGES_PER_DEVICE: usize = 48;
 /// Number of messages that each writer sends to the group.
-const GROUP_MESSAGES: usize = 16;
+const GROUP_MESSAGES_PER_WRITER: usize = 16;
 /// Fraction of connections that go to the isolated node, while there is one.
 const ISOLATED_NODE_PROBABILITY: f64 = 0.4;
-/// Interval between samples of the replicas' state. An election takes longer.
+/// Interval between samples of the replicas' state. It is shorter than an election.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between checks for nodes that exited on their own, and for the end of the run.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,7 +64,7 @@ pub(super) struct Scenario {
     pub(super) settled_devices: RefCell<BTreeSet<Device>>,
     /// The isolated node, if any.
     pub(super) isolated_node: Cell<Option<usize>>,
-    /// Time of the last fault, once no more will follow.
+    /// Time at which fault injection ended, or `None` while it is still running.
     faults_ended_at: Cell<Option<Instant>>,
     deadline: Instant,
     violations: RefCell<Vec<String>>,
@@ -125,7 +125,7 @@ impl Scenario {
                 scenario.accounts.push(account);
             }
         }
-        for user in group::MEMBERS {
+        for user in group_workload::MEMBERS {
             let account = scenario.add_device(user, 1, rng.random(), false).await;
             scenario.group_members.push(account);
         }
@@ -141,7 +141,9 @@ impl Scenario {
         key: [u8; 32],
         watches_receipts: bool,
     ) -> Account {
-        let hash = DeviceKey::parse(&key).expect("32 bytes").hash();
+        let hash = DeviceKey::parse(&key)
+            .expect("the key is 32 bytes long")
+            .hash();
         let add = AddDevice {
             user: user.to_owned(),
             name: format!("device-{device}"),
@@ -149,7 +151,7 @@ impl Scenario {
             ..AddDevice::default()
         };
         let router = self.cluster.router(0).expect("all nodes are running");
-        let shard = router.shard_of(&UserId::parse(user).expect("a valid name"));
+        let shard = router.shard_of(&UserId::parse(user).expect("the user id is valid"));
         let command = command::Command::AddDevice(add);
         let response = router.propose(shard, command, Duration::from_secs(10));
         match response.await.expect("all nodes are running").outcome {
@@ -172,7 +174,7 @@ impl Scenario {
     pub(super) async fn run(self) -> ScenarioOutcome {
         let started_at = Instant::now();
         let workload = async {
-            let group_workload = GroupWorkload::new(&self, GROUP_MESSAGES).await;
+            let group_workload = GroupWorkload::new(&self, GROUP_MESSAGES_PER_WRITER).await;
             let senders = self.accounts.iter().zip(0u64..);
             let senders = senders.map(|(account, number)| sender::run(&self, account, number));
             let receivers = self.accounts.iter().zip(0u64..);
@@ -209,10 +211,10 @@ impl Scenario {
                 continue;
             }
             last_poll = Instant::now();
-            for number in self.cluster.exited_nodes() {
-                self.report_violation(format!("node {number} exited on its own"));
-                self.cluster.crash(number, usize::MAX);
-                self.cluster.power_on(number).await;
+            for node_index in self.cluster.exited_nodes() {
+                self.report_violation(format!("node {node_index} exited on its own"));
+                self.cluster.crash(node_index, usize::MAX);
+                self.cluster.power_on(node_index).await;
             }
         }
     }
@@ -248,13 +250,13 @@ impl Scenario {
         for (event, count) in [
             ("election", observer.elections()),
             ("lost vote", observer.lost_elections()),
-            ("snapshot install", observer.snapshots),
+            ("snapshot install", observer.snapshot_installs),
             (
                 "log truncation",
                 self.cluster.truncations.load(Ordering::Relaxed),
             ),
             ("replaced replica", self.cluster.replaced_count()),
-            ("flipped snapshot", self.cluster.network.flipped_bits()),
+            ("corrupted snapshot", self.cluster.network.flipped_bits()),
         ] {
             event_counts.insert(event, count);
         }
@@ -267,7 +269,7 @@ impl Scenario {
             describe(&observer.reused_ids),
         );
         drop(observer);
-        let accepted = self.recorder.accepted_refs();
+        let accepted = self.recorder.accepted_count();
         let records = self.recorder.into_records();
         ScenarioOutcome {
             digest: digest(&records, &self.cluster),
@@ -331,8 +333,8 @@ fn digest(records: &[Record], cluster: &Cluster) -> u128 {
     for record in records {
         hash.update(recorder::to_json_line(record).as_bytes());
     }
-    for number in 0..cluster.size() {
-        cluster.dump(number, |key, value| {
+    for node_index in 0..cluster.node_count() {
+        cluster.for_each_row(node_index, |key, value| {
             hash.update(key);
             hash.update(value);
         });

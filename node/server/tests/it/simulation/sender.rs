@@ -1,7 +1,7 @@
 //! A sending device. Its sends are pipelined, and are retried with the same ids after a session
 //! breaks. It occasionally starts a new producer or sends two frames out of order. Once every send
-//! has a response, it waits for receipts. Some devices watch receipts and query any that they may
-//! have missed. All other devices rely on their attached session's receipts.
+//! has a response, it waits for receipts. Some devices watch for receipts and query the status of
+//! any that they may have missed. All other devices rely on their attached session's receipts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::client::{self, Account, ClientConnection, to_message_ref};
 use super::cluster::{BODY_BYTES_MAX, CLOCK_ERROR_MAX_MS};
 use super::receipts::Watermarks;
-use super::scenario::{MESSAGES, Scenario};
+use super::scenario::{MESSAGES_PER_DEVICE, Scenario};
 
-/// Number of consecutive clients that a device sends with.
+/// Number of clients that a device runs, one after another, to send its messages.
 const CLIENTS: usize = 2;
 /// Maximum number of sends awaiting a response.
 const IN_FLIGHT_MAX: usize = 12;
-/// A session that delivers no frame for this long while sends are pending is abandoned.
-const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// Time after which a session with pending sends is abandoned if no frame has arrived.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval for polling the attached session's receipts.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Fractions of messages that are too large, have a short TTL, or are sent after their successor.
@@ -32,7 +32,8 @@ const REORDER_PROBABILITY: f64 = 0.04;
 /// Fraction of sessions with pending sends that start a new producer.
 const NEW_PRODUCER_PROBABILITY: f64 = 0.15;
 /// Range of the short TTLs. Anything shorter would be sensitive to the nodes' clock skew.
-const TTL_MS: std::ops::RangeInclusive<u64> = CLOCK_ERROR_MAX_MS + 500..=CLOCK_ERROR_MAX_MS + 3_000;
+const SHORT_TTL_MS: std::ops::RangeInclusive<u64> =
+    CLOCK_ERROR_MAX_MS + 500..=CLOCK_ERROR_MAX_MS + 3_000;
 
 /// Sends all of the device's messages.
 pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
@@ -75,9 +76,9 @@ struct Sender<'a> {
 struct SentMessage {
     send: Send,
     state: State,
-    /// Whether the message's status has been known at some point during the current watch. Only
-    /// then do receipts apply to the message, because a watermark covers only messages that were
-    /// not reported as expired earlier.
+    /// Whether the message's status has been known at some point during the current watch. Receipts
+    /// apply to the message only if so, because a watermark does not cover messages that were
+    /// reported as expired earlier.
     is_covered_by_watch: bool,
 }
 
@@ -109,7 +110,7 @@ impl<'a> Sender<'a> {
             account,
             rng,
             client_index,
-            remaining: MESSAGES / CLIENTS,
+            remaining: MESSAGES_PER_DEVICE / CLIENTS,
             sent_messages: Vec::new(),
             held_back: None,
             watermarks: Watermarks::default(),
@@ -119,7 +120,7 @@ impl<'a> Sender<'a> {
     async fn send_all(&mut self) {
         while self.remaining > 0 || self.pending_count() > 0 {
             if self.scenario.is_past_deadline() {
-                return self.report_timeout("unanswered", self.pending_count());
+                return self.report_timeout("still awaiting a response", self.pending_count());
             }
             let duration = Duration::from_millis(self.rng.random_range(500..8_000));
             self.run_session(Instant::now() + duration, |sender| {
@@ -134,10 +135,7 @@ impl<'a> Sender<'a> {
     async fn wait_for_receipts(&mut self) {
         while self.awaiting_receipt_count() > 0 {
             if self.scenario.is_past_deadline() {
-                self.report_timeout(
-                    "without their expected receipt",
-                    self.awaiting_receipt_count(),
-                );
+                self.report_timeout("still awaiting a receipt", self.awaiting_receipt_count());
                 break;
             }
             if self.is_watching() {
@@ -180,7 +178,7 @@ impl<'a> Sender<'a> {
         }
         self.resend(&conn, |state| state == State::Pending);
         let mut last_frame_at = Instant::now();
-        let mut next_send = Instant::now();
+        let mut next_send_at = Instant::now();
         while !is_done(self) {
             let frame = tokio::select! {
                 biased;
@@ -188,13 +186,15 @@ impl<'a> Sender<'a> {
                     Some(frame) => frame,
                     None => return,
                 },
-                () = sleep_until(next_send), if self.can_send() => {
+                () = sleep_until(next_send_at), if self.can_send() => {
                     self.send_new(&conn, sent_at_ms);
-                    next_send += Duration::from_millis(self.next_delay_ms());
+                    next_send_at += Duration::from_millis(self.next_delay_ms());
                     continue;
                 }
                 () = sleep_until(deadline) => return,
-                () = sleep_until(last_frame_at + SILENCE_MAX), if self.pending_count() > 0 => return,
+                () = sleep_until(last_frame_at + RESPONSE_TIMEOUT), if self.pending_count() > 0 => {
+                    return;
+                }
             };
             last_frame_at = Instant::now();
             if let NextAction::Disconnect = self.handle_frame(&conn, frame) {
@@ -208,7 +208,8 @@ impl<'a> Sender<'a> {
         self.account.watches_receipts || missed_receipts.contains(&self.account.device)
     }
 
-    /// Discards the previous watch's receipts, because later receipts may have been missed.
+    /// Discards the previous watch's receipts, because receipts written since then may have been
+    /// missed.
     fn reset_watch(&mut self) {
         self.watermarks = Watermarks::default();
         self.sent_messages
@@ -244,14 +245,14 @@ impl<'a> Sender<'a> {
     fn send_new(&mut self, conn: &ClientConnection, sent_at_ms: u64) {
         let send = self.new_message(sent_at_ms);
         self.remaining -= 1;
-        let short_lived = send.ttl_ms > 0;
+        let has_short_ttl = send.ttl_ms > 0;
         self.scenario.recorder.record(Event::Sent {
             client: self.client_id,
             to: send.to.clone(),
             id: send.id.clone(),
             body: Digest::of(&send.body),
             // Expiry is decided by the nodes' clocks, which may run ahead.
-            ttl_ms: short_lived.then(|| send.ttl_ms - CLOCK_ERROR_MAX_MS),
+            ttl_ms: has_short_ttl.then(|| send.ttl_ms - CLOCK_ERROR_MAX_MS),
         });
         self.sent_messages.push(SentMessage {
             send: send.clone(),
@@ -286,7 +287,7 @@ impl<'a> Sender<'a> {
         let mut body = vec![0; length];
         self.rng.fill(&mut body[..]);
         let ttl_ms = if self.rng.random_bool(SHORT_TTL_PROBABILITY) {
-            self.rng.random_range(TTL_MS)
+            self.rng.random_range(SHORT_TTL_MS)
         } else {
             0
         };
@@ -344,8 +345,8 @@ impl<'a> Sender<'a> {
                 self.apply_watch_receipts();
                 NextAction::Continue
             }
-            // Receipts written before this frame were missed. Later ones arrive even across leader
-            // changes.
+            // Receipts written before this frame were missed. Later receipts are delivered even
+            // across leader changes.
             server_frame::Frame::Watching(_) => {
                 self.query_status(conn);
                 NextAction::Continue
@@ -363,7 +364,7 @@ impl<'a> Sender<'a> {
 
     fn handle_send_response(&mut self, response: SendResponse) -> NextAction {
         let (client, to, id) = (self.client_id, response.to.clone(), response.id.clone());
-        let Some(index) = self.find(&to, &id) else {
+        let Some(index) = self.find_sent_message(&to, &id) else {
             return self.report_unexpected(&response);
         };
         if let Some(error) = &response.error {
@@ -377,8 +378,8 @@ impl<'a> Sender<'a> {
             if error.code() == Code::UnknownProducer {
                 self.start_new_producer();
             }
-            // Messages sent after this one now follow a gap. A new session resends them all in
-            // order.
+            // If the error is retryable, the messages sent after this one now follow a gap, so
+            // disconnect. A new session resends them all in order.
             return if error.retryable {
                 NextAction::Disconnect
             } else {
@@ -386,11 +387,13 @@ impl<'a> Sender<'a> {
                 NextAction::Continue
             };
         }
-        let cursor = to_message_ref(response.message_ref.expect("an accepted message has a ref"));
+        let message_ref =
+            to_message_ref(response.message_ref.expect("an accepted message has a ref"));
         match self.sent_messages[index].state {
             State::Accepted(..) => self.scenario.count_event("dedup hit"),
             _ => {
-                self.sent_messages[index].state = State::Accepted(cursor, DeliveryStatus::Accepted)
+                self.sent_messages[index].state =
+                    State::Accepted(message_ref, DeliveryStatus::Accepted)
             }
         }
         self.sent_messages[index].is_covered_by_watch = true;
@@ -398,7 +401,7 @@ impl<'a> Sender<'a> {
             client,
             to,
             id,
-            message_ref: cursor,
+            message_ref,
         });
         match response.status() {
             Status::Accepted => {}
@@ -411,7 +414,7 @@ impl<'a> Sender<'a> {
         NextAction::Continue
     }
 
-    fn find(&self, to: &str, id: &str) -> Option<usize> {
+    fn find_sent_message(&self, to: &str, id: &str) -> Option<usize> {
         let mut sent = self.sent_messages.iter();
         sent.position(|sent| sent.send.to == to && sent.send.id == id)
     }

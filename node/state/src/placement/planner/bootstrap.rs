@@ -9,7 +9,7 @@ use super::{Node, PlannerInput, Shard, next_leaders, next_moves};
 
 /// Places every user shard and then the meta shard, each on `replication_factor` nodes, or on all
 /// nodes if there are fewer. The preferred leader is listed first. Replica ids are numbered from 1
-/// in result order.
+/// in the order they appear in the result.
 #[must_use]
 pub fn initial_placement(
     nodes: &[Node],

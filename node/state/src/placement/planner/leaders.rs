@@ -99,9 +99,9 @@ impl LeaderBalancer {
         changes.collect()
     }
 
-    /// Transfers leadership along paths of shards, because an overloaded node may share no shard
-    /// with an underloaded node. Each path reduces the sum of the squared leader counts, so this
-    /// converges in a finite number of calls.
+    /// Transfers leadership along paths of several shards, because an overloaded node may not have
+    /// any shard in common with an underloaded node. Each path reduces the sum of the squared
+    /// leader counts, so this converges in a finite number of calls.
     fn rebalance(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let mut changes = Vec::new();
         let mut sources: Vec<usize> = (0..self.nodes.len()).collect();

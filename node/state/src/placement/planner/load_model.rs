@@ -11,15 +11,15 @@ use crate::placement::keeps_majority;
 use crate::placement::ring::Ring;
 
 pub(super) struct LoadModel {
-    /// Sorted by id.
+    /// Nodes, sorted by id.
     pub(super) nodes: Vec<NodeLoad>,
-    /// Sorted by id.
+    /// Shards, sorted by id.
     pub(super) shards: Vec<ShardReplicas>,
     pub(super) zones: Vec<Zone>,
     /// Zones with at least one node that accepts replicas.
     target_zones: Vec<usize>,
-    /// Zones with nodes to which a move may start now, as (lowest load among those nodes, zone)
-    /// pairs.
+    /// Zones that have a node that can accept a move now, as pairs of the lowest load among those
+    /// nodes and the zone index.
     pub(super) available_zones: BTreeSet<(usize, usize)>,
     pub(super) replication_factor: usize,
     pub(super) moves_per_node: usize,
@@ -54,7 +54,7 @@ pub(super) struct ShardReplicas {
     /// Whether a majority of the voters is not lost. Without a majority, Raft cannot add or remove
     /// replicas.
     pub(super) has_majority: bool,
-    /// Whether a majority of the voters is responding. If not, the shard's moves wait.
+    /// Whether a majority of the voters is responding. If not, the shard's moves have to wait.
     pub(super) is_available: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Zone {
     outer: usize,
     /// Number of nodes that accept replicas, including those currently at their move limit.
     pub(super) target_count: usize,
-    /// Load and index of each node to which a move may start now.
+    /// Load and index of each node that can accept a move now.
     pub(super) available_targets: BTreeSet<(usize, usize)>,
 }
 
@@ -96,7 +96,7 @@ impl LoadModel {
         model.add_shards(input);
         model.add_moves(input.active_moves);
         for index in 0..model.nodes.len() {
-            model.open(index);
+            model.add_target(index);
         }
         let target_zones = model.zones.iter().enumerate();
         let target_zones = target_zones.filter(|(_, zone)| zone.target_count > 0);
@@ -140,7 +140,7 @@ impl LoadModel {
 
     fn add_shards(&mut self, input: &PlannerInput<'_>) {
         for shard in input.shards {
-            let resolve = |&(replica, node)| Some((replica, self.index(node)?));
+            let resolve = |&(replica, node)| Some((replica, self.node_index(node)?));
             let replicas: Vec<_> = shard.replicas.iter().filter_map(resolve).collect();
             for (_, node) in &replicas {
                 self.nodes[*node].load += 1;
@@ -164,7 +164,7 @@ impl LoadModel {
 
     fn add_moves(&mut self, active_moves: &[Move]) {
         for active_move in active_moves {
-            let to = self.index(active_move.to);
+            let to = self.node_index(active_move.to);
             let shard = self
                 .shards
                 .binary_search_by_key(&active_move.shard, |s| s.shard);
@@ -188,7 +188,7 @@ impl LoadModel {
         self.nodes[node].state == AdminState::Lost
     }
 
-    pub(super) fn index(&self, node: NodeId) -> Option<usize> {
+    pub(super) fn node_index(&self, node: NodeId) -> Option<usize> {
         let position = self.nodes.binary_search_by_key(&node, |node| node.id);
         position.ok()
     }
@@ -215,10 +215,10 @@ impl LoadModel {
             .sum()
     }
 
-    /// Returns the lowest crowding score among the zones that have another node accepting replicas,
-    /// or `None` if there is no such zone.
+    /// Returns the lowest crowding score among the zones that have a node that accepts replicas and
+    /// is not in `remaining_nodes`, or `None` if there is no such zone.
     pub(super) fn min_zone_crowding(&self, remaining_nodes: &[usize]) -> Option<usize> {
-        let has_another = |zone: usize| {
+        let has_unused_target = |zone: usize| {
             let local = remaining_nodes.iter().map(|node| &self.nodes[*node]);
             let targets = local
                 .filter(|node| node.accepts_replicas && node.zone == zone)
@@ -232,7 +232,9 @@ impl LoadModel {
             if local == 0 {
                 return Some(0);
             }
-            if has_another(zone) && min_crowding.is_none_or(|min_crowding| local < min_crowding) {
+            if has_unused_target(zone)
+                && min_crowding.is_none_or(|min_crowding| local < min_crowding)
+            {
                 min_crowding = Some(local);
             }
         }
@@ -247,19 +249,19 @@ impl LoadModel {
     }
 
     /// Makes a node available as a move target if it can accept another move.
-    pub(super) fn open(&mut self, index: usize) {
+    pub(super) fn add_target(&mut self, index: usize) {
         let node = &self.nodes[index];
         if node.accepts_replicas && node.incoming < self.moves_per_node {
             let entry = (node.load, index);
-            self.update_targets(node.zone, |open| open.insert(entry));
+            self.update_targets(node.zone, |targets| targets.insert(entry));
         }
     }
 
     /// Removes a node from the move targets. Must be called before its load changes.
-    pub(super) fn close(&mut self, index: usize) {
+    pub(super) fn remove_target(&mut self, index: usize) {
         let node = &self.nodes[index];
         let entry = (node.load, index);
-        self.update_targets(node.zone, |open| open.remove(&entry));
+        self.update_targets(node.zone, |targets| targets.remove(&entry));
     }
 
     fn update_targets(
@@ -267,12 +269,12 @@ impl LoadModel {
         index: usize,
         change: impl FnOnce(&mut BTreeSet<(usize, usize)>) -> bool,
     ) {
-        let open = &mut self.zones[index].available_targets;
-        if let Some((min_load, _)) = open.first() {
+        let targets = &mut self.zones[index].available_targets;
+        if let Some((min_load, _)) = targets.first() {
             self.available_zones.remove(&(*min_load, index));
         }
-        change(open);
-        if let Some((min_load, _)) = open.first() {
+        change(targets);
+        if let Some((min_load, _)) = targets.first() {
             self.available_zones.insert((*min_load, index));
         }
     }
@@ -283,7 +285,7 @@ impl LoadModel {
             to.liveness != Liveness::Down
                 && matches!(to.state, AdminState::Serving | AdminState::Drained)
         };
-        let to = self.index(active_move.to);
+        let to = self.node_index(active_move.to);
         let shard = self
             .shards
             .binary_search_by_key(&active_move.shard, |s| s.shard);
@@ -293,24 +295,24 @@ impl LoadModel {
 
     /// Counts the replicas that cannot move off a node.
     pub(super) fn stuck_replicas(&self, node: NodeId) -> StuckReplicas {
-        let mut stuck = StuckReplicas::default();
-        let node = self.index(node);
+        let mut counts = StuckReplicas::default();
+        let node = self.node_index(node);
         for (shard, shard_replicas) in self.shards.iter().enumerate() {
             let mut nodes = shard_replicas.replicas.iter().map(|entry| Some(entry.1));
-            let Some(entry) = nodes.position(|holder| holder == node) else {
+            let Some(entry) = nodes.position(|host| host == node) else {
                 continue;
             };
             if !shard_replicas.has_majority {
-                stuck.without_majority += 1;
+                counts.without_majority += 1;
             } else if self
                 .min_zone_crowding(&self.remaining_nodes(shard, Some(entry)))
                 .is_none()
             {
-                stuck.without_target += 1;
-                stuck.max_replica_count =
-                    stuck.max_replica_count.max(shard_replicas.replicas.len());
+                counts.without_target += 1;
+                counts.max_replica_count =
+                    counts.max_replica_count.max(shard_replicas.replicas.len());
             }
         }
-        stuck
+        counts
     }
 }

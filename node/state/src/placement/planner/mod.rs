@@ -2,14 +2,14 @@
 //! leader.
 //!
 //! All functions are pure: they inspect a [`PlannerInput`] and return only the actions that may
-//! start now. The caller executes them and calls again with the updated input. The same input gives
-//! the same result on every node, regardless of the order of its nodes and shards. Replicas stay in
-//! place unless they must move or a move improves the balance.
+//! start now. The caller executes them and calls the planner again with the updated input. The same
+//! input gives the same result on every node, regardless of the order of its nodes and shards.
+//! Replicas stay in place unless they must move or a move improves the balance.
 //!
 //! Three invariants always hold. A node has at most one replica of a shard. A new replica goes to a
-//! zone with the fewest replicas of that shard, so no zone gets a second replica as long as there
-//! are as many zones as replicas. Within those zones the least loaded node is chosen, and the hash
-//! ring breaks ties.
+//! zone with the fewest replicas of that shard, so a zone never gets a second replica as long as
+//! there are as many zones as replicas. Within those zones the least loaded node is chosen, and the
+//! hash ring breaks ties.
 //!
 //! Zones can be nested, like hosts in a data center: `a/1` and `a/2` are two zones in the outer
 //! zone `a`. A new replica then goes to an outer zone with the fewest replicas, and within that
@@ -32,7 +32,7 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId};
 pub enum AdminState {
     /// No restrictions.
     Serving,
-    /// The node keeps its replicas, but leads no shards and receives no new replicas.
+    /// The node keeps its replicas, but does not lead any shards or receive new replicas.
     Drained,
     /// All of the node's replicas are moved away.
     Leaving,
@@ -118,8 +118,9 @@ pub struct PlannerInput<'a> {
     /// Desired number of replicas per shard.
     pub replication_factor: usize,
     /// Maximum number of concurrent moves to a node, and likewise from a node. Moves from a lost
-    /// node are unlimited because they put no load on it. Moves of shards without a responsive
-    /// majority do not count: they copy nothing and would block other moves.
+    /// node are unlimited because they do not put any load on it. Moves of shards without a
+    /// responsive majority do not count, because they are not copying anything and would block
+    /// other moves.
     pub moves_per_node: usize,
 }
 
@@ -139,8 +140,8 @@ pub enum Reason {
 }
 
 /// Returns the moves that may start now. A shard has at most one move at a time. Rebalancing moves
-/// start only when no shard needs a more urgent move, and each call starts at most one per source
-/// node.
+/// start only when no shard needs a more urgent move, and each call starts at most one rebalancing
+/// move per source node.
 #[must_use]
 pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
     let mut model = LoadModel::new(input);
@@ -150,13 +151,13 @@ pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
     }
     let moves = required_moves
         .into_iter()
-        .filter_map(|required_move| model.start(required_move));
+        .filter_map(|required_move| model.start_move(required_move));
     moves.collect()
 }
 
 /// Returns the active moves that cannot finish: the target is lost, down, unknown or leaving, or
-/// the shard has lost its majority. They must be canceled, or they would block other moves of the
-/// shard and its nodes forever.
+/// the shard has lost its majority. These moves must be canceled, or they would forever block other
+/// moves that involve the same shard or nodes.
 #[must_use]
 pub fn next_cancellations(input: &PlannerInput<'_>) -> Vec<Move> {
     let model = LoadModel::new(input);

@@ -91,7 +91,7 @@ impl LoadModel {
     }
 
     /// Starts a required move, unless other moves of the shard or its nodes must finish first.
-    pub(super) fn start(&mut self, required: RequiredMove) -> Option<(Move, Reason)> {
+    pub(super) fn start_move(&mut self, required: RequiredMove) -> Option<(Move, Reason)> {
         let from = required
             .replica_index
             .map(|replica| self.shards[required.shard].replicas[replica].1);
@@ -130,8 +130,8 @@ impl LoadModel {
         moves.collect()
     }
 
-    /// Moves a replica to a node with at least two fewer replicas than the source, if there is such
-    /// a node and the spread across zones does not get worse.
+    /// Moves a replica to a node with at least two fewer replicas than the source, provided that
+    /// such a node exists and the spread across zones does not get worse.
     fn try_offload(
         &mut self,
         source: usize,
@@ -176,16 +176,16 @@ impl LoadModel {
         let is_new = |node: usize| replicas.iter().all(|replica| replica.1 != node);
         let mut candidates: Vec<(usize, usize)> = Vec::new();
         for &(min_load, zone) in &self.available_zones {
-            // Stop once no later zone can have a better node, or once two nodes are tied. The ring
-            // breaks ties.
+            // Stop once the remaining zones cannot have a better node, or once two nodes are tied.
+            // The ring breaks ties.
             let best_load =
                 |index: usize| candidates.get(index).map_or(usize::MAX, |(load, _)| *load);
             if min_load > best_load(0).min(load_max) || min_load == best_load(1) {
                 break;
             }
             if self.zone_crowding(&remaining_nodes, zone) == min_crowding {
-                let open = self.zones[zone].available_targets.iter().copied();
-                candidates.extend(open.filter(|(_, node)| is_new(*node)).take(2));
+                let targets = self.zones[zone].available_targets.iter().copied();
+                candidates.extend(targets.filter(|(_, node)| is_new(*node)).take(2));
                 candidates.sort_unstable();
             }
         }
@@ -196,7 +196,7 @@ impl LoadModel {
         let mut preference = self
             .ring()
             .preference(*shard)
-            .filter_map(|id| self.index(id));
+            .filter_map(|id| self.node_index(id));
         preference.find(|&node| {
             let zone = self.nodes[node].zone;
             self.zones[zone].available_targets.contains(&(load, node))
@@ -216,15 +216,15 @@ impl LoadModel {
         self.shards[shard].is_moving = true;
         let from = replica_index.map(|replica_index| self.shards[shard].replicas[replica_index]);
         if let Some((_, from)) = from {
-            self.close(from);
+            self.remove_target(from);
             self.nodes[from].load -= 1;
             self.nodes[from].outgoing += 1;
-            self.open(from);
+            self.add_target(from);
         }
-        self.close(to);
+        self.remove_target(to);
         self.nodes[to].load += 1;
         self.nodes[to].incoming += 1;
-        self.open(to);
+        self.add_target(to);
         let planned_move = Move {
             shard: self.shards[shard].shard,
             from: from.map(|(replica, _)| replica),

@@ -15,15 +15,15 @@ use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, 
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum age of an app token, or its maximum remaining lifetime if it has no `iat`. Logins beyond
-/// this limit get `UNAUTHENTICATED`.
+/// Maximum age of an app token, or its maximum remaining lifetime if it does not have an `iat`
+/// claim. Logins beyond this limit fail with `UNAUTHENTICATED`.
 pub const TOKEN_LIFE_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// Tolerated clock skew of the app's backend.
 const BACKEND_CLOCK_SKEW_MS: u64 = 60 * 1000;
 
 /// Maximum number of tokens that one user can log in with during a token lifetime. Further logins
-/// get `TOO_MANY_REQUESTS`.
+/// fail with `TOO_MANY_REQUESTS`.
 const USED_TOKENS_MAX: usize = 32;
 
 /// Creates the account if needed, adds the device if one is given, and sets the user's name.
@@ -64,11 +64,11 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Adds the token's device. The inner `Err` holds the outcome to return if the login changes
-/// nothing.
+/// Adds the token's device. The inner `Err` holds the outcome to return if the login does not
+/// change anything.
 fn log_in(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: User,
     token_device: &TokenDevice,
 ) -> Result<Result<Outcome, Outcome>, Error> {
@@ -79,7 +79,7 @@ fn log_in(
         return Ok(Err(rejected_with(rejection)));
     }
     let now_ms = ctx.now();
-    let mut used_tokens = settings::load(ctx, name)?.used_tokens;
+    let mut used_tokens = settings::load(ctx, user_id)?.used_tokens;
     used_tokens.retain(|item| {
         now_ms.saturating_sub(item.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
     });
@@ -106,7 +106,7 @@ fn log_in(
         ))));
     }
     let add = AddDevice {
-        user: name.to_owned(),
+        user: user_id.to_owned(),
         name: token_device.name.clone(),
         key_hash: token_device.key_hash.clone(),
         ..AddDevice::default()
@@ -121,8 +121,8 @@ fn log_in(
         key_hash: add.key_hash,
         used_ms: now_ms,
     });
-    let mut row = settings::load(ctx, name)?;
+    let mut row = settings::load(ctx, user_id)?;
     row.used_tokens = used_tokens;
-    settings::put(ctx, name, &row);
+    settings::put(ctx, user_id, &row);
     Ok(Ok(outcome))
 }

@@ -1,7 +1,7 @@
 //! Contact lists (RFC 6121) and user profiles.
 //!
-//! Each of two contacts has an entry for the other, often in different shards. When a user
-//! requests, approves or cancels a presence subscription, the action updates their own entry,
+//! Two users who are contacts each have an entry for the other, often in different shards. When a
+//! user requests, approves or cancels a presence subscription, the action updates their own entry,
 //! travels through the outbox, and then updates the peer's entry.
 
 use std::mem::take;
@@ -21,7 +21,7 @@ use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum number of contacts per user. Adding more gets `QUEUE_FULL`.
+/// Maximum number of contacts per user. Adding more fails with `QUEUE_FULL`.
 const CONTACTS_MAX: u32 = 2000;
 
 /// Maximum number of pending subscription requests from users who are not in the contact list.
@@ -30,7 +30,7 @@ const SUBSCRIPTION_REQUESTS_MAX: u32 = 500;
 
 /// A change to a user's entry for a peer.
 struct ContactChange<'a> {
-    name: &'a str,
+    user_id: &'a str,
     user: User,
     peer: &'a str,
     before: Contact,
@@ -77,31 +77,31 @@ pub(crate) fn subscribe(
 /// Handles a subscription action from a peer. Returns false if the account does not exist.
 pub(crate) fn handle_subscription(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     update: &SubscriptionChange,
 ) -> Result<bool, Error> {
     let peer = &update.from;
-    if !ctx.owns(name) || !UserId::is_valid(peer) {
+    if !ctx.owns(user_id) || !UserId::is_valid(peer) {
         return Ok(false);
     }
-    let Some(user) = ctx.account(name)? else {
+    let Some(user) = ctx.account(user_id)? else {
         return Ok(false);
     };
-    if settings::has_blocked(ctx, name, &user, peer)? {
+    if settings::has_blocked(ctx, user_id, &user, peer)? {
         return Ok(true);
     }
-    let before = load_contact(ctx, name, peer)?;
+    let before = load_contact(ctx, user_id, peer)?;
     let mut after = before.clone();
     let action = update.action();
     if action == Subscription::Subscribe && before.is_subscriber {
-        // The peer has lost the approval or has a new account. If the outbox is full, the peer has
-        // to repeat the request.
-        outbox::enqueue_subscription(ctx, name, peer, &[Subscription::Subscribed])?;
+        // The peer is already approved, but has lost the approval or has a new account, so resend
+        // it. If the outbox is full, the peer has to repeat the request.
+        outbox::enqueue_subscription(ctx, user_id, peer, &[Subscription::Subscribed])?;
         return Ok(true);
     }
     apply_inbound(&mut after, action);
     let change = ContactChange {
-        name,
+        user_id,
         user,
         peer,
         before,
@@ -114,35 +114,35 @@ pub(crate) fn handle_subscription(
 }
 
 /// Reconciles a user's entry with the entry that the peer (`peer_entry.user`) has for the user. The
-/// peer is notified to drop any subscription or request that the user's entry lacks, and the peer's
-/// pending request is replayed. Returns false if the account does not exist.
+/// peer is instructed to drop any subscription or request that the user's entry lacks, and the
+/// peer's pending request is replayed. Returns false if the account does not exist.
 pub(crate) fn reconcile(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     peer_entry: &Contact,
 ) -> Result<bool, Error> {
     let peer = &peer_entry.user;
-    if !ctx.owns(name) || !UserId::is_valid(peer) {
+    if !ctx.owns(user_id) || !UserId::is_valid(peer) {
         return Ok(false);
     }
-    let Some(user) = ctx.account(name)? else {
+    let Some(user) = ctx.account(user_id)? else {
         return Ok(false);
     };
-    if settings::has_blocked(ctx, name, &user, peer)? {
+    if settings::has_blocked(ctx, user_id, &user, peer)? {
         return Ok(true);
     }
-    let own_entry = load_contact(ctx, name, peer)?;
+    let own_entry = load_contact(ctx, user_id, peer)?;
     let mut replies = Vec::new();
     if peer_entry.is_subscribed && !own_entry.is_subscriber {
         replies.push(Subscription::Unsubscribed);
     }
-    // If the user's request is still pending, the check in the other direction replays it.
+    // If the user's request is still pending, the reconciliation in the other direction replays it.
     let is_stale = peer_entry.is_subscriber && !own_entry.is_subscribed || peer_entry.is_pending_in;
     if is_stale && !own_entry.is_pending_out {
         replies.push(Subscription::Unsubscribe);
     }
     // If the outbox is full, the entries stay inconsistent until either user changes their entry.
-    outbox::enqueue_subscription(ctx, name, peer, &replies)?;
+    outbox::enqueue_subscription(ctx, user_id, peer, &replies)?;
     if !peer_entry.is_pending_out {
         return Ok(true);
     }
@@ -150,7 +150,7 @@ pub(crate) fn reconcile(
         from: peer.clone(),
         action: Subscription::Subscribe.into(),
     };
-    handle_subscription(ctx, name, &request)
+    handle_subscription(ctx, user_id, &request)
 }
 
 /// Sets the user's profile.
@@ -172,21 +172,21 @@ pub(crate) fn set_profile(
 /// Loads an entry for modification by a device, or returns the rejection.
 fn begin_change<'a>(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &'a str,
+    user_id: &'a str,
     by_device: u32,
     peer: &'a str,
 ) -> Result<Result<ContactChange<'a>, Outcome>, Error> {
-    let user = match settings::authorize_device(ctx, name, by_device)? {
+    let user = match settings::authorize_device(ctx, user_id, by_device)? {
         Ok(user) => user,
         Err(rejection) => return Ok(Err(rejection)),
     };
-    if !UserId::is_valid(peer) || peer == name {
+    if !UserId::is_valid(peer) || peer == user_id {
         let reason = "this user cannot be a contact";
         return Ok(Err(rejected(Code::Invalid, reason)));
     }
-    let before = load_contact(ctx, name, peer)?;
+    let before = load_contact(ctx, user_id, peer)?;
     Ok(Ok(ContactChange {
-        name,
+        user_id,
         user,
         peer,
         after: before.clone(),
@@ -203,7 +203,8 @@ fn commit_change(
     let Some(counts) = updated_counts(ctx, &change)? else {
         return Ok(rejected(Code::QueueFull, "the contact list is full"));
     };
-    if !actions.is_empty() && !outbox::enqueue_subscription(ctx, change.name, change.peer, actions)?
+    if !actions.is_empty()
+        && !outbox::enqueue_subscription(ctx, change.user_id, change.peer, actions)?
     {
         return Ok(outbox::overloaded());
     }
@@ -211,8 +212,8 @@ fn commit_change(
     Ok(done(false))
 }
 
-fn load_contact(ctx: &ApplyContext<'_, '_>, name: &str, peer: &str) -> Result<Contact, Error> {
-    let contact = ctx.txn.row(&Key::Contact(ctx.prefix(), name, peer))?;
+fn load_contact(ctx: &ApplyContext<'_, '_>, user_id: &str, peer: &str) -> Result<Contact, Error> {
+    let contact = ctx.txn.row(&Key::Contact(ctx.prefix(), user_id, peer))?;
     Ok(contact.unwrap_or_default())
 }
 
@@ -222,7 +223,7 @@ fn updated_counts(
     ctx: &ApplyContext<'_, '_>,
     change: &ContactChange<'_>,
 ) -> Result<Option<AccountSettings>, Error> {
-    let mut row = settings::load(ctx, change.name)?;
+    let mut row = settings::load(ctx, change.user_id)?;
     if let Some(count) = counter_for(&mut row, &change.before) {
         *count -= 1;
     }
@@ -234,7 +235,7 @@ fn updated_counts(
     Ok(has_capacity.then_some(row))
 }
 
-/// Returns the counter that an entry belongs to, or `None` if the entry needs no row.
+/// Returns the counter that an entry belongs to, or `None` if the entry does not need a row.
 fn counter_for<'r>(row: &'r mut AccountSettings, contact: &Contact) -> Option<&'r mut u32> {
     match (contact.is_listed, contact.is_pending_in) {
         (true, _) => Some(&mut row.contacts),
@@ -252,7 +253,7 @@ fn store(
     action: Subscription,
 ) -> Result<(), Error> {
     let ContactChange {
-        name,
+        user_id,
         mut user,
         peer,
         before,
@@ -261,8 +262,8 @@ fn store(
     if after == before {
         return Ok(());
     }
-    settings::put(ctx, name, counts);
-    let key = Key::Contact(ctx.prefix(), name, peer);
+    settings::put(ctx, user_id, counts);
+    let key = Key::Contact(ctx.prefix(), user_id, peer);
     if after.is_listed || after.is_pending_in {
         ctx.txn.put_row(&key, &after)
     } else {
@@ -272,8 +273,8 @@ fn store(
         user: peer.to_owned(),
         ..after
     };
-    notices::notify_contact_change(ctx, name, &mut user, contact, action)?;
-    ctx.txn.put_user(name, user);
+    notices::notify_contact_change(ctx, user_id, &mut user, contact, action)?;
+    ctx.txn.put_user(user_id, user);
     Ok(())
 }
 

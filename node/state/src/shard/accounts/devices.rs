@@ -4,8 +4,8 @@
 //! administrator's command also creates the account if needed. Registering a phone number replaces
 //! all devices, and the new device receives the queued messages.
 //!
-//! While a user has multiple devices, a job checks for devices that have been offline for a long
-//! time. Otherwise entries would be retained for those devices until the entries expire.
+//! While a user has multiple devices, a job removes devices that have been offline for a long time.
+//! Without it, entries would be retained for those devices until the entries expire.
 
 use roost_proto::storage::{
     AccountSettings, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice,
@@ -13,7 +13,9 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::Code;
 
-use super::{erasure, lifecycle, pubsub, push_pending, push_targets, settings};
+use super::{
+    erasure_tombstone, lifecycle, pubsub, push_eligibility, push_targets_and_jobs, settings,
+};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
@@ -31,8 +33,8 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Out
 }
 
 /// Adds a device to the given account. If the account is at its device limit, a device added
-/// `by_token` replaces the least recently seen device, because the user may have no other device
-/// from which to remove it.
+/// `by_token` replaces the least recently seen device, because the user might not have another
+/// device from which to remove one.
 pub(crate) fn add_to_account(
     ctx: &mut ApplyContext<'_, '_>,
     mut user: User,
@@ -57,13 +59,13 @@ pub(crate) fn add_to_account(
         ));
     }
     if is_full {
-        user = remove_oldest(ctx, &add.user, user)?;
+        user = remove_least_recently_seen(ctx, &add.user, user)?;
     }
     let mut device = new_device(ctx, &mut user, &add.name, &add.key_hash);
     device.has_password = add.has_password;
     device.server_key.clone_from(&add.server_key);
     if !add.link_hash.is_empty() {
-        settings::revoke_link(ctx, &add.user)?;
+        settings::revoke_link_code(ctx, &add.user)?;
     }
     if !add.link_hash.is_empty() || add.by_device != 0 || by_token {
         let seq = user.next_seq;
@@ -91,15 +93,15 @@ pub(crate) fn replace_all(
     register: &Register,
     mut user: User,
 ) -> Result<Outcome, Error> {
-    let name = &register.user;
+    let user_id = &register.user;
     let old_devices = std::mem::take(&mut user.devices);
     for device in &old_devices {
-        ctx.close_sessions(name, device.device, Code::RegisteredElsewhere);
-        pubsub::remove_device(ctx, name, device.device)?;
-        push_targets::remove_device(ctx, name, device)?;
+        ctx.close_sessions(user_id, device.device, Code::RegisteredElsewhere);
+        pubsub::remove_device(ctx, user_id, device.device)?;
+        push_targets_and_jobs::remove_device(ctx, user_id, device)?;
     }
-    settings::record_former_devices(ctx, name, &old_devices, Code::RegisteredElsewhere)?;
-    settings::revoke_link(ctx, name)?;
+    settings::record_former_devices(ctx, user_id, &old_devices, Code::RegisteredElsewhere)?;
+    settings::revoke_link_code(ctx, user_id)?;
     let mut device = new_device(ctx, &mut user, &register.name, &register.key_hash);
     device.server_key.clone_from(&register.server_key);
     let revisions = old_devices.iter().map(|device| device.receipt_revision);
@@ -107,9 +109,9 @@ pub(crate) fn replace_all(
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
     for device in &old_devices {
-        notices::notify_device_change(ctx, name, &mut user, device, DeviceChange::Removed)?;
+        notices::notify_device_change(ctx, user_id, &mut user, device, DeviceChange::Removed)?;
     }
-    store(ctx, name, user)?;
+    store(ctx, user_id, user)?;
     Ok(outcome)
 }
 
@@ -130,7 +132,8 @@ pub(crate) fn remove(
     let Some(mut user) = ctx.txn.user(&remove.user)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
     };
-    // Checked before `by_device`, because a device that removed itself may retry the command.
+    // Check this before `by_device`, because a device that has removed itself may retry the
+    // command.
     let Some(index) = user.devices.iter().position(|d| d.name == remove.name) else {
         return Ok(done(false));
     };
@@ -184,16 +187,16 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
         && (user.devices[index].last_seen_day < today || user.devices[index].wake_job.is_some())
     {
         user.devices[index].last_seen_day = today;
-        push_pending::reset(ctx, &mut user.devices[index]);
+        push_eligibility::reset(ctx, &mut user.devices[index]);
         ctx.txn.put_user(&touch.user, user);
     }
     Ok(done(false))
 }
 
 /// Removes devices that have been offline for `limits.device_idle_max_ms`, except the most recently
-/// seen one. Runs as the user's `check_devices` job, which has already been deleted.
-pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
-    let Some(mut user) = ctx.account(name)? else {
+/// seen one. Runs as the user's `check_devices` job, whose row has already been deleted.
+pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(());
     };
     user.device_check = None;
@@ -207,16 +210,22 @@ pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<
         .extract_if(.., |device| is_idle(device))
         .collect();
     if idle_devices.is_empty() {
-        store(ctx, name, user)
+        store(ctx, user_id, user)
     } else {
-        finish_removal(ctx, name, user, &idle_devices, Some(DeviceChange::WasIdle))
+        finish_removal(
+            ctx,
+            user_id,
+            user,
+            &idle_devices,
+            Some(DeviceChange::WasIdle),
+        )
     }
 }
 
 /// Removes the least recently seen device and returns the updated user.
-fn remove_oldest(
+fn remove_least_recently_seen(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     mut user: User,
 ) -> Result<User, Error> {
     let recency = |device: &Device| (device.last_seen_day, device.device);
@@ -225,17 +234,17 @@ fn remove_oldest(
     let removed_devices: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
     finish_removal(
         ctx,
-        name,
+        user_id,
         user,
         &removed_devices,
         Some(DeviceChange::WasIdle),
     )?;
     Ok(ctx
-        .account(name)?
+        .account(user_id)?
         .expect("`finish_removal` stored the user"))
 }
 
-/// Returns the account that a new device joins, or the command's outcome if no device is to be
+/// Returns the account that a new device joins, or the command's outcome if the device must not be
 /// added.
 fn resolve_account(
     ctx: &mut ApplyContext<'_, '_>,
@@ -255,8 +264,8 @@ fn resolve_account(
     if add.link_hash.is_empty() {
         return lifecycle::get_or_create(ctx, &add.user);
     }
-    // The response does not reveal whether the account exists.
-    let is_valid = settings::is_link_valid(ctx, &add.user, &add.link_hash)?;
+    // The response must not reveal whether the account exists.
+    let is_valid = settings::is_link_code_valid(ctx, &add.user, &add.link_hash)?;
     Ok(match account.filter(|_| is_valid) {
         Some(user) if user.suspended => Err(rejected(Code::Suspended, "the account is suspended")),
         Some(user) => Ok(user),
@@ -271,29 +280,29 @@ fn resolve_account(
 /// the remaining devices.
 fn finish_removal(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     mut user: User,
     removed_devices: &[Device],
     change: Option<DeviceChange>,
 ) -> Result<(), Error> {
     for device in removed_devices {
-        ctx.close_sessions(name, device.device, Code::Unauthenticated);
-        pubsub::remove_device(ctx, name, device.device)?;
-        push_targets::remove_device(ctx, name, device)?;
+        ctx.close_sessions(user_id, device.device, Code::Unauthenticated);
+        pubsub::remove_device(ctx, user_id, device.device)?;
+        push_targets_and_jobs::remove_device(ctx, user_id, device)?;
         if let Some(change) = change {
-            notices::notify_device_change(ctx, name, &mut user, device, change)?;
+            notices::notify_device_change(ctx, user_id, &mut user, device, change)?;
         }
     }
     // The removed device may know the current link code.
-    settings::revoke_link(ctx, name)?;
+    settings::revoke_link_code(ctx, user_id)?;
     if user.devices.is_empty() {
-        settings::record_last_device_removed(ctx, name)?;
+        settings::record_last_device_removed(ctx, user_id)?;
     }
-    acks::settle(ctx, name, &mut user)?;
+    acks::settle(ctx, user_id, &mut user)?;
     let first_pending_seq = user.done_seq + 1;
-    acks::remove_copies(ctx, name, &mut user, first_pending_seq)?;
-    receipt_inbox::start_trim(ctx, name, &mut user)?;
-    store(ctx, name, user)
+    acks::remove_copies(ctx, user_id, &mut user, first_pending_seq)?;
+    receipt_inbox::start_trim(ctx, user_id, &mut user)?;
+    store(ctx, user_id, user)
 }
 
 /// Creates a device with the next number. Its cursor starts before all queued entries.
@@ -319,13 +328,13 @@ fn new_device(
 /// the device count.
 pub(crate) fn store(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     mut user: User,
 ) -> Result<(), Error> {
-    let previous = ctx.account(name)?;
+    let previous = ctx.account(user_id)?;
     if previous.is_none() {
         ctx.applied.accounts += 1;
-        erasure::clear_tombstone(ctx, name, &user)?;
+        erasure_tombstone::clear_tombstone(ctx, user_id, &user)?;
     }
     let previous = previous.map_or(0, |user| user.devices.len());
     let devices = user.devices.len();
@@ -333,15 +342,15 @@ pub(crate) fn store(
         ctx.effects.users.push(UserUsage::Devices(devices));
     }
     if (previous > 1) != (devices > 1) {
-        ctx.reattach(name);
+        ctx.reattach(user_id);
     }
-    schedule_idle_check(ctx, name, &mut user);
-    ctx.txn.put_user(name, user);
+    schedule_idle_check(ctx, user_id, &mut user);
+    ctx.txn.put_user(user_id, user);
     Ok(())
 }
 
 /// Schedules the idle device check if the user has multiple devices. The caller stores `user`.
-fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     let is_needed = user.devices.len() > 1;
     match user.device_check {
         Some(job) if !is_needed => {
@@ -355,7 +364,7 @@ fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut Us
                 .map(|device| idle_deadline_ms(ctx, device));
             let tomorrow_ms = ctx.now().saturating_add(DAY_MS);
             let due_ms = deadlines.min().unwrap_or(0).max(tomorrow_ms);
-            let job = job::Job::CheckDevices(name.to_owned());
+            let job = job::Job::CheckDevices(user_id.to_owned());
             user.device_check = Some(timers::add(ctx, due_ms, job));
         }
         _ => {}

@@ -3,30 +3,30 @@
 //! Device numbers are never reused, even after an account is removed and recreated. Recreating an
 //! account increments its incarnation and starts a new queue. The rows of a removed account are
 //! deleted in bounded steps. After that, only a tombstone with these numbers remains, under a hash
-//! of the user id ([`erasure`]), and the account can be recreated.
+//! of the user id ([`erasure_tombstone`]), and the account can be recreated.
 
 use roost_base::ids::UserId;
 use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::LockPurpose;
-use super::{erasure, push_pending, settings, webhooks};
+use super::{erasure_tombstone, push_eligibility, settings, webhooks};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::{outbox, timers};
-use crate::shard::groups::memberships;
+use crate::shard::groups::user_group_list;
 use crate::shard::queue::{acks, cleanup_schedule, delivery_tracking, receipt_inbox};
 use crate::storage::Error;
 
-/// Returns the account to which an administrator or a phone number's owner adds a device, or a new
-/// incarnation if the account does not exist. Any earlier account with the same id must be fully
-/// deleted first.
+/// Returns the account that an administrator or a phone number's owner is adding a device to, or a
+/// new incarnation if the account does not exist. Any earlier account with the same id must be
+/// fully deleted first.
 pub(crate) fn get_or_create(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
 ) -> Result<Result<User, Outcome>, Error> {
-    Ok(match ctx.txn.user(name)? {
-        _ if UserId::is_group(name) => {
+    Ok(match ctx.txn.user(user_id)? {
+        _ if UserId::is_group(user_id) => {
             Err(rejected(Code::Invalid, "this id is reserved for groups"))
         }
         Some(user) if !user.removed => Ok(user),
@@ -34,7 +34,7 @@ pub(crate) fn get_or_create(
             Code::Overloaded,
             "the account is still being removed",
         )),
-        None => Ok(erasure::new_user(ctx, name)?),
+        None => Ok(erasure_tombstone::new_user(ctx, user_id)?),
     })
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn remove_account(
 ) -> Result<Outcome, Error> {
     let user = ctx.txn.user(&remove.user)?;
     let Some(user) = user.filter(|user| !user.is_group) else {
-        return Ok(if erasure::was_erased(ctx, &remove.user)? {
+        return Ok(if erasure_tombstone::was_erased(ctx, &remove.user)? {
             // The command was already applied.
             done(false)
         } else {
@@ -73,15 +73,15 @@ pub(crate) fn remove_account(
 /// Removes an account without checking authorization.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     mut user: User,
 ) -> Result<Outcome, Error> {
-    memberships::leave_all(ctx, name)?;
+    user_group_list::leave_all(ctx, user_id)?;
     for mut device in std::mem::take(&mut user.devices) {
-        ctx.close_sessions(name, device.device, Code::Unauthenticated);
-        push_pending::reset(ctx, &mut device);
+        ctx.close_sessions(user_id, device.device, Code::Unauthenticated);
+        push_eligibility::reset(ctx, &mut device);
     }
-    if let Some(job) = settings::load(ctx, name)?.media_job {
+    if let Some(job) = settings::load(ctx, user_id)?.media_job {
         timers::remove(ctx, job);
     }
     if let Some(job) = user.device_check.take() {
@@ -91,12 +91,12 @@ pub(crate) fn remove(
     user.removed = true;
     user.done_seq = user.next_seq - 1;
     ctx.applied.accounts -= 1;
-    cleanup_schedule::clear_expiry(ctx, name, &mut user);
-    if run_cleanup(ctx, name, &mut user)? == CleanupStatus::Done {
-        erasure::erase(ctx, name, &user)?;
+    cleanup_schedule::clear_expiry(ctx, user_id, &mut user);
+    if run_cleanup(ctx, user_id, &mut user)? == CleanupStatus::Done {
+        erasure_tombstone::erase(ctx, user_id, &user)?;
     } else {
-        cleanup_schedule::schedule_trim(ctx, name, &mut user);
-        ctx.txn.put_user(name, user);
+        cleanup_schedule::schedule_trim(ctx, user_id, &mut user);
+        ctx.txn.put_user(user_id, user);
     }
     Ok(done(false))
 }
@@ -108,7 +108,7 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &Trim) -> Result<Outcom
     };
     let status = run_cleanup(ctx, &trim.user, &mut user)?;
     if status == CleanupStatus::Done && user.removed {
-        erasure::erase(ctx, &trim.user, &user)?;
+        erasure_tombstone::erase(ctx, &trim.user, &user)?;
         return Ok(done(false));
     }
     if status == CleanupStatus::Done {
@@ -133,13 +133,13 @@ enum CleanupStatus {
 
 fn run_cleanup(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<CleanupStatus, Error> {
     let old_user = user.clone();
-    acks::trim_entries(ctx, name, user)?;
-    let receipts_trimmed = receipt_inbox::trim(ctx, name, user)?;
-    delivery_tracking::report_delivered(ctx, name, user)?;
+    acks::trim_entries(ctx, user_id, user)?;
+    let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)?;
+    delivery_tracking::report_delivered(ctx, user_id, user)?;
     Ok(if receipts_trimmed && acks::is_settled(user) {
         CleanupStatus::Done
     } else if receipts_trimmed && *user == old_user {

@@ -1,9 +1,9 @@
-//! The lookup budget, which limits the number of user ids for which a user can check whether an
-//! account exists.
+//! The lookup budget, which limits how many user ids a user can check for the existence of an
+//! account.
 //!
-//! The user is charged only once per peer, so looking up an address book again, or creating groups
-//! from it, is free. The budget is part of the replicated state, because every new leader would
-//! otherwise refill it.
+//! The user is charged only once per peer, so looking up the same address book again, or creating
+//! groups from it, is free. The budget is part of the replicated state, because it would otherwise
+//! be refilled on every leader change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Maximum number of already charged peers tracked per user, at 8 bytes each. Beyond this limit,
-/// the oldest peers are dropped.
+/// Maximum number of previously charged peers that are tracked per user, at 8 bytes each. Beyond
+/// this limit, the oldest peers are dropped.
 const CHARGED_PEERS_MAX: usize = 8_192;
 
 /// Returns the hash under which `peer` is recorded for `user`.
@@ -34,7 +34,7 @@ pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
 #[must_use]
 pub fn lookup_wait_ms(account: &AccountSettings, now_ms: u64) -> u64 {
     let now = Duration::from_millis(now_ms);
-    let wait = budget(account).wait(now, LOOKUPS.unit_cost, LOOKUPS.burst);
+    let wait = budget(account).wait_time(now, LOOKUPS.unit_cost, LOOKUPS.burst);
     wait.as_millis() as u64
 }
 
@@ -49,7 +49,10 @@ pub fn too_many_lookups(wait_ms: u64) -> Rejection {
 }
 
 /// Charges the user for each peer that they have not been charged for yet.
-pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
+pub(crate) fn charge_lookups(
+    ctx: &mut ApplyContext<'_, '_>,
+    lookup: &LookUp,
+) -> Result<Outcome, Error> {
     if ctx.account(&lookup.user)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
@@ -78,7 +81,7 @@ pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result
     }
     let wait_ms = lookup_wait_ms(&account, ctx.now());
     if wait_ms > 0 && wait_before_ms == 0 {
-        // Sessions learn that they are restricted when they reattach.
+        // Make the user's sessions reattach, which is how they learn that they are restricted.
         ctx.reattach(&lookup.user);
     }
     Ok(if wait_ms > 0 && lookup.has_happened {

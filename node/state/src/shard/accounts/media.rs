@@ -1,5 +1,5 @@
-//! Files sent by users. The shard stores their metadata; its nodes store the contents outside the
-//! replicated state (`roost_cluster::blobs`).
+//! Files sent by users. The shard stores the file metadata; the shard's nodes store the contents
+//! outside the replicated state (`roost_cluster::blobs`).
 
 use bytes::Bytes;
 use roost_base::ids::UserHash;
@@ -52,8 +52,8 @@ pub(crate) fn change(
             let mut account = settings::load(ctx, user)?;
             account.media_bytes = account.media_bytes.saturating_add(charged_bytes(media));
             if account.media_bytes > ctx.limits.media_bytes_max {
-                let reason = "the account's file quota is exceeded: delete some files or wait for them to \
-                     expire";
+                let reason = "the account's file quota is exceeded: delete some files or wait for \
+                     them to expire";
                 return Ok(rejected(Code::QueueFull, reason));
             }
             let media = Media {
@@ -66,7 +66,7 @@ pub(crate) fn change(
                 ..media.clone()
             };
             ctx.txn.put_row(&key, &media);
-            schedule_expiry_by(ctx, user, &mut account, media.expires_ms);
+            track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);
         }
         (Some(Change::Complete(digest)), Some(stored_media)) if !stored_media.is_complete => {
@@ -78,7 +78,7 @@ pub(crate) fn change(
             };
             ctx.txn.put_row(&key, &media);
             let mut account = settings::load(ctx, user)?;
-            schedule_expiry_by(ctx, user, &mut account, media.expires_ms);
+            track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);
         }
         (Some(Change::Complete(_)), None) => return Ok(rejected(Code::NotFound, "no such file")),
@@ -123,7 +123,7 @@ pub(crate) fn change(
 }
 
 /// Deletes a bounded number of a user's expired files; the next job continues where this one
-/// stopped. Runs as the user's file expiry job, which has already been deleted.
+/// stopped. Runs as the user's file expiry job, whose row has already been deleted.
 pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result<(), Error> {
     if ctx.account(user)?.is_none() {
         return Ok(());
@@ -169,7 +169,7 @@ pub(crate) fn may_affect_file(envelope: &Envelope) -> bool {
         || file_id(envelope).is_some()
 }
 
-/// Records which message a file belongs to. `envelope` is the sender's copy.
+/// Records which message a file was sent in. `envelope` is the sender's copy.
 pub(crate) fn record_sent(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -233,8 +233,9 @@ fn file_id(envelope: &Envelope) -> Option<String> {
     (!id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric())).then(|| id.clone())
 }
 
-/// Schedules the expiry of a file at the given time. The caller stores `account`.
-fn schedule_expiry_by(
+/// Records a file's expiry time and ensures that the expiry job is scheduled for it. The caller
+/// stores `account`.
+fn track_expiry(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
     account: &mut AccountSettings,

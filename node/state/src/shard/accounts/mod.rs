@@ -3,13 +3,13 @@
 pub(crate) mod app_users;
 pub(crate) mod contacts;
 pub(crate) mod devices;
-pub(crate) mod erasure;
+pub(crate) mod erasure_tombstone;
 pub(crate) mod lifecycle;
 pub(crate) mod lookup_budget;
 pub(crate) mod media;
 pub(crate) mod pubsub;
-pub(crate) mod push_pending;
-pub(crate) mod push_targets;
+pub(crate) mod push_eligibility;
+pub(crate) mod push_targets_and_jobs;
 pub(crate) mod service_accounts;
 pub(crate) mod settings;
 pub(crate) mod sign_up;

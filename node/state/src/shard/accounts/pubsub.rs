@@ -14,16 +14,16 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Topic in which devices store private notes, keyed by device number.
+/// Topic where devices store private notes, keyed by device number.
 pub const DEVICE_NOTES: &str = "roost:notes";
 
 /// A second topic of private device notes, which holds the ids and message refs of the latest
 /// messages of XMPP clients. It is separate from `DEVICE_NOTES` because it changes at different
 /// times.
-pub const DEVICE_NAMES: &str = "roost:names";
+pub const DEVICE_MESSAGE_IDS: &str = "roost:names";
 
-/// Maximum number of topics per user. Legacy OMEMO needs one for every device that has ever
-/// existed.
+/// Maximum number of topics per user. Legacy OMEMO needs one topic for every device that the user
+/// has ever had.
 const TOPICS_MAX: u32 = 256;
 
 /// Maximum number of items per topic.
@@ -142,7 +142,7 @@ pub(crate) fn remove_device(
     user: &str,
     device: u32,
 ) -> Result<(), Error> {
-    for topic in [DEVICE_NOTES, DEVICE_NAMES] {
+    for topic in [DEVICE_NOTES, DEVICE_MESSAGE_IDS] {
         let retract = Retract {
             user: user.to_owned(),
             topic: topic.to_owned(),

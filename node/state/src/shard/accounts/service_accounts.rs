@@ -1,8 +1,8 @@
 //! The tokens and webhook of a service account.
 //!
 //! A service account is an account with one extra device, which nodes use to send and receive on
-//! behalf of the bot. A token is not a device: no entries are retained for it, and message ids stay
-//! deduplicated when the token is replaced.
+//! behalf of the bot. A token is not a device: entries are not retained for it, and message ids are
+//! still deduplicated after the token is replaced.
 
 use roost_base::ids::UserId;
 use roost_proto::storage::service_change::Change;
@@ -17,7 +17,7 @@ use crate::storage::Error;
 /// Name of the device that nodes use on behalf of a service account.
 const DEVICE_NAME: &str = "service";
 
-/// Maximum number of tokens per service account. Adding more gets `QUEUE_FULL`.
+/// Maximum number of tokens per service account. Adding more fails with `QUEUE_FULL`.
 const SERVICE_TOKENS_MAX: usize = 16;
 
 /// Updates a service account, creating the account and its device if needed.
@@ -25,29 +25,29 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     command: &ChangeService,
 ) -> Result<Outcome, Error> {
-    let name = &command.user;
+    let user_id = &command.user;
     let change = command
         .change
         .as_ref()
         .and_then(|wrapper| wrapper.change.as_ref());
-    let Some(change) = change.filter(|_| UserId::is_service(name)) else {
+    let Some(change) = change.filter(|_| UserId::is_service(user_id)) else {
         let reason =
             "a service account name must not be a phone number or start with user. or group.";
         return Ok(rejected(Code::Invalid, reason));
     };
-    let mut service = settings::load(ctx, name)?.service.unwrap_or_default();
+    let mut service = settings::load(ctx, user_id)?.service.unwrap_or_default();
     if !apply(&mut service, change) {
         return Ok(rejected(
             Code::QueueFull,
             "a service account can have at most 16 tokens",
         ));
     }
-    // A mistyped name must not look like a successful revocation.
-    if matches!(change, Change::Revoke(_)) && ctx.account(name)?.is_none() {
+    // Revoking a token of a mistyped account name must not look like a success.
+    if matches!(change, Change::Revoke(_)) && ctx.account(user_id)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
     let add = AddDevice {
-        user: name.clone(),
+        user: user_id.clone(),
         name: DEVICE_NAME.to_owned(),
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
@@ -56,8 +56,10 @@ pub(crate) fn change(
     let Some(outcome::Outcome::Device(device)) = &add_outcome.outcome else {
         return Ok(add_outcome);
     };
-    let mut user = ctx.account(name)?.expect("the device has an account");
-    let mut row = settings::load(ctx, name)?;
+    let mut user = ctx
+        .account(user_id)?
+        .expect("the account should exist after adding its device");
+    let mut row = settings::load(ctx, user_id)?;
     let webhook_device = service.webhook.as_ref().map(|_| device.device);
     let old_webhook_device = user.webhook.as_ref().map(|calls| calls.device);
     // A retried command must not schedule another call.
@@ -73,10 +75,10 @@ pub(crate) fn change(
             job: None,
         })
     });
-    webhooks::schedule(ctx, name, &mut user);
-    ctx.txn.put_user(name, user);
+    webhooks::schedule(ctx, user_id, &mut user);
+    ctx.txn.put_user(user_id, user);
     row.service = Some(service);
-    settings::put(ctx, name, &row);
+    settings::put(ctx, user_id, &row);
     Ok(done(false))
 }
 

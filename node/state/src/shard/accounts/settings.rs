@@ -16,11 +16,11 @@ use crate::storage::keys::{self, Key};
 /// Lifetime of a device link code.
 pub const LINK_TTL_MS: u64 = 5 * 60 * 1000;
 
-/// Maximum number of users that an account can block. Blocking more gets `QUEUE_FULL`.
+/// Maximum number of users that an account can block. Blocking more fails with `QUEUE_FULL`.
 const BLOCKS_MAX: u32 = 1000;
 
-/// Maximum number of former devices tracked per account. Older devices get `UNAUTHENTICATED`
-/// instead of `REGISTERED_ELSEWHERE`.
+/// Maximum number of former devices tracked per account. Devices that were removed earlier are
+/// rejected with `UNAUTHENTICATED` instead of `REGISTERED_ELSEWHERE`.
 const FORMER_DEVICES_MAX: usize = 32;
 
 /// Lockout duration after the first wrong registration lock code. It doubles with each further
@@ -70,10 +70,10 @@ pub(crate) fn check_can_manage(user: &User, by_device: u32) -> Result<(), Reject
 /// Returns the account if the device may manage it, or the rejection otherwise.
 pub(crate) fn authorize_management(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
-    let Some(user) = ctx.account(name)? else {
+    let Some(user) = ctx.account(user_id)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
     let authorization = check_can_manage(&user, by_device);
@@ -83,10 +83,10 @@ pub(crate) fn authorize_management(
 /// Like [`authorize_management`], but also allows devices that log in with a password.
 pub(crate) fn authorize_device(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
-    let Some(user) = ctx.account(name)? else {
+    let Some(user) = ctx.account(user_id)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
     let authorization = check_device(&user, by_device).map(drop);
@@ -94,7 +94,7 @@ pub(crate) fn authorize_device(
 }
 
 /// Stores the hash of a device link code, replacing any earlier code.
-pub(crate) fn create_link(
+pub(crate) fn create_link_code(
     ctx: &mut ApplyContext<'_, '_>,
     link: &CreateLink,
 ) -> Result<Outcome, Error> {
@@ -108,25 +108,25 @@ pub(crate) fn create_link(
     Ok(done(false))
 }
 
-/// Whether a device link code is the current one.
-pub(crate) fn is_link_valid(
+/// Whether a device link code is the current one and has not expired.
+pub(crate) fn is_link_code_valid(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     code_hash: &[u8],
 ) -> Result<bool, Error> {
-    let row = load(ctx, name)?;
+    let row = load(ctx, user_id)?;
     let is_match = !row.link_hash.is_empty() && row.link_hash == code_hash;
     Ok(is_match && ctx.now() < row.link_expires_ms)
 }
 
 /// Revokes the device link code. Each code can add only one device.
-pub(crate) fn revoke_link(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
+pub(crate) fn revoke_link_code(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
     let row = AccountSettings {
         link_hash: bytes::Bytes::new(),
         link_expires_ms: 0,
-        ..load(ctx, name)?
+        ..load(ctx, user_id)?
     };
-    put(ctx, name, &row);
+    put(ctx, user_id, &row);
     Ok(())
 }
 
@@ -137,8 +137,9 @@ pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<
         Err(outcome) => return Ok(outcome),
     };
     if set.by_device != 0 {
-        // A retried command finds its new code already stored, so the new code is accepted as well.
-        // It therefore also acts as a guess at the current code, and is counted as an attempt.
+        // When the command is retried, its new code is already stored, so the new code is accepted
+        // in place of the current one. The new code can therefore be used to guess the current
+        // code, and counts as part of the attempt.
         let stored_hash = load(ctx, &set.user)?.lock_hash;
         let submitted_hash = if stored_hash == set.current_hash || stored_hash == set.lock_hash {
             stored_hash
@@ -182,12 +183,12 @@ pub(crate) enum LockPurpose {
 /// are rejected until the backoff has elapsed, even with the correct code.
 pub(crate) fn verify_lock(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &User,
     code_hash: &[u8],
     purpose: LockPurpose,
 ) -> Result<Result<(), Rejection>, Error> {
-    let mut row = load(ctx, name)?;
+    let mut row = load(ctx, user_id)?;
     if row.lock_hash.is_empty() {
         return Ok(Ok(()));
     }
@@ -196,11 +197,11 @@ pub(crate) fn verify_lock(
         return Ok(Ok(()));
     }
     if !is_active || idle_days(ctx, user, &row) > LOCK_IDLE_DAYS {
-        // The phone number's owner may not know the code: someone else set it, or the number was
-        // reassigned.
+        // Remove the lock, because the phone number's owner may not know the code: someone else may
+        // have set it, or the number may have been reassigned.
         row.lock_hash = bytes::Bytes::new();
         row.lock_since_ms = 0;
-        put(ctx, name, &clear_attempts(row));
+        put(ctx, user_id, &clear_attempts(row));
         return Ok(Ok(()));
     }
     let attempts = match purpose {
@@ -219,7 +220,7 @@ pub(crate) fn verify_lock(
     }
     if is_correct {
         *attempts = None;
-        put(ctx, name, &row);
+        put(ctx, user_id, &row);
         return Ok(Ok(()));
     }
     let mut delay_ms = 0;
@@ -228,32 +229,33 @@ pub(crate) fn verify_lock(
         state.failures += 1;
         state.locked_until_ms = ctx.now().saturating_add(delay_ms);
         state.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
-        put(ctx, name, &row);
+        put(ctx, user_id, &row);
     }
     let reason = "wrong registration lock code";
     Ok(Err(locked_error(reason, delay_ms)))
 }
 
-/// Records that the account has no devices left. The registration lock stays active for a while.
+/// Records that the account's last device was removed. The registration lock stays active for a
+/// while afterward.
 pub(crate) fn record_last_device_removed(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
 ) -> Result<(), Error> {
     let row = AccountSettings {
         last_device_removed_day: ctx.today(),
-        ..load(ctx, name)?
+        ..load(ctx, user_id)?
     };
-    put(ctx, name, &row);
+    put(ctx, user_id, &row);
     Ok(())
 }
 
 /// Whether an existing account has been offline for so long that its phone number may have been
 /// reassigned.
-pub(crate) fn is_abandoned(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<bool, Error> {
-    let Some(user) = ctx.account(name)? else {
+pub(crate) fn is_abandoned(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<bool, Error> {
+    let Some(user) = ctx.account(user_id)? else {
         return Ok(false);
     };
-    let row = load(ctx, name)?;
+    let row = load(ctx, user_id)?;
     Ok(idle_days(ctx, &user, &row) > ABANDONED_DAYS)
 }
 
@@ -289,14 +291,15 @@ pub(crate) fn set_blocked(
     Ok(done(false))
 }
 
-/// Whether the user has blocked `peer`. Most users block no one, so this rarely reads a row.
+/// Whether the user has blocked `peer`. Most users have not blocked anyone, so this rarely reads a
+/// row.
 pub(crate) fn has_blocked(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &User,
     peer: &str,
 ) -> Result<bool, Error> {
-    let key = Key::Block(ctx.prefix(), name, peer);
+    let key = Key::Block(ctx.prefix(), user_id, peer);
     Ok(user.blocked > 0 && ctx.txn.get(&key.bytes())?.is_some())
 }
 
@@ -320,7 +323,7 @@ pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Resu
 /// Records why these devices were removed, and evicts the oldest records beyond the limit.
 pub(crate) fn record_former_devices(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     devices: &[Device],
     reason: Code,
 ) -> Result<(), Error> {
@@ -330,10 +333,10 @@ pub(crate) fn record_former_devices(
             key_hash: device.key_hash.clone(),
             reason: reason.into(),
         };
-        let key = Key::FormerDevice(prefix, name, DeviceId(device.device));
+        let key = Key::FormerDevice(prefix, user_id, DeviceId(device.device));
         ctx.txn.put_row(&key, &former_device);
     }
-    let rows = ctx.txn.scan(keys::former_devices_of(prefix, name));
+    let rows = ctx.txn.scan(keys::former_devices_of(prefix, user_id));
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let excess = rows.len().saturating_sub(FORMER_DEVICES_MAX);
     for (key, _) in rows.into_iter().take(excess) {
@@ -355,8 +358,8 @@ fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountSettings) -> bool {
     !row.lock_hash.is_empty() && ctx.now() >= active_from_ms
 }
 
-/// Clears the record of failed attempts. `last_device_removed_day` is kept, because without it an account that has
-/// no devices would appear abandoned.
+/// Clears the record of failed attempts. `last_device_removed_day` is kept, because without it an
+/// account without devices would appear abandoned.
 fn clear_attempts(row: AccountSettings) -> AccountSettings {
     AccountSettings {
         registration_attempts: None,
@@ -372,13 +375,13 @@ fn locked_error(reason: &str, retry_after_ms: u64) -> Rejection {
     }
 }
 
-pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<AccountSettings, Error> {
-    let row: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(ctx.prefix(), name))?;
+pub(crate) fn load(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<AccountSettings, Error> {
+    let row: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(ctx.prefix(), user_id))?;
     Ok(row.unwrap_or_default())
 }
 
-pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, name: &str, row: &AccountSettings) {
-    let key = Key::AccountSettings(ctx.prefix(), name);
+pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, user_id: &str, row: &AccountSettings) {
+    let key = Key::AccountSettings(ctx.prefix(), user_id);
     if *row == AccountSettings::default() {
         ctx.txn.delete_row(&key)
     } else {

@@ -23,11 +23,11 @@ use crate::storage::keys::Key;
 /// Maximum number of wrong PIN attempts per request. After that, a new PIN must be requested.
 const PIN_ATTEMPTS_MAX: usize = 5;
 
-/// Maximum number of SMS messages to one phone number within [`SMS_WINDOW_MS`]. The requesting
-/// networks share this limit.
+/// Maximum number of SMS messages to one phone number within [`SMS_WINDOW_MS`]. Each requesting
+/// network gets a fair share of this limit.
 const SMS_PER_NUMBER_MAX: u64 = 10;
 
-/// Time for which a request counts toward the number's SMS limit.
+/// How long a request counts toward the number's SMS limit.
 const SMS_WINDOW_MS: u64 = DAY_MS;
 
 /// Backoff after the first SMS that a network requests for a number. It doubles with each further
@@ -43,11 +43,11 @@ pub(crate) fn request_pin(
     if !request.user.starts_with('+') {
         return Ok(rejected(Code::Invalid, "only phone numbers can sign up"));
     }
-    let number = ctx.user_hash(&request.user);
-    let stored_row = load(ctx, number)?;
+    let phone_hash = ctx.user_hash(&request.user);
+    let stored_row = load(ctx, phone_hash)?;
     let is_new = stored_row.is_none();
     let mut row = stored_row.unwrap_or_default();
-    if let Some(index) = find(&row, &request.request) {
+    if let Some(index) = find_request(&row, &request.request) {
         return Ok(if row.requests[index].call == request.call {
             done(false)
         } else {
@@ -56,7 +56,7 @@ pub(crate) fn request_pin(
     }
     let now = ctx.now();
     prune_requests(&mut row, now);
-    let wait_ms = wait_ms(&row, request.network, now);
+    let wait_ms = pin_wait_ms(&row, request.network, now);
     if wait_ms > 0 {
         let reason = "too many PINs were requested for this phone number";
         return Ok(too_many_requests(wait_ms, reason));
@@ -68,7 +68,7 @@ pub(crate) fn request_pin(
         call: request.call,
         ..PinRequest::default()
     });
-    put(ctx, number, &row);
+    put(ctx, phone_hash, &row);
     let pin = SendPin {
         user: request.user.clone(),
         request: request.request.clone(),
@@ -76,7 +76,7 @@ pub(crate) fn request_pin(
     };
     timers::add(ctx, now, job::Job::SendPin(pin));
     if is_new {
-        schedule_expiry(ctx, number, now);
+        schedule_expiry(ctx, phone_hash, now);
     }
     Ok(done(false))
 }
@@ -96,10 +96,10 @@ pub(crate) fn register(
     if let Some(existing_outcome) = existing_outcome {
         return Ok(existing_outcome);
     }
-    let number = ctx.user_hash(&command.user);
-    let mut row = load(ctx, number)?.unwrap_or_default();
-    let Some(index) =
-        find(&row, &command.request).filter(|index| is_redeemable(ctx, &row.requests[*index]))
+    let phone_hash = ctx.user_hash(&command.user);
+    let mut row = load(ctx, phone_hash)?.unwrap_or_default();
+    let Some(index) = find_request(&row, &command.request)
+        .filter(|index| is_redeemable(ctx, &row.requests[*index]))
     else {
         return Ok(pin_expired());
     };
@@ -114,7 +114,7 @@ pub(crate) fn register(
     if command.pin_hash != ctx.secret.code_hash(&command.user, &pin)[..] {
         if !is_retry {
             request.attempts.push(command.attempt);
-            put(ctx, number, &row);
+            put(ctx, phone_hash, &row);
         }
         return Ok(rejected(Code::WrongPin, "the PIN is wrong"));
     }
@@ -153,7 +153,7 @@ pub(crate) fn register(
     )? {
         return Ok(rejected_with(rejection));
     }
-    put(ctx, number, &row);
+    put(ctx, phone_hash, &row);
     let mut add_outcome = devices::replace_all(ctx, command, user)?;
     if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {
         device.is_pin_verified = true;
@@ -161,27 +161,31 @@ pub(crate) fn register(
     Ok(add_outcome)
 }
 
-/// Deletes expired requests, and deletes the phone number's row once no requests remain. Runs as
-/// the number's `expire_sign_up` job, which has already been deleted.
-pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<(), Error> {
-    let number = UserHash(number.try_into().expect("only this module creates the job"));
-    let Some(mut row) = load(ctx, number)? else {
+/// Deletes expired requests, and deletes the phone number's row once it is empty. Runs as the
+/// number's `expire_sign_up` job, whose row has already been deleted.
+pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, phone_hash: &[u8]) -> Result<(), Error> {
+    let phone_hash = UserHash(
+        phone_hash
+            .try_into()
+            .expect("only this module creates the job"),
+    );
+    let Some(mut row) = load(ctx, phone_hash)? else {
         return Ok(());
     };
     prune_requests(&mut row, ctx.now());
     match row.requests.last() {
         Some(last) => {
             let requested_ms = last.requested_ms;
-            put(ctx, number, &row);
-            schedule_expiry(ctx, number, requested_ms);
+            put(ctx, phone_hash, &row);
+            schedule_expiry(ctx, phone_hash, requested_ms);
         }
-        None => ctx.txn.delete_row(&Key::SignUp(ctx.prefix(), number)),
+        None => ctx.txn.delete_row(&Key::SignUp(ctx.prefix(), phone_hash)),
     }
     Ok(())
 }
 
 /// Returns the time until a network may request another PIN for a number; 0 if it may do so now.
-fn wait_ms(row: &SignUp, network: u64, now_ms: u64) -> u64 {
+fn pin_wait_ms(row: &SignUp, network: u64, now_ms: u64) -> u64 {
     let network_requests = row
         .requests
         .iter()
@@ -216,7 +220,7 @@ fn is_redeemable(ctx: &ApplyContext<'_, '_>, request: &PinRequest) -> bool {
     !request.closed && ctx.now() < pin_expires_ms(request.requested_ms)
 }
 
-fn find(row: &SignUp, request: &[u8]) -> Option<usize> {
+fn find_request(row: &SignUp, request: &[u8]) -> Option<usize> {
     let mut requests = row.requests.iter();
     requests.position(|pin_request| pin_request.request == request)
 }
@@ -235,16 +239,16 @@ fn pin_expired() -> Outcome {
     )
 }
 
-fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, number: UserHash, requested_ms: u64) {
-    let job = job::Job::ExpireSignUp(number.0.to_vec().into());
+fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, phone_hash: UserHash, requested_ms: u64) {
+    let job = job::Job::ExpireSignUp(phone_hash.0.to_vec().into());
     timers::add(ctx, requested_ms.saturating_add(SMS_WINDOW_MS), job);
 }
 
-fn load(ctx: &ApplyContext<'_, '_>, number: UserHash) -> Result<Option<SignUp>, Error> {
-    ctx.txn.row(&Key::SignUp(ctx.prefix(), number))
+fn load(ctx: &ApplyContext<'_, '_>, phone_hash: UserHash) -> Result<Option<SignUp>, Error> {
+    ctx.txn.row(&Key::SignUp(ctx.prefix(), phone_hash))
 }
 
-fn put(ctx: &mut ApplyContext<'_, '_>, number: UserHash, row: &SignUp) {
-    let key = Key::SignUp(ctx.prefix(), number);
+fn put(ctx: &mut ApplyContext<'_, '_>, phone_hash: UserHash, row: &SignUp) {
+    let key = Key::SignUp(ctx.prefix(), phone_hash);
     ctx.txn.put_row(&key, row);
 }

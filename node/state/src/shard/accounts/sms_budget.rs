@@ -66,7 +66,11 @@ mod tests {
         assert_eq!([reserve(&mut applied), reserve(&mut applied)], [Ok(()); 2]);
         assert_eq!(reserve(&mut applied), Err(DAY_MS - 1));
         applied.time_ms += DAY_MS - 1;
-        assert_eq!(reserve(&mut applied), Ok(()), "the next day");
+        assert_eq!(
+            reserve(&mut applied),
+            Ok(()),
+            "the budget should reset on the next day"
+        );
         assert_eq!((applied.sms_day, applied.sms_count), (20_001, 1));
     }
 }

@@ -40,10 +40,11 @@ pub fn message_id(envelope: &Envelope) -> Bytes {
     Bytes::copy_from_slice(&hash[..16])
 }
 
-/// Schedules a call for a new entry and sets its `relates_to_id`. The caller stores `user`.
+/// Schedules a webhook call for a new entry and sets the entry's `relates_to_id`. The caller stores
+/// `user`.
 pub(crate) fn on_append(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     seq: u64,
     envelope: &mut Envelope,
@@ -55,33 +56,34 @@ pub(crate) fn on_append(
     if envelope.to.is_empty() || envelope.device != calls.device {
         calls.seq = seq;
         if calls.job.is_none() {
-            schedule(ctx, name, user);
+            schedule(ctx, user_id, user);
         }
     }
-    update_index(ctx, name, seq, envelope)
+    update_index(ctx, user_id, seq, envelope)
 }
 
 fn update_index(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     seq: u64,
     envelope: &mut Envelope,
 ) -> Result<(), Error> {
     let (prefix, page) = (ctx.prefix(), seq / INDEX_PAGE_ENTRIES_MAX);
     let previous_page = page.saturating_sub(1);
     if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
-        let start = |page| Key::MessageId(prefix, name, page, UserHash([0; 16]), 0).encode();
+        let start = |page| Key::MessageId(prefix, user_id, page, UserHash([0; 16]), 0).encode();
         ctx.txn.delete_range(start(0)..start(previous_page));
     }
     if envelope.from.is_empty() || !envelope.to.is_empty() {
         return Ok(());
     }
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
-    let key = |page, message_seq| Key::MessageId(prefix, name, page, conversation, message_seq);
-    // Outside groups, the refs of the service account's own messages refer to another user's queue.
+    let key = |page, message_seq| Key::MessageId(prefix, user_id, page, conversation, message_seq);
+    // Outside of groups, the message refs of the service account's own messages point into another
+    // user's queue, so they cannot be resolved here.
     let relates_to = envelope.relates_to.as_deref();
     if let Some(relates_to) =
-        relates_to.filter(|reference| !envelope.group.is_empty() || reference.author != name)
+        relates_to.filter(|reference| !envelope.group.is_empty() || reference.author != user_id)
     {
         let message_seq = relates_to.message_ref.unwrap_or_default().seq;
         let indexed_id: Option<MessageId> = ctx.txn.row(&key(page, message_seq))?;
@@ -98,12 +100,12 @@ fn update_index(
 
 /// Schedules an immediate call if entries are pending, replacing any call that was scheduled for
 /// later. The caller stores `user`.
-pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     cancel(ctx, user);
     if has_pending_webhook(user)
         && let Some(calls) = &mut user.webhook
     {
-        let call = job::Job::CallWebhook(name.to_owned());
+        let call = job::Job::CallWebhook(user_id.to_owned());
         calls.job = Some(timers::add(ctx, ctx.now(), call));
     }
 }
@@ -115,15 +117,15 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_, '_>, user: &mut User) {
     }
 }
 
-/// Resumes webhook delivery after job `id`, which has already been deleted. Schedules `retry` after
-/// a failure, and otherwise moves on to the next entries.
+/// Resumes webhook delivery after job `id`, whose row has already been deleted. Schedules `retry`
+/// after a failure, and otherwise moves on to the next entries.
 pub(crate) fn resume(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     id: JobId,
     retry: Option<(JobId, Job)>,
 ) -> Result<(), Error> {
-    let Some(mut user) = ctx.account(name)? else {
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(());
     };
     let Some(calls) = user.webhook.as_mut().filter(|calls| calls.job == Some(id)) else {
@@ -132,8 +134,8 @@ pub(crate) fn resume(
     calls.job = retry.as_ref().map(|(id, _)| *id);
     match retry {
         Some((id, job)) => timers::put(ctx, id, &job),
-        None => schedule(ctx, name, &mut user),
+        None => schedule(ctx, user_id, &mut user),
     }
-    ctx.txn.put_user(name, user);
+    ctx.txn.put_user(user_id, user);
     Ok(())
 }

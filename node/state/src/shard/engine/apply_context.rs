@@ -77,7 +77,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
         let prefix = self.txn.prefix();
         self.txn.put_hot(&Key::Applied(prefix), self.applied);
         Effects {
-            woken: parse_user_ids(self.woken_users),
+            woken_users: parse_user_ids(self.woken_users),
             outbox: self.outbox.into_iter().collect(),
             trims: parse_user_ids(self.trims),
             ..self.effects
@@ -113,9 +113,9 @@ impl<'t, 's> ApplyContext<'t, 's> {
         UserId::is_valid(user) && self.shard_of(user) == self.shard
     }
 
-    /// Returns the account, if it exists.
-    pub(crate) fn account(&mut self, name: &str) -> Result<Option<User>, Error> {
-        let user = self.txn.user(name)?;
+    /// Returns the user's row if the account exists.
+    pub(crate) fn account(&mut self, user_id: &str) -> Result<Option<User>, Error> {
+        let user = self.txn.user(user_id)?;
         Ok(user.filter(|user| !user.removed && !user.is_group))
     }
 
@@ -124,13 +124,13 @@ impl<'t, 's> ApplyContext<'t, 's> {
         self.secret.user_hash(user)
     }
 
-    /// Returns an existing user and the index of the given device.
+    /// Returns the user's row and the index of the given device in it, if both exist.
     pub(crate) fn device(
         &mut self,
-        name: &str,
+        user_id: &str,
         device: u32,
     ) -> Result<Option<(User, usize)>, Error> {
-        let user = self.account(name)?;
+        let user = self.account(user_id)?;
         Ok(user.and_then(|user| {
             let index = user.devices.iter().position(|d| d.device == device)?;
             Some((user, index))
@@ -195,23 +195,23 @@ pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error
         return Ok(level);
     }
     Err(Error::UnknownFormat {
-        what: "shard state",
+        row_kind: "shard state",
         version: level,
-        known: supported_level,
+        newest_supported: supported_level,
     })
 }
 
-/// Returns how far the time reported to clients lags shard time when shard time is `ahead_ms` ahead
-/// of the nodes' clocks. The lag is `ahead_ms`, capped at half the dedup window. Messages
-/// timestamped more than a window before shard time are permanently rejected, so without the cap
-/// nothing could be sent after a clock jump of years.
+/// Returns how far the time reported to clients lags behind shard time when shard time is
+/// `ahead_ms` ahead of the nodes' clocks. The lag is `ahead_ms`, capped at half the dedup window.
+/// Messages timestamped more than a window before shard time are permanently rejected, so without
+/// the cap, every send would fail after the clocks had jumped ahead by years.
 #[must_use]
 pub fn client_time_lag_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
     ahead_ms.min(dedup_window_ms / 2)
 }
 
-/// Subtracts a deleted row from a counter. Underflow is a state machine bug, so this panics rather
-/// than diverge from the other replicas.
+/// Subtracts the size of a deleted row from a counter. Underflow indicates a state machine bug, so
+/// this panics rather than diverge from the other replicas.
 pub(crate) fn subtract(sum: u64, amount: u64) -> u64 {
     sum.checked_sub(amount)
         .expect("counter underflow: a deleted row was never counted")
@@ -229,7 +229,7 @@ pub(crate) fn day(time_ms: u64) -> u32 {
 
 /// Returns the first day whose dedup entries must be retained. A sender's clock may be up to
 /// [`CLOCK_AHEAD_MAX_MS`] ahead, so a message's timestamp may be that much later than its
-/// acceptance, and the message may be retried for that much longer than the window.
+/// acceptance, and retries may arrive that long after the end of the window.
 fn first_dedup_day(client_now_ms: u64, window_ms: u64) -> u32 {
     let retention_ms = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
     day(client_now_ms.saturating_sub(retention_ms))

@@ -4,13 +4,13 @@ use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::ClusterState;
 use roost_proto::v1::{Code, Receipt};
 
-/// Hints for the leader. They may be lost: required work is also recorded in rows, which a new
+/// Hints for the leader. Losing them is safe: required work is also recorded in rows, which a new
 /// leader scans at startup.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Users whose queues have gained entries, or lost entries that an attachment may not have read
-    /// yet.
-    pub woken: Vec<UserId>,
+    /// Users whose attachments must be woken, because their queues have gained entries, or have
+    /// lost entries that an attachment may not have read yet.
+    pub woken_users: Vec<UserId>,
     /// New receipts, for attachments, watches and metrics.
     pub receipts: Vec<(UserId, Receipt)>,
     /// Destination shards with new outbox rows.
@@ -32,11 +32,11 @@ pub struct Effects {
     pub evicted_entries: u64,
     /// Number of sent-message copies dropped because the sender's queue was full.
     pub dropped_copies: u64,
-    /// Usage of each sender device that sent something, for metrics.
+    /// Resource usage of each device that sent messages, for metrics.
     pub senders: Vec<SenderUsage>,
     /// Usage of per-user limits that may have increased, for metrics.
     pub users: Vec<UserUsage>,
-    /// Users with rows left to delete.
+    /// Users who still have rows that need to be deleted.
     pub trims: Vec<UserId>,
     /// Whether the state after this batch must be checked for consistency with the other replicas.
     /// Every replica acts on this.

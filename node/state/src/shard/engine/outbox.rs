@@ -12,7 +12,7 @@
 //! deleted, so an in-flight copy of the old row is harmless. The old row is kept only if it refers
 //! to an earlier incarnation of the peer. *Expired* receipts are never merged with earlier
 //! receipts, so an *expired* receipt never arrives after a watermark that covers it. Items for
-//! users on the same shard take the same path.
+//! users on this shard also go through the outbox.
 
 use std::collections::BTreeMap;
 
@@ -40,13 +40,13 @@ const TRIM_STEP_ROWS_MAX: usize = 4096;
 const TRIM_STEP_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum number and total size of the copies pending for one destination. Copies accumulate only
-/// while the destination has no leader or its disks are full. Beyond this limit, messages from that
-/// shard's users who have multiple devices get the retryable `OVERLOADED`.
+/// while the destination is without a leader or its disks are full. Beyond this limit, sends by
+/// that shard's users who have multiple devices fail with the retryable error `OVERLOADED`.
 pub(crate) const COPIES_MAX: u64 = 100_000;
 const COPY_BYTES_MAX: u64 = 64 << 20;
 
-/// Multiplier on the copy limits for group notices, so that a message backlog for one shard does
-/// not block group changes.
+/// Factor by which group notices may exceed the copy limits, so that a message backlog for one
+/// shard does not block group changes.
 const NOTICE_LIMIT_FACTOR: u64 = 2;
 
 /// Maximum number of members in one group message row. The destination appends an entry for each of
@@ -56,9 +56,10 @@ const GROUP_ROW_USERS_MAX: usize = 128;
 /// A receipt and the user or group that it is addressed to.
 pub(crate) type OutgoingReceipt = (String, Content);
 
-/// Enqueues receipts. Returns false and writes nothing if a destination has no capacity for a new
-/// row. Advancing a watermark needs no extra capacity. Group responses are always accepted, because
-/// they never outnumber the messages received from the group plus the memberships.
+/// Enqueues receipts. Returns false, without writing anything, if a destination's outbox does not
+/// have capacity for a new row. Advancing a watermark does not need extra capacity. Group responses
+/// are always accepted, because their number is bounded by the number of messages received from the
+/// group plus the number of memberships.
 pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
@@ -68,7 +69,7 @@ pub(crate) fn enqueue_receipts(
         let destination = ShardId::of_str(to, shards);
         index_key(secret, prefix, destination, to, as_receipt(receipt)?)
     });
-    ctx.txn.fetch(indexes)?;
+    ctx.txn.prefetch(indexes)?;
     let mut newest_rows = Vec::with_capacity(receipts.len());
     let mut required_rows: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (to, receipt) in &receipts {
@@ -138,14 +139,14 @@ pub(crate) fn enqueue_copy(
     Ok(())
 }
 
-/// Returns the recipients whose outbox has no capacity for another group message, because their
-/// shard has been unreachable for a long time.
-pub(crate) fn blocked_recipients(
+/// Returns the recipients whose outbox does not have capacity for another group message, because
+/// their shard has been unreachable for a long time.
+pub(crate) fn backlogged_recipients(
     ctx: &mut ApplyContext<'_, '_>,
     to: &[Recipient],
     message: &Envelope,
 ) -> Result<Vec<String>, Error> {
-    let mut blocked_users = Vec::new();
+    let mut backlogged_users = Vec::new();
     let factor = if message.from.is_empty() {
         NOTICE_LIMIT_FACTOR
     } else {
@@ -156,10 +157,10 @@ pub(crate) fn blocked_recipients(
         let rows = members.len().div_ceil(GROUP_ROW_USERS_MAX) as u64;
         let bytes = head.copy_bytes.saturating_add(rows * entry_bytes(message));
         if head.rows + rows > factor * COPIES_MAX || bytes > factor * COPY_BYTES_MAX {
-            blocked_users.extend(members.into_iter().map(|member| member.user));
+            backlogged_users.extend(members.into_iter().map(|member| member.user));
         }
     }
-    Ok(blocked_users)
+    Ok(backlogged_users)
 }
 
 /// Enqueues a group message or notice for the given users. The caller must have checked the
@@ -203,8 +204,8 @@ fn group_by_shard(
     shards
 }
 
-/// Enqueues subscription actions from `from` to `to`, in order. Returns false and writes nothing if
-/// the outbox is full.
+/// Enqueues subscription actions from `from` to `to`, in order. Returns false, without writing
+/// anything, if the outbox is full.
 pub(crate) fn enqueue_subscription(
     ctx: &mut ApplyContext<'_, '_>,
     from: &str,
@@ -256,9 +257,9 @@ pub(crate) fn overloaded() -> Outcome {
 }
 
 /// Builds a receipt from a user to a sender. The caller fills in the entries that it covers.
-pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
+pub(crate) fn receipt(user_id: &str, user: &User, status: Status) -> Receipt {
     Receipt {
-        peer: name.to_owned(),
+        peer: user_id.to_owned(),
         status: status.into(),
         incarnation: user.incarnation,
         ..Receipt::default()
@@ -266,13 +267,13 @@ pub(crate) fn receipt(name: &str, user: &User, status: Status) -> Receipt {
 }
 
 /// Builds a receipt from a user for all of a sender's messages up to a seq. Lost ranges are listed
-/// so that the receipt does not cover them.
-pub(crate) fn watermark(name: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
+/// in the receipt so that they are excluded from it.
+pub(crate) fn watermark(user_id: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
     let lost_ranges = user.lost.iter().filter(|range| range.first <= up_to_seq);
     Receipt {
         up_to_seq,
         lost: lost_ranges.copied().collect(),
-        ..receipt(name, user, status)
+        ..receipt(user_id, user, status)
     }
 }
 
@@ -300,7 +301,7 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
         let receipt = as_receipt(item.content.as_ref()?)?;
         index_key(secret, prefix, destination, &item.to, receipt)
     });
-    ctx.txn.fetch(indexes)?;
+    ctx.txn.prefetch(indexes)?;
     for (number, item) in rows {
         delete_row(ctx, destination, number, &item)?;
         head.rows -= 1;
@@ -373,7 +374,7 @@ fn enqueue_receipt(
     Ok(())
 }
 
-/// Appends a row and stores the head.
+/// Appends a row and stores the outbox head.
 fn append_row(
     ctx: &mut ApplyContext<'_, '_>,
     destination: ShardId,
@@ -395,7 +396,7 @@ fn as_receipt(content: &Content) -> Option<&Receipt> {
     }
 }
 
-/// Returns the bytes that an item counts toward the copy limit.
+/// Returns the number of bytes that an item counts toward the copy limit.
 fn copy_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Copy(copy)) => copy.envelope.as_ref().map_or(0, entry_bytes),
@@ -404,7 +405,7 @@ fn copy_bytes(item: &OutboxItem) -> u64 {
     }
 }
 
-/// The newest row with a given watermark's recipient, peer and status.
+/// The newest outbox row for a given watermark's recipient, peer and status.
 struct WatermarkRow {
     number: u64,
     /// The row's receipt, if the new watermark replaces it. `None` for a receipt of an earlier

@@ -22,7 +22,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
     let mark: Number = ctx.txn.row(&key)?.unwrap_or_default();
     let (mut number, mut dropped) = (mark.number, 0);
     for row in &inbound.items {
-        if row.number <= number && !failpoints::on(Failpoint::RowsRepeated) {
+        if row.number <= number && !failpoints::is_enabled(Failpoint::RowsRepeated) {
             continue;
         }
         number = number.max(row.number);

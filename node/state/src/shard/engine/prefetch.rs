@@ -25,7 +25,7 @@ const SEGMENTS_MAX: usize = 8;
 /// Fetches the rows that the commands refer to, and then the rows that those rows refer to.
 pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(), Error> {
     let prefix = ctx.prefix();
-    ctx.txn.clear_fetched();
+    ctx.txn.clear_prefetched();
     let commands = batch.commands.iter().filter_map(|c| c.command.as_ref());
     let secret = ctx.secret;
     let pair_of = |command: &Kind| match command {
@@ -47,7 +47,7 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
             _ => {}
         }
     }
-    ctx.txn.fetch(keys.drain(..))?;
+    ctx.txn.prefetch(keys.drain(..))?;
     let mut budget = TOTAL_BYTES_MAX;
     for (command, pair) in &commands {
         match command {
@@ -56,12 +56,13 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
             _ => {}
         }
     }
-    ctx.txn.fetch(keys.into_iter())
+    ctx.txn.prefetch(keys.into_iter())
 }
 
-/// Returns `None` for a malformed user id, which has no rows and must not become part of a key.
-fn user_key(prefix: StatePrefix, name: &str) -> Option<Key<'_>> {
-    UserId::is_valid(name).then_some(Key::User(prefix, name))
+/// Returns the key of a user's row, or `None` for a malformed user id, which cannot have any rows
+/// and must not become part of a key.
+fn user_key(prefix: StatePrefix, user_id: &str) -> Option<Key<'_>> {
+    UserId::is_valid(user_id).then_some(Key::User(prefix, user_id))
 }
 
 fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
@@ -84,12 +85,13 @@ fn collect_inbound_keys<'k>(
                 .envelope
                 .as_ref()
                 .map_or("", |envelope| &envelope.group);
-            let names = message.to.iter().map(|member| &member.user[..]);
-            let names = names.filter(|name| UserId::is_valid(name) && UserId::is_valid(group));
-            keys.extend(names.flat_map(|name| {
+            let user_ids = message.to.iter().map(|member| &member.user[..]);
+            let user_ids =
+                user_ids.filter(|user_id| UserId::is_valid(user_id) && UserId::is_valid(group));
+            keys.extend(user_ids.flat_map(|user_id| {
                 [
-                    Key::User(prefix, name),
-                    Key::Membership(prefix, name, group),
+                    Key::User(prefix, user_id),
+                    Key::Membership(prefix, user_id, group),
                 ]
             }));
         }

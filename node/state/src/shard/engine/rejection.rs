@@ -31,7 +31,7 @@ pub(crate) fn retry_later(code: Code, message: &str) -> Error {
     }
 }
 
-/// Returns the outcome of a command that was rejected as a whole and changed nothing.
+/// Returns the outcome of a command that was rejected as a whole, without changing the state.
 pub(crate) fn rejected(code: Code, message: &str) -> Outcome {
     rejected_with(rejection(code, message))
 }

@@ -1,5 +1,6 @@
-//! Cache of decoded rows that persists across batches: users, senders and their shares, outbox
-//! heads, and the applied row. Most batches touch the same rows, so the rows are decoded only once.
+//! Cache of decoded rows that persists across batches: users, senders and their queue shares,
+//! outbox heads, and the `Applied` row. Most batches touch the same rows, so the rows are decoded
+//! only once.
 //!
 //! The cache is tied to one replica's data. A caller that switches to different data, or discards a
 //! batch's writes, must start over with an empty [`RowCache`].
@@ -21,7 +22,7 @@ pub struct RowCache {
     applied: RowTable<Applied>,
     users: RowTable<User>,
     senders: RowTable<Sender>,
-    uses: RowTable<DedupUsage>,
+    dedup_usage: RowTable<DedupUsage>,
     shares: RowTable<QueueShare>,
     heads: RowTable<OutboxHead>,
 }
@@ -67,8 +68,8 @@ macro_rules! tables {
     ($($row:ident => $table:ident),*) => {
         $(
             impl HotRow for $row {
-                fn table(known: &mut RowCache) -> &mut RowTable<Self> {
-                    &mut known.$table
+                fn table(cache: &mut RowCache) -> &mut RowTable<Self> {
+                    &mut cache.$table
                 }
             }
         )*
@@ -90,8 +91,8 @@ macro_rules! tables {
                 }
             }
 
-            /// Encodes each row modified since the last call and passes it to `put`. Deleted rows
-            /// have no value.
+            /// Encodes each row modified since the last call and passes it to `put`. For a deleted
+            /// row, the value is `None`.
             pub(crate) fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
                 $(self.$table.write(put);)*
             }
@@ -107,7 +108,7 @@ tables!(
     Applied => applied,
     User => users,
     Sender => senders,
-    DedupUsage => uses,
+    DedupUsage => dedup_usage,
     QueueShare => shares,
     OutboxHead => heads
 );
@@ -141,47 +142,47 @@ impl<R: HotRow> RowTable<R> {
         let entry = self.rows.get_full_mut(key);
         let (index, _, entry) = entry.expect("a row must be loaded before it is taken");
         let row = entry.row.take();
-        let slot = RowIndex {
+        let row_index = RowIndex {
             index,
             exists: row.is_some(),
             marker: PhantomData,
         };
-        (slot, row)
+        (row_index, row)
     }
 
     /// Puts back a row that was taken out, whether or not it was modified. A row that was absent
     /// and is unmodified stays absent.
-    pub(crate) fn put_back(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
-        let entry = &mut self.rows[slot.index];
-        entry.row = (slot.exists || has_changed).then_some(row);
+    pub(crate) fn put_back(&mut self, row_index: RowIndex<R>, row: R, has_changed: bool) {
+        let entry = &mut self.rows[row_index.index];
+        entry.row = (row_index.exists || has_changed).then_some(row);
         if has_changed && !entry.is_dirty {
             entry.is_dirty = true;
-            self.dirty.push(slot.index);
+            self.dirty.push(row_index.index);
         }
     }
 
     pub(crate) fn set(&mut self, key: &[u8], row: Option<R>) {
-        let slot = match self.rows.get_index_of(key) {
-            Some(slot) => slot,
+        let index = match self.rows.get_index_of(key) {
+            Some(index) => index,
             None => {
                 self.insert_clean(Bytes::copy_from_slice(key), None);
                 self.rows.len() - 1
             }
         };
-        let entry = &mut self.rows[slot];
+        let entry = &mut self.rows[index];
         entry.row = row;
         if !entry.is_dirty {
             entry.is_dirty = true;
-            self.dirty.push(slot);
+            self.dirty.push(index);
         }
     }
 
     fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
-        for slot in self.dirty.drain(..) {
+        for index in self.dirty.drain(..) {
             let (key, entry) = self
                 .rows
-                .get_index_mut(slot)
-                .expect("row indexes are stable");
+                .get_index_mut(index)
+                .expect("row indexes should be stable");
             entry.is_dirty = false;
             let value = entry.row.as_ref().map(|row| value::encode(key, row));
             self.bytes -= entry.bytes;

@@ -13,12 +13,12 @@ use super::rejection::{done, rejected};
 use super::txn::Txn;
 use super::{outbox, outbox_inbound, prefetch, timer_jobs};
 use crate::shard::accounts::{
-    app_users, contacts, devices, lifecycle, lookup_budget, media, pubsub, push_targets,
+    app_users, contacts, devices, lifecycle, lookup_budget, media, pubsub, push_targets_and_jobs,
     service_accounts, settings, sign_up, sms_budget,
 };
 use crate::shard::groups::management;
 use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipt_inbox, sent_copies};
-use crate::shard::recovery::renumber;
+use crate::shard::recovery::advance_counters;
 use crate::shard::recovery::seq_gaps::Leap;
 use crate::storage::Error;
 
@@ -91,7 +91,7 @@ impl Machine for UserShard {
         leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        renumber::renumber_batch(txn, self.shards, leap, after)
+        advance_counters::renumber_batch(txn, self.shards, leap, after)
     }
 }
 
@@ -99,7 +99,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
     let Some(command) = &command.command else {
         return Ok(rejected(Code::Internal, "empty command"));
     };
-    let subject = admission_policy::command(command).subject;
+    let subject = admission_policy::command_policy(command).subject;
     if subject.is_some_and(|user| !ctx.owns(user)) {
         return Ok(rejected(
             Code::Invalid,
@@ -121,9 +121,9 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::SweepIds(_) => dedup_sweep::sweep(ctx),
         Kind::RequestPin(request) => sign_up::request_pin(ctx, request),
         Kind::ReserveSms(reserve) => Ok(sms_budget::reserve_sms(ctx, reserve)),
-        Kind::LookUp(lookup) => lookup_budget::look_up(ctx, lookup),
+        Kind::LookUp(lookup) => lookup_budget::charge_lookups(ctx, lookup),
         Kind::Register(register) => sign_up::register(ctx, register),
-        Kind::CreateLink(link) => settings::create_link(ctx, link),
+        Kind::CreateLink(link) => settings::create_link_code(ctx, link),
         Kind::RenameDevice(rename) => devices::rename(ctx, rename),
         Kind::TouchDevice(touch) => devices::touch(ctx, touch),
         Kind::SetBlocked(set) => settings::set_blocked(ctx, set),
@@ -137,8 +137,8 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Publish(publish) => pubsub::publish(ctx, publish),
         Kind::Retract(retract) => pubsub::retract(ctx, retract),
         Kind::ChangeGroup(change) => management::change(ctx, change),
-        Kind::SetPush(set) => push_targets::set(ctx, set),
-        Kind::WakeDevices(wake) => push_targets::schedule(ctx, wake),
+        Kind::SetPush(set) => push_targets_and_jobs::set(ctx, set),
+        Kind::WakeDevices(wake) => push_targets_and_jobs::schedule(ctx, wake),
         Kind::ChangeMedia(change) => media::change(ctx, change),
         Kind::AddAppUser(add) => app_users::add(ctx, add),
         Kind::ChangeService(change) => service_accounts::change(ctx, change),

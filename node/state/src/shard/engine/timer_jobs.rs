@@ -10,7 +10,7 @@ use super::apply_context::ApplyContext;
 use super::rejection::{done, rejected};
 use super::timers;
 use super::timers::{expires_ms, is_external};
-use crate::shard::accounts::{devices, media, push_targets, sign_up, webhooks};
+use crate::shard::accounts::{devices, media, push_targets_and_jobs, sign_up, webhooks};
 use crate::shard::groups::management;
 use crate::shard::recovery::reconcile;
 use crate::storage::Error;
@@ -21,15 +21,15 @@ const RUN_STEP_JOBS_MAX: usize = 16;
 /// Runs due jobs that affect only this shard.
 pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
     let (mut count, now) = (0, ctx.now());
-    // A job can make an earlier external job obsolete. Loop so that a retry of the command finds
-    // nothing to do.
+    // A job can make an external job earlier in the list obsolete. Repeat until a pass does not run
+    // any job, so that a retry of the command is a no-op.
     loop {
         let previous_count = count;
         for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
             let Some(job) = timers::get(ctx, id)? else {
                 continue;
             };
-            if is_external(id, &job, now, |name| ctx.txn.user(name))? {
+            if is_external(id, &job, now, |user_id| ctx.txn.user(user_id))? {
                 continue;
             }
             if count == RUN_STEP_JOBS_MAX {
@@ -49,7 +49,7 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
     match &job.job {
         Some(job::Job::ExpireSignUp(user)) => sign_up::expire(ctx, user),
         Some(job::Job::CheckDevices(user)) => devices::remove_idle(ctx, user),
-        Some(job::Job::Wake(wake)) => push_targets::abandon(ctx, id, wake),
+        Some(job::Job::Wake(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
         Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
         Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
         Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
@@ -79,11 +79,17 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
     };
     match &job.job {
         Some(job::Job::Wake(wake)) if finish.token_is_invalid => {
-            push_targets::remove_token(ctx, wake)?
+            push_targets_and_jobs::remove_token(ctx, wake)?
         }
-        Some(job::Job::Wake(wake)) if is_done => push_targets::schedule_repeat(ctx, id, wake)?,
-        Some(job::Job::Wake(wake)) if due_ms >= expires_ms => push_targets::abandon(ctx, id, wake)?,
-        Some(job::Job::Wake(wake)) => push_targets::reschedule(ctx, id, retry_id, wake, retry_job)?,
+        Some(job::Job::Wake(wake)) if is_done => {
+            push_targets_and_jobs::schedule_repeat(ctx, id, wake)?
+        }
+        Some(job::Job::Wake(wake)) if due_ms >= expires_ms => {
+            push_targets_and_jobs::abandon(ctx, id, wake)?
+        }
+        Some(job::Job::Wake(wake)) => {
+            push_targets_and_jobs::reschedule(ctx, id, retry_id, wake, retry_job)?
+        }
         Some(job::Job::CallWebhook(service)) => {
             webhooks::resume(
                 ctx,

@@ -6,7 +6,8 @@ use super::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Lifetime of a PIN, measured from its request. A PIN that has expired is also no longer sent.
+/// Lifetime of a PIN, measured from its request. If a PIN expires before it has been sent, it is
+/// not sent at all.
 pub const PIN_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Adds a job. `due_ms` is in shard time.

@@ -22,8 +22,8 @@ use crate::storage::{self, Column, Op, Read, Rows, value};
 struct PendingWrite {
     /// `None` if the row is deleted.
     value: Option<Bytes>,
-    /// Whether the row is absent from the store. If so, deleting it in the same transaction
-    /// requires no write.
+    /// Whether the row is absent from the store. If so, deleting it in the same transaction does
+    /// not require a write.
     is_new: bool,
     /// Whether the row was deleted and then set again in this transaction. The store receives both
     /// writes, because it deletes entries with RocksDB's `SingleDelete`, which allows only one put
@@ -39,7 +39,7 @@ pub struct Txn<'a> {
     /// Deleted ranges. These deletes precede everything in `pending_writes`.
     deleted_ranges: Vec<Range<Bytes>>,
     pending_writes: BTreeMap<Bytes, PendingWrite>,
-    /// Rows prefetched by [`Txn::fetch`], as stored.
+    /// Rows prefetched by [`Txn::prefetch`], in their stored form.
     prefetched_rows: HashMap<Bytes, Option<Bytes>, RandomState>,
     cache: RowCache,
 }
@@ -116,7 +116,10 @@ impl<'a> Txn<'a> {
     ///
     /// # Errors
     /// Fails on a storage error.
-    pub fn fetch<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<(), storage::Error> {
+    pub fn prefetch<'k>(
+        &mut self,
+        keys: impl Iterator<Item = Key<'k>>,
+    ) -> Result<(), storage::Error> {
         let missing_keys = keys.filter_map(|key| {
             let bytes = key.bytes();
             let is_loaded = self.cache.contains(&key, &bytes)
@@ -125,7 +128,7 @@ impl<'a> Txn<'a> {
             (!is_loaded).then(|| Bytes::copy_from_slice(&bytes))
         });
         let mut keys: Vec<Bytes> = missing_keys.collect();
-        // Prefetching a single row saves nothing.
+        // Prefetching is not worthwhile for a single row.
         if keys.len() > 1 {
             keys.sort_unstable();
             keys.dedup();
@@ -135,8 +138,8 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// Discards the rows prefetched by [`Txn::fetch`]. Each batch needs different rows.
-    pub fn clear_fetched(&mut self) {
+    /// Discards the rows prefetched by [`Txn::prefetch`], because each batch needs different rows.
+    pub fn clear_prefetched(&mut self) {
         self.prefetched_rows.clear();
     }
 
@@ -226,7 +229,8 @@ impl<'a> Txn<'a> {
     }
 
     /// Sets a row that is known to be absent from the store, because its number is new or a read
-    /// just found nothing. If the row is deleted again in this transaction, nothing is written.
+    /// has just shown that it does not exist. If the row is deleted again in this transaction, the
+    /// store is not written at all.
     pub fn put_new_row(&mut self, key: &Key<'_>, row: &impl Message) {
         let key = key.encode();
         let value = value::encode(&key, row);
@@ -290,8 +294,8 @@ impl<'a> Txn<'a> {
     }
 
     /// Puts back a row that was taken out, whether or not it was modified.
-    pub fn put_back<R: HotRow>(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
-        R::table(&mut self.cache).put_back(slot, row, has_changed);
+    pub fn put_back<R: HotRow>(&mut self, row_index: RowIndex<R>, row: R, has_changed: bool) {
+        R::table(&mut self.cache).put_back(row_index, row, has_changed);
     }
 
     /// Sets a hot row.
@@ -308,13 +312,13 @@ impl<'a> Txn<'a> {
     ///
     /// # Errors
     /// Same as [`Txn::row`].
-    pub fn user(&mut self, name: &str) -> Result<Option<User>, storage::Error> {
-        self.hot(&Key::User(self.prefix, name))
+    pub fn user(&mut self, user_id: &str) -> Result<Option<User>, storage::Error> {
+        self.hot(&Key::User(self.prefix, user_id))
     }
 
     /// Sets a user's row.
-    pub fn put_user(&mut self, name: &str, user: User) {
-        self.put_hot(&Key::User(self.prefix, name), user);
+    pub fn put_user(&mut self, user_id: &str, user: User) {
+        self.put_hot(&Key::User(self.prefix, user_id), user);
     }
 
     fn set_hot<R: HotRow>(&mut self, key: &Key<'_>, value: Option<R>) {
@@ -423,7 +427,7 @@ mod tests {
         txn.put_hot(&Key::User(STATE_PREFIX, "bob"), user(20));
         txn.delete_hot::<User>(&Key::User(STATE_PREFIX, "eve"));
         let (ops, cache) = txn.finish();
-        assert_eq!(ops.len(), 2, "rows that were only read are not written");
+        assert_eq!(ops.len(), 2, "rows that were only read must not be written");
 
         let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
         let entry_counts = ["ann", "bob", "eve"].map(|name| entries(&mut txn, name));

@@ -3,8 +3,8 @@
 //! A group accepts messages the same way as a user's queue: each id only once, and in the sender's
 //! order. The message then goes through the outbox to the queues of all current members, in the
 //! order in which the group accepted it. One outbox row carries a single copy of the message for
-//! many members. Invited users are included, because only their own shard knows whether they have
-//! joined.
+//! many members. Invited users are included, because only their own shard has a record of whether
+//! they have joined.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,8 +18,8 @@ use roost_proto::v1::{
     UndeliveredNotice, notice,
 };
 
-use super::group_receipts;
-use super::memberships::{self, Member};
+use super::user_group_list::Member;
+use super::{group_receipts, user_group_list};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
@@ -30,7 +30,7 @@ use crate::storage::keys::Key;
 
 pub(crate) const NOT_A_MEMBER: &str = "there is no such group, or you are not a member";
 
-/// Returns the members of a group with their numbers, in join order.
+/// Returns the members of a group with their member numbers, in join order.
 pub(crate) fn load_members(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
@@ -42,7 +42,7 @@ pub(crate) fn load_members(
 
 /// State of one sender in a group, loaded once for all messages of a command.
 pub(crate) struct GroupSender {
-    /// The sender's number and row, or the reason why their messages are rejected.
+    /// The sender's member number and row, or the reason why their messages are rejected.
     sender: Result<(u64, MemberRow), Rejection>,
     recipients: Vec<Recipient>,
 }
@@ -95,8 +95,8 @@ pub(crate) fn post(
     }
     group_receipts::start_tracking(ctx, group, user, number, &group_sender.recipients)?;
     let envelope = assign_seq(group, user, envelope);
-    let blocked_users = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
-    notify_undelivered(ctx, group, &envelope, blocked_users)?;
+    let skipped_users = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
+    notify_undelivered(ctx, group, &envelope, skipped_users)?;
     Ok(Ok(()))
 }
 
@@ -122,13 +122,13 @@ pub(crate) fn send(
     envelope: &Envelope,
     ttl_ms: u64,
 ) -> Result<Vec<String>, Error> {
-    let blocked_users = outbox::blocked_recipients(ctx, to, envelope)?;
-    if blocked_users.is_empty() {
+    let skipped_users = outbox::backlogged_recipients(ctx, to, envelope)?;
+    if skipped_users.is_empty() {
         outbox::enqueue_group_message(ctx, to, envelope, ttl_ms, Membership::Unchanged)?;
     } else {
         let reachable_members = to
             .iter()
-            .filter(|recipient| !blocked_users.contains(&recipient.user));
+            .filter(|recipient| !skipped_users.contains(&recipient.user));
         let reachable_members: Vec<_> = reachable_members.cloned().collect();
         outbox::enqueue_group_message(
             ctx,
@@ -138,7 +138,7 @@ pub(crate) fn send(
             Membership::Unchanged,
         )?;
     }
-    Ok(blocked_users)
+    Ok(skipped_users)
 }
 
 /// Appends a group message or notice to the queues of the members in this shard, and reports to the
@@ -157,7 +157,7 @@ pub(crate) fn deliver(
     );
     let mut response = GroupResponse {
         incarnation: message_ref.incarnation,
-        // A membership check is not a message, so no receipts are expected for it.
+        // A membership check is not a message, so it does not produce receipts.
         message_ref: if message.membership() == Membership::Check {
             0
         } else {
@@ -211,7 +211,7 @@ pub(crate) fn deliver(
     Ok(true)
 }
 
-/// Applies `membership` to one recipient, and records in `response` what the group needs to know.
+/// Applies `membership` to one recipient, and records the result in `response` for the group.
 /// Returns whether the recipient should get the message.
 fn update_membership(
     ctx: &mut ApplyContext<'_, '_>,
@@ -222,19 +222,19 @@ fn update_membership(
     response: &mut GroupResponse,
 ) -> Result<bool, Error> {
     let membership_row = match membership {
-        Membership::Leave => return memberships::leave(ctx, member),
-        Membership::Join => memberships::join(ctx, member, change)?,
+        Membership::Leave => return user_group_list::leave(ctx, member),
+        Membership::Join => user_group_list::join(ctx, member, change)?,
         Membership::Unchanged | Membership::Check => {
-            if memberships::refresh(ctx, member, change)? {
+            if user_group_list::refresh(ctx, member, change)? {
                 return Ok(true);
             }
-            memberships::rejoin(ctx, member, recipient.joined_at, change)?
+            user_group_list::rejoin(ctx, member, recipient.joined_at, change)?
         }
     };
     match &membership_row {
         Some(row) => response
             .joined
-            .push(memberships::recipient(member.user, row)),
+            .push(user_group_list::recipient(member.user, row)),
         None => response.absent.push(recipient.clone()),
     }
     Ok(membership_row.is_some())
@@ -243,25 +243,24 @@ fn update_membership(
 /// Appends an entry to a member's queue. Returns false if the queue is full.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     envelope: Envelope,
     ttl_ms: u64,
     holder: UserHash,
 ) -> Result<bool, Error> {
-    let Some(mut user) = ctx.account(name)? else {
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(false);
     };
-    // Even if the message has expired or does not fit, the text that it redacts must be removed.
-    redaction::redact(ctx, name, &mut user, &envelope)?;
+    // Remove the text that the message redacts, even if the message itself has expired or does not
+    // fit in the queue.
+    redaction::redact(ctx, user_id, &mut user, &envelope)?;
     if ttl_ms == 0 {
-        ctx.txn.put_user(name, user);
+        ctx.txn.put_user(user_id, user);
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let is_counted = match eviction::ensure_capacity(ctx, name, &mut user, holder, bytes)? {
-        Capacity::Available {
-            counted: is_counted,
-        } => Some(is_counted),
+    let is_counted = match eviction::ensure_capacity(ctx, user_id, &mut user, holder, bytes)? {
+        Capacity::Available { is_counted } => Some(is_counted),
         // The sender has already received its response and will not retry, so the queue is allowed
         // to exceed its limit until the entries are deleted.
         Capacity::RetryLater => eviction::may_overfill(ctx, &user, bytes).then_some(true),
@@ -270,14 +269,14 @@ fn append(
     if let Some(is_counted) = is_counted {
         entries::append(
             ctx,
-            name,
+            user_id,
             &mut user,
             envelope,
             ttl_ms,
             is_counted.then_some(holder),
         )?;
     }
-    ctx.txn.put_user(name, user);
+    ctx.txn.put_user(user_id, user);
     Ok(is_counted.is_some())
 }
 

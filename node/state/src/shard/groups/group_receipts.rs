@@ -1,15 +1,15 @@
 //! Tracks which members of a group have received and read each message.
 //!
 //! Each member's shard reports the messages that the member has acked
-//! ([`delivery_receipts`](crate::shard::queue::delivery_tracking)) or read
+//! ([`delivery_tracking`](crate::shard::queue::delivery_tracking)) or read
 //! ([`read_marks`](crate::shard::queue::read_marks)). The sender gets a *delivered* receipt once
 //! all recipients have the message, and a *read* receipt once all have read it. A message therefore
 //! causes at most two receipts, regardless of group size. Per-member status is available on
 //! request. The group does not wait for users who turn out not to be members or whose accounts were
 //! removed.
 //!
-//! A member set is a bitmap with one bit per slot in the group. The slot is in the low bits of the
-//! member number. To keep the sets small, a new member reuses a former member's slot under a
+//! A member set is a bitmap with one bit per member slot. The low bits of a member number hold the
+//! member's slot. To keep the sets small, a new member reuses a former member's slot under a
 //! different member number. In the sets of earlier messages, that slot still refers to the former
 //! member, because a member is reported only for messages after their
 //! [`MemberRow::since`](roost_proto::storage::MemberRow).
@@ -39,7 +39,7 @@ pub const TRACKED_MESSAGES_MAX: u64 = 100_000;
 /// Number of old rows deleted for each new row beyond [`TRACKED_MESSAGES_MAX`].
 const PRUNE_BATCH_ROWS: usize = 4;
 
-/// Maximum number of earlier messages that one read mark covers.
+/// Maximum number of messages that one read mark marks as read, counting back from its last seq.
 const READ_BACK_MAX: u64 = 1024;
 
 const SLOT_BITS: u32 = 10;
@@ -71,7 +71,7 @@ pub(crate) fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<It
         .filter_map(|(slot, is_taken)| (!is_taken).then_some(slot))
 }
 
-/// Returns the member number for the group's `count`th member in the given slot.
+/// Returns the member number of the `count`th member added to the group, who occupies `slot`.
 pub(crate) fn member_number(count: u64, slot: u64) -> u64 {
     count << SLOT_BITS | slot
 }
@@ -85,13 +85,13 @@ pub(crate) fn start_tracking(
     recipients: &[Recipient],
 ) -> Result<(), Error> {
     let seq = user.next_seq;
-    let mut set = Vec::new();
+    let mut recipient_set = Vec::new();
     for recipient in recipients {
-        add(&mut set, recipient.number);
+        add(&mut recipient_set, recipient.number);
     }
     let receipts = GroupReceipts {
         sender,
-        recipients: set.into(),
+        recipients: recipient_set.into(),
         accepted_ms: ctx.now(),
         ..GroupReceipts::default()
     };
@@ -105,8 +105,8 @@ pub(crate) fn start_tracking(
     Ok(())
 }
 
-/// Deletes up to `max` of the oldest rows that have expired or exceed the limit. Returns the time
-/// at which the next row expires. The caller stores `user`.
+/// Deletes up to `max` of the oldest rows that have expired or exceed [`TRACKED_MESSAGES_MAX`].
+/// Returns the time at which the next row expires. The caller stores `user`.
 pub(crate) fn prune(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -295,8 +295,8 @@ fn load_rows(
     rows.take(max).collect()
 }
 
-/// Computes a message's overall status. A message without recipients stays accepted. If all its
-/// recipients were dropped, it counts as delivered but never as read.
+/// Computes a message's overall status. A message without recipients stays in the *accepted*
+/// status. If all its recipients were dropped, it counts as delivered but never as read.
 fn aggregate_status(receipts: &GroupReceipts) -> Status {
     let covers_all = |members: &[u8]| {
         let mut expected = receipts.recipients.iter().enumerate();

@@ -9,7 +9,7 @@ use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
-use crate::shard::accounts::erasure;
+use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejected;
 use crate::storage::Error;
@@ -29,7 +29,7 @@ pub(crate) fn is_individual(user: &str) -> bool {
     UserId::is_valid(user) && !UserId::is_group(user)
 }
 
-pub(crate) fn only_removes(edit: &GroupEdit) -> bool {
+pub(crate) fn is_removal_only(edit: &GroupEdit) -> bool {
     let removal = GroupEdit {
         remove: edit.remove.clone(),
         ..GroupEdit::default()
@@ -66,7 +66,7 @@ impl GroupState {
     pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Self, Error> {
         let user = User {
             is_group: true,
-            ..erasure::new_user(ctx, name)?
+            ..erasure_tombstone::new_user(ctx, name)?
         };
         let row = GroupRow {
             next_member: ctx.applied.skipped_numbers + 1,
@@ -103,16 +103,17 @@ impl GroupState {
         self.members.get(number).map(MemberRow::role)
     }
 
-    /// Returns the member's row, if the number still belongs to the same user.
+    /// Returns the member's row, if the member number still belongs to the same user.
     pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
         let row = self.members.get_mut(&member.number)?;
         (row.user == member.user).then_some(row)
     }
 
-    /// Checks that `by` may make an edit. Owners may change everything, and administrators
-    /// everything except roles and owners. Other members may only leave.
-    pub(crate) fn check_permission(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
-        let Some(role) = self.role(by) else {
+    /// Checks that `actor` is allowed to make the edit. Owners may change anything. Administrators
+    /// may change anything, except that they cannot change roles or remove owners. Other members
+    /// may only leave.
+    pub(crate) fn check_permission(&self, actor: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+        let Some(role) = self.role(actor) else {
             return Err(rejected(Code::NotFound, NOT_A_MEMBER));
         };
         let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
@@ -121,7 +122,7 @@ impl GroupState {
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
             GroupRole::Member | GroupRole::Unspecified => false,
         };
-        if is_allowed || edit.only_removes(by) {
+        if is_allowed || edit.only_removes(actor) {
             Ok(())
         } else {
             Err(rejected(
@@ -132,7 +133,7 @@ impl GroupState {
     }
 
     /// Applies an edit. Returns false if the group would have too many members.
-    pub(crate) fn apply(&mut self, by: &str, edit: &GroupEdit) -> bool {
+    pub(crate) fn apply(&mut self, actor: &str, edit: &GroupEdit) -> bool {
         if !edit.name.is_empty() {
             self.row.name.clone_from(&edit.name);
         }
@@ -140,15 +141,16 @@ impl GroupState {
             self.row.only_admins_post = only_admins_post;
         }
         for user in &edit.remove {
-            if self.remove(user) && user != by {
-                // The removed member may know the invite code and must not rejoin with it.
+            if self.remove(user) && user != actor {
+                // The removed member may know the invite code, so invalidate it to keep them from
+                // rejoining.
                 self.row.invite_hash.clear();
             }
         }
         let removed: BTreeSet<&String> = edit.remove.iter().collect();
-        let add = edit.add.iter().filter(|user| !removed.contains(user));
-        let add: Vec<&str> = add.map(String::as_str).collect();
-        if !self.add(&add, by) {
+        let added_users = edit.add.iter().filter(|user| !removed.contains(user));
+        let added_users: Vec<&str> = added_users.map(String::as_str).collect();
+        if !self.add(&added_users, actor) {
             return false;
         }
         for assignment in &edit.roles {
@@ -159,9 +161,9 @@ impl GroupState {
     }
 
     /// Adds users in the invited state. Returns false if the group would have too many members.
-    pub(crate) fn add(&mut self, users: &[&str], by: &str) -> bool {
-        let taken: Vec<u64> = self.members.keys().copied().collect();
-        let mut slots = group_receipts::free_slots(taken.into_iter());
+    pub(crate) fn add(&mut self, users: &[&str], actor: &str) -> bool {
+        let member_numbers: Vec<u64> = self.members.keys().copied().collect();
+        let mut slots = group_receipts::free_slots(member_numbers.into_iter());
         for user in users {
             if !is_individual(user) || self.numbers.contains_key(*user) {
                 continue;
@@ -175,7 +177,7 @@ impl GroupState {
                 user: (*user).to_owned(),
                 role: GroupRole::Member.into(),
                 join_state: JoinState::Pending.into(),
-                by: by.to_owned(),
+                by: actor.to_owned(),
                 since: self.user.next_seq,
                 joined_at: None,
             };
@@ -185,7 +187,8 @@ impl GroupState {
         true
     }
 
-    /// Makes the sole member the owner. The creator is not announced to the users they add.
+    /// Makes the creator, who is the only member so far, the owner. The creator's own join is never
+    /// announced.
     pub(crate) fn init_owner(&mut self) {
         for member in self.members.values_mut() {
             member.set_role(GroupRole::Owner);
@@ -210,8 +213,8 @@ impl GroupState {
     }
 
     /// If there is no owner, promotes the longest-serving administrator, or else the
-    /// longest-serving member. Invited users come last. App groups have no owner, because only
-    /// service accounts change them.
+    /// longest-serving member. Users whose invitation is still pending are considered last. App
+    /// groups have no owner, because they are managed by service accounts.
     pub(crate) fn ensure_owner(&mut self) {
         let mut members = self.members.values();
         if self.name.starts_with(APP_GROUP_PREFIX)
@@ -227,7 +230,7 @@ impl GroupState {
     }
 
     /// Returns the notice that members receive for a change, or `None` if there is nothing to
-    /// announce. Changes to users who are only invited are not disclosed.
+    /// announce. Changes that affect users whose join has not been announced are omitted.
     pub(crate) fn notice_since(&self, before: &Self, notice: GroupNotice) -> Option<GroupNotice> {
         let is_announced = |member: &&MemberRow| member.join_state() == JoinState::Done;
         let departed = before.members.iter();

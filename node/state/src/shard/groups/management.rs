@@ -2,9 +2,9 @@
 //!
 //! A group has its own address and a user row, but no devices or entries.
 //!
-//! Added users are invited first, because each user's own shard decides whether they join
-//! ([`memberships`](super::memberships)). New members are announced to the rest of the group once
-//! all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
+//! Added users start out as invited, because each user's own shard decides whether they join
+//! ([`memberships`](super::user_group_list)). New members are announced to the rest of the group
+//! once all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
 //! announced. The cost of a change therefore depends on the number of members, not on who they are.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +21,8 @@ use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
 use super::group_receipts::MEMBERS_MAX;
-use super::group_state::{GroupState, is_individual, only_removes, to_group_member};
-use crate::shard::accounts::erasure;
+use super::group_state::{GroupState, is_individual, is_removal_only, to_group_member};
+use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::{outbox, timers};
@@ -37,7 +37,7 @@ const GROUP_FULL: &str = "a group can have at most 1,024 members";
 /// Time to live of a change notice in a member's queue.
 const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
 
-/// Delay before new members are announced if some shards have not responded.
+/// Maximum time to wait for all shards to respond before announcing new members.
 const ANNOUNCE_DELAY_MS: u64 = 1_000;
 
 /// Encoding overhead of each name in a notice, in bytes.
@@ -54,49 +54,50 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeGroup,
 ) -> Result<Outcome, Error> {
-    let (name, by) = (&change.group, &change.by);
+    let (user_id, actor) = (&change.group, &change.by);
     let action = change.action.as_ref();
-    let Some(action) = action.filter(|_| UserId::is_group(name) && is_individual(by)) else {
+    let Some(action) = action.filter(|_| UserId::is_group(user_id) && is_individual(actor)) else {
         return Ok(rejected(Code::Invalid, "invalid group change"));
     };
-    if let Some(reason) = validation_error(name, action) {
+    if let Some(reason) = validation_error(user_id, action) {
         return Ok(rejected(Code::Invalid, reason));
     }
-    let before = match (ctx.txn.user(name)?, action) {
+    let before = match (ctx.txn.user(user_id)?, action) {
         // The command was already applied.
         (Some(_), Action::Create(_)) => return Ok(done(false)),
-        (Some(user), _) => GroupState::load(ctx, name, user)?,
-        (None, Action::Create(_)) => GroupState::new(ctx, name)?,
-        (None, Action::Manage(edit)) if adds_member(edit) => GroupState::new(ctx, name)?,
+        (Some(user), _) => GroupState::load(ctx, user_id, user)?,
+        (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
+        (None, Action::Manage(edit)) if adds_member(edit) => GroupState::new(ctx, user_id)?,
         (None, _) => return Ok(rejected(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
     let empty_edit = GroupEdit::default();
     match action {
         Action::Create(edit) => {
-            after.add(&[by], by);
+            after.add(&[actor], actor);
             after.init_owner();
-            apply(ctx, &before, after, by, edit)
+            apply(ctx, &before, after, actor, edit)
         }
-        Action::Manage(edit) => apply(ctx, &before, after, by, edit),
-        Action::Edit(edit) => match before.check_permission(by, edit) {
-            Ok(()) => apply(ctx, &before, after, by, edit),
+        Action::Manage(edit) => apply(ctx, &before, after, actor, edit),
+        Action::Edit(edit) => match before.check_permission(actor, edit) {
+            Ok(()) => apply(ctx, &before, after, actor, edit),
             Err(rejection) => Ok(rejection),
         },
         // Members are not notified of a new invite code.
         Action::Invite(hash) => Ok(before
-            .check_permission(by, &empty_edit)
+            .check_permission(actor, &empty_edit)
             .err()
             .unwrap_or_else(|| {
                 after.row.invite_hash.clone_from(hash);
-                ctx.txn.put_row(&Key::Group(ctx.prefix(), name), &after.row);
+                ctx.txn
+                    .put_row(&Key::Group(ctx.prefix(), user_id), &after.row);
                 done(false)
             })),
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
             Ok(rejected(Code::NotFound, "this invitation is not valid"))
         }
-        Action::Join(_) if !after.add(&[by], by) => Ok(rejected(Code::QueueFull, GROUP_FULL)),
-        Action::Join(_) => apply(ctx, &before, after, by, &empty_edit),
+        Action::Join(_) if !after.add(&[actor], actor) => Ok(rejected(Code::QueueFull, GROUP_FULL)),
+        Action::Join(_) => apply(ctx, &before, after, actor, &empty_edit),
     }
 }
 
@@ -133,10 +134,10 @@ fn apply(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
     mut after: GroupState,
-    by: &str,
+    actor: &str,
     edit: &GroupEdit,
 ) -> Result<Outcome, Error> {
-    if !after.apply(by, edit) {
+    if !after.apply(actor, edit) {
         return Ok(rejected(Code::QueueFull, GROUP_FULL));
     }
     let profile_key = Key::Profile(ctx.prefix(), &before.name);
@@ -148,14 +149,14 @@ fn apply(
     // A retried command must not send a second notice.
     let has_new_avatar = profile.is_some() && ctx.txn.row(&profile_key)? != profile;
     if after != *before || has_new_avatar {
-        let is_removal = !edit.remove.is_empty() && only_removes(edit);
+        let is_removal = !edit.remove.is_empty() && is_removal_only(edit);
         let cause = if is_removal {
             Cause::Removal
         } else {
             Cause::Request
         };
         let notice = GroupNotice {
-            by: by.to_owned(),
+            by: actor.to_owned(),
             has_new_avatar,
             ..GroupNotice::default()
         };
@@ -171,24 +172,24 @@ fn apply(
     Ok(done(false))
 }
 
-/// Handles a shard's report of which members have joined and which are absent. Returns false if the
-/// group does not exist.
+/// Handles a shard's report of which users have joined the group and which are not members. Returns
+/// false if the group does not exist.
 pub(crate) fn handle_response(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     response: &GroupResponse,
 ) -> Result<bool, Error> {
-    if !ctx.owns(name) {
+    if !ctx.owns(user_id) {
         return Ok(false);
     }
-    let user = ctx.txn.user(name)?.filter(|user| user.is_group);
+    let user = ctx.txn.user(user_id)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == response.incarnation) else {
-        remove_unlisted(ctx, name, response.incarnation, &response.joined)?;
+        remove_unlisted(ctx, user_id, response.incarnation, &response.joined)?;
         return Ok(false);
     };
     let absent: Vec<u64> = response.absent.iter().map(|member| member.number).collect();
-    group_receipts::drop_recipients(ctx, name, &user, response.message_ref, &absent)?;
-    let before = GroupState::load(ctx, name, user)?;
+    group_receipts::drop_recipients(ctx, user_id, &user, response.message_ref, &absent)?;
+    let before = GroupState::load(ctx, user_id, user)?;
     let mut after = before.clone();
     let mut unlisted = Vec::new();
     for member in &response.joined {
@@ -201,7 +202,7 @@ pub(crate) fn handle_response(
             row.set_join_state(JoinState::Unannounced);
         }
     }
-    remove_unlisted(ctx, name, response.incarnation, &unlisted)?;
+    remove_unlisted(ctx, user_id, response.incarnation, &unlisted)?;
     let mut notice = GroupNotice::default();
     for member in &response.absent {
         if after.member_mut(member).is_some() {
@@ -214,7 +215,7 @@ pub(crate) fn handle_response(
         let is_pending = |row: &MemberRow| row.join_state() == JoinState::Pending;
         if after.members.values().any(is_pending) {
             let due_ms = ctx.now().saturating_add(ANNOUNCE_DELAY_MS);
-            timers::schedule_group_maintenance(ctx, name, &mut after.user, due_ms);
+            timers::schedule_group_maintenance(ctx, user_id, &mut after.user, due_ms);
         } else {
             announce_joins(ctx, &mut after)?
         }
@@ -223,7 +224,7 @@ pub(crate) fn handle_response(
     Ok(true)
 }
 
-/// Requests that the given members' shards confirm their memberships.
+/// Requests confirmation of the given members' memberships from their shards.
 pub(crate) fn check_members(
     ctx: &mut ApplyContext<'_, '_>,
     group: &GroupState,
@@ -238,13 +239,13 @@ pub(crate) fn check_members(
         incarnation: group.user.incarnation,
         seq: group.user.next_seq - 1,
     };
-    let envelope = notice_at(ctx, message_ref, notice);
+    let envelope = notice_envelope(ctx, message_ref, notice);
     outbox::enqueue_group_message(ctx, members, &envelope, NOTICE_TTL_MS, Membership::Check)
 }
 
-/// Removes memberships that the users' shards hold but the group does not list. Usually the user
-/// was just removed, and this is a no-op. After a recovery, it means that the group or the removal
-/// was lost.
+/// Removes memberships that exist on the users' shards but are missing from the group's member
+/// list. Usually the user has just been removed from the group, and this is a no-op. After a
+/// recovery, the mismatch means that the group or the removal was lost.
 fn remove_unlisted(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
@@ -257,7 +258,7 @@ fn remove_unlisted(
             by: member.user.clone(),
             ..GroupNotice::default()
         };
-        let envelope = notice_at(
+        let envelope = notice_envelope(
             ctx,
             Cursor {
                 incarnation,
@@ -265,28 +266,34 @@ fn remove_unlisted(
             },
             notice,
         );
-        let to = std::slice::from_ref(member);
-        outbox::enqueue_group_message(ctx, to, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
+        let recipients = std::slice::from_ref(member);
+        outbox::enqueue_group_message(
+            ctx,
+            recipients,
+            &envelope,
+            NOTICE_TTL_MS,
+            Membership::Leave,
+        )?;
     }
     Ok(())
 }
 
 /// Announces new members and deletes old receipt rows. Runs as the group's maintenance job; the
 /// job's row has already been deleted.
-pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
-    let Some(mut user) = ctx.txn.user(name)?.filter(|user| user.is_group) else {
+pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| user.is_group) else {
         return Ok(());
     };
     user.group_job = None;
-    if let Some(due_ms) = group_receipts::prune(ctx, name, &mut user, PRUNE_STEP_ROWS)? {
+    if let Some(due_ms) = group_receipts::prune(ctx, user_id, &mut user, PRUNE_STEP_ROWS)? {
         let due_ms = if due_ms <= ctx.now() {
             due_ms
         } else {
             due_ms.max(ctx.now().saturating_add(PRUNE_INTERVAL_MS))
         };
-        timers::schedule_group_maintenance(ctx, name, &mut user, due_ms);
+        timers::schedule_group_maintenance(ctx, user_id, &mut user, due_ms);
     }
-    let mut group = GroupState::load(ctx, name, user)?;
+    let mut group = GroupState::load(ctx, user_id, user)?;
     announce_joins(ctx, &mut group)?;
     group.put_user(ctx);
     Ok(())
@@ -295,13 +302,14 @@ pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Res
 /// Cause of a group change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// A member requested the change. It is rejected if any shard's outbox has no capacity for the
-    /// notice.
+    /// A member requested the change. The change is rejected if the outbox to any member's shard is
+    /// too full for the notice.
     Request,
-    /// A removal, which is never blocked. Members on a shard whose outbox is full miss the notice,
-    /// but the removed member always gets it.
+    /// The change only removes members, so it is never rejected. If the outbox to a shard is full,
+    /// the remaining members on that shard miss the notice, but the removed member always gets it.
     Removal,
-    /// A response from a member's shard. It needs no reply.
+    /// The change results from a response sent by a member's shard, so that shard does not need to
+    /// be notified.
     Response,
 }
 
@@ -337,7 +345,7 @@ fn store(
         if let Some(job) = after.user.group_job.take() {
             timers::remove(ctx, job);
         }
-        erasure::erase(ctx, &after.name, &after.user)?;
+        erasure_tombstone::erase(ctx, &after.name, &after.user)?;
         return Ok(true);
     }
     for member in removed {
@@ -351,7 +359,7 @@ fn store(
         }
     }
     if before.members.is_empty() {
-        erasure::clear_tombstone(ctx, &after.name, &after.user)?;
+        erasure_tombstone::clear_tombstone(ctx, &after.name, &after.user)?;
     }
     ctx.txn
         .put_row(&Key::Group(prefix, &after.name), &after.row);
@@ -369,10 +377,10 @@ fn notify_members(
     notice: GroupNotice,
     cause: Cause,
 ) -> Result<bool, Error> {
-    let new = after.recipients(|number| !before.members.contains_key(&number));
+    let new_members = after.recipients(|number| !before.members.contains_key(&number));
     let existing_members = after.recipients(|number| before.members.contains_key(&number));
     let update = after.notice_since(before, notice.clone());
-    if new.is_empty()
+    if new_members.is_empty()
         && former_members.is_empty()
         && (existing_members.is_empty() || update.is_none())
     {
@@ -384,25 +392,40 @@ fn notify_members(
         ..envelope.clone()
     });
     if cause == Cause::Request {
-        let mut blocked = outbox::blocked_recipients(ctx, &new, &envelope)?;
+        let mut blocked_members = outbox::backlogged_recipients(ctx, &new_members, &envelope)?;
         if let Some(update) = &update {
-            blocked.extend(outbox::blocked_recipients(ctx, &existing_members, update)?);
+            blocked_members.extend(outbox::backlogged_recipients(
+                ctx,
+                &existing_members,
+                update,
+            )?);
         }
-        if !blocked.is_empty() {
+        if !blocked_members.is_empty() {
             return Ok(false);
         }
     }
-    outbox::enqueue_group_message(ctx, &new, &envelope, NOTICE_TTL_MS, Membership::Join)?;
-    if !new.is_empty() {
-        // Charge in advance for `announce_joins`, which lists each new member, twice if they have a
-        // role.
-        let names = new
-            .iter()
-            .map(|new| match after.members[&new.number].role() {
-                GroupRole::Admin | GroupRole::Owner => 2 * (new.user.len() + NAME_OVERHEAD_BYTES),
-                GroupRole::Member | GroupRole::Unspecified => new.user.len() + NAME_OVERHEAD_BYTES,
-            });
-        let bytes = envelope.encoded_len() + names.sum::<usize>();
+    outbox::enqueue_group_message(
+        ctx,
+        &new_members,
+        &envelope,
+        NOTICE_TTL_MS,
+        Membership::Join,
+    )?;
+    if !new_members.is_empty() {
+        // Charge in advance for the notice that `announce_joins` will send. It lists each new
+        // member once, or twice if they are an administrator or owner.
+        let name_sizes =
+            new_members.iter().map(
+                |new_members| match after.members[&new_members.number].role() {
+                    GroupRole::Admin | GroupRole::Owner => {
+                        2 * (new_members.user.len() + NAME_OVERHEAD_BYTES)
+                    }
+                    GroupRole::Member | GroupRole::Unspecified => {
+                        new_members.user.len() + NAME_OVERHEAD_BYTES
+                    }
+                },
+            );
+        let bytes = envelope.encoded_len() + name_sizes.sum::<usize>();
         ctx.record_fan_out(after.members.len(), bytes);
     }
     outbox::enqueue_group_message(
@@ -422,17 +445,17 @@ fn notify_members(
 /// Announces the users who have joined since the last announcement to all members. The caller
 /// stores the group's user row.
 fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
-    let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    let mut joins_by_inviter: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
         if member.join_state() == JoinState::Unannounced {
             member.set_join_state(JoinState::Done);
             let by = std::mem::take(&mut member.by);
-            joined.entry(by).or_default().push(*number);
+            joins_by_inviter.entry(by).or_default().push(*number);
             let key = Key::Member(ctx.prefix(), &group.name, *number);
             ctx.txn.put_row(&key, member);
         }
     }
-    for (by, numbers) in joined {
+    for (by, numbers) in joins_by_inviter {
         let members = || numbers.iter().map(|number| &group.members[number]);
         let notice = GroupNotice {
             group: group.name.clone(),
@@ -447,9 +470,9 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
             ..GroupNotice::default()
         };
         // If only one member joined, they do not need to be notified of their own join.
-        let to = group.recipients(|number| numbers != [number]);
+        let recipients = group.recipients(|number| numbers != [number]);
         let envelope = next_notice(ctx, group, notice);
-        let missed_members = fan_out::send(ctx, &to, &envelope, NOTICE_TTL_MS)?;
+        let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
         ctx.effects.dropped_copies += missed_members.len() as u64;
     }
     Ok(())
@@ -461,11 +484,15 @@ fn next_notice(
     group: &mut GroupState,
     notice: GroupNotice,
 ) -> Envelope {
-    let envelope = notice_at(ctx, Cursor::default(), notice);
+    let envelope = notice_envelope(ctx, Cursor::default(), notice);
     fan_out::assign_seq(&group.name, &mut group.user, envelope)
 }
 
-fn notice_at(ctx: &ApplyContext<'_, '_>, message_ref: Cursor, notice: GroupNotice) -> Envelope {
+fn notice_envelope(
+    ctx: &ApplyContext<'_, '_>,
+    message_ref: Cursor,
+    notice: GroupNotice,
+) -> Envelope {
     Envelope {
         kind: Kind::Notice.into(),
         group: notice.group.clone(),

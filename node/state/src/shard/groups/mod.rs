@@ -4,4 +4,4 @@ pub(crate) mod fan_out;
 pub mod group_receipts;
 pub(crate) mod group_state;
 pub(crate) mod management;
-pub(crate) mod memberships;
+pub(crate) mod user_group_list;

@@ -4,8 +4,8 @@
 //! response. Messages are accepted in order: only the producer's next position is accepted. A final
 //! response (accepted or rejected) consumes the position and is stored under the id. A retryable
 //! rejection leaves the sender's state unchanged, apart from pruning stale dedup entries and
-//! producers. Dedup entries expire in one-day batches, once their send time is too old for a
-//! message to be accepted. They are evicted earlier if the device exceeds its quota
+//! producers. Dedup entries expire in one-day batches, once a message with their send time would be
+//! rejected as too old anyway. They are evicted earlier if the device exceeds its quota
 //! ([`dedup_quota`]).
 
 use roost_base::failpoints;
@@ -38,11 +38,11 @@ use crate::storage::keys::Key;
 pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
     let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
-        let invalid = || rejection(Code::Invalid, "invalid sender");
+        let invalid_error = || rejection(Code::Invalid, "invalid sender");
         responses.extend(
             send.items
                 .iter()
-                .map(|item| reject(item, &send.to, invalid())),
+                .map(|item| reject(item, &send.to, invalid_error())),
         );
     } else {
         let mut pair = PairRows::load(ctx, send)?;
@@ -79,7 +79,8 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
 }
 
 /// The rows of one sender device and one recipient, held for the duration of a command. They are
-/// taken out of the row cache, so no other code may look them up until [`store`](Self::store).
+/// taken out of the row cache, so other code must not look them up until [`store`](Self::store) is
+/// called.
 struct PairRows<'a> {
     id: PairId,
     from: &'a str,
@@ -87,7 +88,7 @@ struct PairRows<'a> {
     recipient: Option<User>,
     sender: Sender,
     usage: DedupUsage,
-    slots: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
+    cache_indexes: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
     /// Loaded on the first message to a group.
     group_sender: Option<fan_out::GroupSender>,
     /// Whether the sender's other devices get a copy of each accepted message.
@@ -99,9 +100,9 @@ impl<'a> PairRows<'a> {
     fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
         let prefix = ctx.prefix();
         let id = PairId::new(ctx.secret, &send.to, &send.from, send.device);
-        let (user_slot, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
-        let (sender_slot, sender) = ctx.txn.take_hot(&id.key(prefix))?;
-        let (usage_slot, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
+        let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
+        let (sender_index, sender) = ctx.txn.take_hot(&id.key(prefix))?;
+        let (usage_index, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
         let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
         let mut is_dirty = dedup_quota::prune(ctx, &mut usage);
         is_dirty |= dedup::prune_before(&mut sender, dedup_quota::first_retained(ctx, &usage));
@@ -113,7 +114,7 @@ impl<'a> PairRows<'a> {
             recipient,
             sender,
             usage,
-            slots: (user_slot, sender_slot, usage_slot),
+            cache_indexes: (user_index, sender_index, usage_index),
             group_sender: None,
             // A message that a user sends to themselves already reaches all of their devices.
             sends_copies: send.copies && send.from != send.to,
@@ -133,17 +134,17 @@ impl<'a> PairRows<'a> {
                 queue_bytes: queue.map_or(0, |user| user.bytes),
             });
         }
-        let (user_slot, sender_slot, usage_slot) = self.slots;
-        ctx.txn.put_back(sender_slot, self.sender, self.is_dirty);
-        ctx.txn.put_back(usage_slot, self.usage, self.is_dirty);
+        let (user_index, sender_index, usage_index) = self.cache_indexes;
+        ctx.txn.put_back(sender_index, self.sender, self.is_dirty);
+        ctx.txn.put_back(usage_index, self.usage, self.is_dirty);
         if let Some(user) = self.recipient {
-            ctx.txn.put_back(user_slot, user, self.is_dirty);
+            ctx.txn.put_back(user_index, user, self.is_dirty);
         }
     }
 
-    /// Handles one message. A duplicate id gets its stored response. Otherwise this validates the
-    /// order and the send time, ensures capacity for the dedup entry, and accepts or rejects the
-    /// message.
+    /// Handles one message. A duplicate id gets its stored response. For a new id, validates the
+    /// order and the send time, ensures capacity for the dedup entry, and then accepts or rejects
+    /// the message.
     fn handle_item(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
@@ -153,11 +154,11 @@ impl<'a> PairRows<'a> {
             return self.query_status(ctx, item, message_ref);
         }
         if !is_valid(item) {
-            let invalid = rejection(
+            let invalid_error = rejection(
                 Code::Invalid,
                 "invalid id, producer id, position or time to live",
             );
-            return Ok(reject(item, self.to, invalid));
+            return Ok(reject(item, self.to, invalid_error));
         }
         let duplicate = self.find_duplicate(ctx, &item.id)?;
         let old_segment = duplicate.as_ref().map(|(segment, _)| *segment);
@@ -214,7 +215,7 @@ impl<'a> PairRows<'a> {
         ctx: &ApplyContext<'_, '_>,
         id: &str,
     ) -> Result<Option<(u64, StoredResponse)>, Error> {
-        if failpoints::on(Failpoint::NoDedup) {
+        if failpoints::is_enabled(Failpoint::NoDedup) {
             return Ok(None);
         }
         dedup::find(ctx.txn, self.id, &self.sender, id, ctx.today())
@@ -231,10 +232,10 @@ impl<'a> PairRows<'a> {
     /// Rejects an item that is not at its producer's next position, or whose send time is too far
     /// in the future.
     fn check_order(&self, ctx: &ApplyContext<'_, '_>, item: &SendItem) -> Result<(), Rejection> {
-        if failpoints::on(Failpoint::NoOrder) {
+        if failpoints::is_enabled(Failpoint::NoOrder) {
             return Ok(());
         }
-        producers::check(&self.sender.producers, item)?;
+        producers::check_position(&self.sender.producers, item)?;
         if item.sent_at_ms > ctx.client_now().saturating_add(CLOCK_AHEAD_MAX_MS) {
             return Err(retry_later(
                 Code::ClockAhead,
@@ -246,12 +247,12 @@ impl<'a> PairRows<'a> {
 
     fn ensure_dedup_capacity(&mut self, ctx: &mut ApplyContext<'_, '_>) -> Result<(), Rejection> {
         let oldest = |usage: &DedupUsage| usage.segments.first().map(|segment| segment.segment);
-        let before = oldest(&self.usage);
+        let oldest_before = oldest(&self.usage);
         let has_capacity =
             dedup_quota::evict_oldest(ctx, self.id.sender, self.id.device, &mut self.usage);
-        if oldest(&self.usage) != before {
-            let first = dedup_quota::first_retained(ctx, &self.usage);
-            dedup::prune_before(&mut self.sender, first);
+        if oldest(&self.usage) != oldest_before {
+            let first_retained = dedup_quota::first_retained(ctx, &self.usage);
+            dedup::prune_before(&mut self.sender, first_retained);
             self.is_dirty = true;
         }
         has_capacity.then_some(()).ok_or_else(|| {
@@ -312,8 +313,8 @@ impl<'a> PairRows<'a> {
             relates_to: item.relates_to.clone(),
             ..Envelope::default()
         };
-        // Files are stored on their owner's shard, which must learn where a file was sent and when
-        // its message is deleted.
+        // Files are stored on their owner's shard, which needs a copy of the message to track who
+        // received the file and when the message is deleted.
         let needs_copy =
             self.sends_copies || self.from != self.to && media::may_affect_file(&envelope);
         if needs_copy && !outbox::has_capacity_for_copy(ctx, &envelope)? {
@@ -359,8 +360,8 @@ impl<'a> PairRows<'a> {
         let capacity = eviction::ensure_capacity(ctx, self.to, user, self.id.sender, bytes)?;
         // Entries may have been evicted even if the message is rejected.
         self.is_dirty |= user.entries != entries_before;
-        let counted = match capacity {
-            Capacity::Available { counted } => counted,
+        let is_counted = match capacity {
+            Capacity::Available { is_counted } => is_counted,
             Capacity::RetryLater => {
                 return Ok(Err(retry_later(
                     Code::Overloaded,
@@ -376,7 +377,7 @@ impl<'a> PairRows<'a> {
             user,
             envelope,
             ttl_ms,
-            counted.then_some(self.id.sender),
+            is_counted.then_some(self.id.sender),
         )?;
         Ok(Ok(()))
     }
@@ -429,7 +430,8 @@ impl<'a> PairRows<'a> {
         message_ref: Cursor,
         expired: bool,
     ) -> Result<Status, Error> {
-        // A watermark may have passed an expired entry, but it does not apply to that entry.
+        // Check expiry first: a watermark may have advanced past an expired entry, but that does
+        // not mean that the entry was delivered or read.
         if expired {
             return Ok(Status::Expired);
         }
@@ -458,14 +460,14 @@ impl<'a> PairRows<'a> {
     }
 }
 
-/// Returns the oldest send time that is still accepted: within the window, and no older than the
-/// retained dedup entries.
+/// Returns the oldest send time that is still accepted. It must be within the dedup window, and no
+/// older than the retained dedup entries.
 fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
     let window_start_ms = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
     let retention_start_ms = match ctx.applied.first_id_day {
         0 => 0,
-        // A sender's clock may be this far ahead, so a message may be timestamped after it was
-        // accepted.
+        // A sender's clock may be ahead by up to `CLOCK_AHEAD_MAX_MS`, so a message's send time may
+        // be later than its acceptance time.
         day => u64::from(day) * DAY_MS + CLOCK_AHEAD_MAX_MS,
     };
     window_start_ms.max(retention_start_ms)

@@ -1,4 +1,4 @@
-//! Acks on a user's queue, and deletion of the entries that no device needs.
+//! Handles acks on a user's queue, and deletes entries that are no longer needed.
 //!
 //! An entry is needed until every device has acked it. `User.done_seq` then moves past it
 //! immediately, and reads no longer return it. Rows are deleted in bounded batches: the first batch
@@ -11,7 +11,7 @@ use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
 use super::{cleanup_schedule, delivery_tracking, entries};
-use crate::shard::accounts::push_pending;
+use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::rejected;
@@ -31,8 +31,8 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     let requested_cursor = ack.cursor.unwrap_or_default();
-    let is_past_end =
-        requested_cursor.seq >= user.next_seq && !failpoints::on(Failpoint::CursorUnchecked);
+    let is_past_end = requested_cursor.seq >= user.next_seq
+        && !failpoints::is_enabled(Failpoint::CursorUnchecked);
     if requested_cursor.incarnation != user.incarnation || is_past_end {
         return Ok(rejected(
             Code::BadCursor,
@@ -43,7 +43,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     // effectively at least `done_seq`.
     let start = user.devices[index].cursor_seq.max(user.done_seq);
     let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
-    // A cursor from a different history acks nothing.
+    // Ignore a cursor that belongs to a different history of this queue.
     let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested_cursor.seq);
     let requested_seq = if is_foreign { 0 } else { requested_cursor.seq };
     let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
@@ -53,8 +53,9 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         if !try_settle(ctx, &ack.user, &mut user)? {
             return Ok(outbox::overloaded());
         }
-        push_pending::reset(ctx, &mut user.devices[index]);
-        // Copies of the slowest device's messages were deleted when the other devices acked them.
+        push_eligibility::reset(ctx, &mut user.devices[index]);
+        // Skip this if the acking device is the slowest one: the sent copies of its messages were
+        // already deleted when the other devices acked them.
         let slowest_seq = user.devices.iter().map(|device| device.cursor_seq).min();
         if slowest_seq != Some(user.devices[index].cursor_seq) {
             remove_copies(ctx, &ack.user, &mut user, start + 1)?;
@@ -77,11 +78,11 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
 /// notifies the senders. The caller stores `user`.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<(), Error> {
-    try_settle(ctx, name, user)?;
-    schedule_trim_if_needed(ctx, name, user);
+    try_settle(ctx, user_id, user)?;
+    schedule_trim_if_needed(ctx, user_id, user);
     Ok(())
 }
 
@@ -90,7 +91,7 @@ pub(crate) fn settle(
 /// `user`.
 pub(crate) fn remove_copies(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     first: u64,
 ) -> Result<(), Error> {
@@ -107,9 +108,9 @@ pub(crate) fn remove_copies(
     if first > last {
         return Ok(());
     }
-    let mut removed = entries::headers(ctx, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    removed.retain(|entry| !entry.has_sender && entry.from == name && entry.device == sender);
-    entries::remove(ctx, name, user, &removed)
+    let mut copies = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    copies.retain(|entry| !entry.has_sender && entry.from == user_id && entry.device == sender);
+    entries::remove(ctx, user_id, user, &copies)
 }
 
 /// Deletes a bounded number of entries at or below `done_seq`. Entries that were never acked
@@ -117,20 +118,20 @@ pub(crate) fn remove_copies(
 /// receipts do not fit in the outbox. The caller stores `user`.
 pub(crate) fn trim_entries(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
     if user.trimmed_seq == user.done_seq {
         return Ok(true);
     }
     let (first, last) = (user.trimmed_seq + 1, user.done_seq);
-    let removed = entries::headers(ctx, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    if !delivery_tracking::report_removed(ctx, name, user, &removed)? {
+    let headers = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    if !delivery_tracking::report_removed(ctx, user_id, user, &headers)? {
         return Ok(false);
     }
-    entries::remove(ctx, name, user, &removed)?;
-    user.trimmed_seq = match removed.last() {
-        Some(entry) if removed.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
+    entries::remove(ctx, user_id, user, &headers)?;
+    user.trimmed_seq = match headers.last() {
+        Some(entry) if headers.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
         _ => user.done_seq,
     };
     Ok(true)
@@ -144,28 +145,33 @@ pub(crate) fn is_settled(user: &User) -> bool {
 /// Like [`settle`], but does not write a `Trim` row. Returns false and writes nothing if the
 /// receipts do not fit in the outbox. Entries are deleted before the senders are notified, so that
 /// each entry is read only once.
-fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
+fn try_settle(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<bool, Error> {
     // Without devices, `done_seq` does not advance: entries are retained until a device is added or
     // they expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
-    let done_seq = if failpoints::on(Failpoint::DeletedEarly) {
+    let done_seq = if failpoints::is_enabled(Failpoint::DeletedEarly) {
         cursors.max()
     } else {
         cursors.min()
     };
-    if let Some(slowest) = done_seq {
-        user.done_seq = user.done_seq.max(slowest);
+    if let Some(slowest_seq) = done_seq {
+        user.done_seq = user.done_seq.max(slowest_seq);
     }
     let old_trimmed_seq = user.trimmed_seq;
-    if !trim_entries(ctx, name, user)? {
+    if !trim_entries(ctx, user_id, user)? {
         return Ok(false);
     }
-    Ok(delivery_tracking::report_delivered(ctx, name, user)? || user.trimmed_seq > old_trimmed_seq)
+    Ok(delivery_tracking::report_delivered(ctx, user_id, user)?
+        || user.trimmed_seq > old_trimmed_seq)
 }
 
 /// Writes a `Trim` row if work remains. The caller stores `user`.
-fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     if !is_settled(user) {
-        cleanup_schedule::schedule_trim(ctx, name, user);
+        cleanup_schedule::schedule_trim(ctx, user_id, user);
     }
 }

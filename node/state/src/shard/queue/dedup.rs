@@ -1,15 +1,15 @@
 //! Dedup entries: the ids that one sender device has used for one recipient. Each is stored with
 //! its response and its segment. The ids in a segment are evicted together; see [`dedup_quota`].
 //!
-//! The first few ids are stored inline in the pair's row, because most pairs never have more. Every
-//! other id has its own row. An id is stored once, in the segment that was newest when the message
-//! got its response or expired.
+//! The first few ids are stored inline in the pair's row, because most pairs never have more than
+//! that. All further ids have their own rows. An id is stored only once, in the segment that was
+//! newest when its message was accepted, was rejected or expired.
 //!
-//! An id takes one row of about 110 bytes before compression (for a UUID, a 91-byte key and a
-//! 19-byte value). The row is retained for the window plus up to one day. A device's rows are
-//! adjacent, so compression removes most of the key. The first two ids of a pair instead take about
-//! 60 bytes each in the pair's row, and a producer takes about 25 bytes. The pair's row itself has
-//! a 49-byte key, plus 4 bytes for each segment that has id rows.
+//! An id row takes about 110 bytes before compression (for a UUID, a 91-byte key and a 19-byte
+//! value). It is retained for the dedup window plus up to one day. A device's rows are adjacent, so
+//! compression removes most of the key. The two inline ids take about 60 bytes each in the pair's
+//! row, and a producer takes about 25 bytes. The pair's row itself has a 49-byte key, plus 4 bytes
+//! for each segment that has id rows.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{DeviceId, UserHash};
@@ -54,9 +54,9 @@ impl PairId {
         Key::DedupUsage(prefix, self.sender, self.device)
     }
 
-    /// Returns the key of an id's own row.
+    /// Returns the key of the row that stores an id that is not inline.
     pub(crate) fn id_key(self, prefix: StatePrefix, segment: u64, id: &str) -> Key<'_> {
-        let (day, segment) = dedup_quota::split(segment);
+        let (day, segment) = dedup_quota::split_segment(segment);
         let dedup_key = DedupKey {
             day,
             sender: self.sender,
@@ -84,7 +84,7 @@ pub(crate) fn find(
             inline.entry.clone().unwrap_or_default(),
         )));
     }
-    let is_likely = |segment: &&u64| dedup_quota::split(**segment).0 == likely_day;
+    let is_likely = |segment: &&u64| dedup_quota::split_segment(**segment).0 == likely_day;
     let newest_first = || row.segments.iter().rev();
     let other_segments = newest_first().filter(|segment| !is_likely(segment));
     for &segment in newest_first().filter(is_likely).chain(other_segments) {
@@ -130,9 +130,9 @@ pub(crate) fn insert(
     }
 }
 
-/// Stores *expired* as the response for an entry's id and restarts the id's dedup window. A sender
-/// that was offline, and whose receipt was dropped for lack of space, can then still query the
-/// status.
+/// Stores *expired* as the response for an entry's id and restarts the id's dedup window. This lets
+/// a sender query the status later, even if the sender was offline and the receipt was dropped for
+/// lack of space.
 pub(crate) fn mark_expired(
     ctx: &mut ApplyContext<'_, '_>,
     recipient: &str,
@@ -151,8 +151,9 @@ pub(crate) fn mark_expired(
     prune_before(&mut row, dedup_quota::first_retained(ctx, &usage));
     let existing = find(ctx.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
     // The id was evicted before its entry expired, and then reused for another message.
-    let is_other_message =
-        |response: &StoredResponse| response.message_ref != message_ref && !is_too_old(response);
+    let is_other_message = |response: &StoredResponse| {
+        response.message_ref != message_ref && !is_id_too_old_rejection(response)
+    };
     if existing
         .as_ref()
         .is_some_and(|(_, response)| is_other_message(response))
@@ -176,16 +177,16 @@ pub(crate) fn mark_expired(
 /// Removes all segments and ids before `segment` from the pair's row. Returns false if there were
 /// none.
 pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
-    let before = (row.segments.len(), row.inline_ids.len());
+    let old_lengths = (row.segments.len(), row.inline_ids.len());
     row.segments
         .retain(|stored_segment| *stored_segment >= segment);
     row.inline_ids.retain(|inline| inline.segment >= segment);
-    before != (row.segments.len(), row.inline_ids.len())
+    old_lengths != (row.segments.len(), row.inline_ids.len())
 }
 
-/// Whether the stored response is just an `ID_TOO_OLD` for a retry that arrived after the id was
-/// evicted.
-fn is_too_old(response: &StoredResponse) -> bool {
+/// Whether the stored response is an `ID_TOO_OLD` rejection, which a retry gets if it arrives after
+/// the id was evicted.
+fn is_id_too_old_rejection(response: &StoredResponse) -> bool {
     let error = response.error.as_ref();
     error.is_some_and(|error| error.code() == Code::IdTooOld)
 }

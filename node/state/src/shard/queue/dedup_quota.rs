@@ -3,9 +3,9 @@
 //!
 //! A segment holds ids from a single day, and at most an eighth of `limits.sender_ids_max`. When a
 //! device reaches `limits.sender_ids_max`, its oldest segment is evicted. From then on, any message
-//! from the device that was sent no later than the newest message in that segment is rejected with
-//! `ID_TOO_OLD`, as if it were outside the window. A high-volume device is therefore never blocked,
-//! and no message is accepted twice.
+//! from the device whose send time is at or before the latest send time in that segment is rejected
+//! with `ID_TOO_OLD`, as if it were outside the dedup window. A high-volume device is therefore
+//! never blocked, and no message is accepted twice.
 
 use roost_base::ids::{DeviceId, UserHash};
 use roost_proto::storage::{DedupSegment, DedupUsage};
@@ -25,7 +25,7 @@ pub(crate) fn first_segment(day: u32) -> u64 {
 }
 
 /// Splits a segment number into its day and its index within that day.
-pub(crate) fn split(segment: u64) -> (u32, u8) {
+pub(crate) fn split_segment(segment: u64) -> (u32, u8) {
     (
         (segment / SEGMENTS_PER_DAY) as u32,
         (segment % SEGMENTS_PER_DAY) as u8,
@@ -37,7 +37,7 @@ pub(crate) fn id_count(usage: &DedupUsage) -> u64 {
     usage.segments.iter().map(|segment| segment.ids).sum()
 }
 
-/// Evicts the oldest ids of a device that is at its limit, to free capacity for one more. Returns
+/// Evicts the oldest ids of a device that is at its limit, to free capacity for a new id. Returns
 /// false if the oldest segment cannot be evicted yet because some of its messages have a send time
 /// in the future.
 pub(crate) fn evict_oldest(
@@ -51,7 +51,7 @@ pub(crate) fn evict_oldest(
         let Some(oldest) = oldest.filter(|oldest| newest_ms(oldest) <= ctx.client_now()) else {
             return false;
         };
-        let (day, segment) = split(oldest.segment);
+        let (day, segment) = split_segment(oldest.segment);
         let rows = keys::dedup_entries_of_segment(ctx.prefix(), day, sender, device, segment);
         ctx.txn.delete_range(rows);
         usage.segments.remove(0);
@@ -68,8 +68,8 @@ pub(crate) fn evict_oldest(
     true
 }
 
-/// Counts an id sent at `sent_at_ms` in the newest segment, and removes it from the count of
-/// `old_segment`. Returns the newest segment.
+/// Adds an id sent at `sent_at_ms` to the newest segment's count, and subtracts it from the count
+/// of `old_segment`. Returns the newest segment.
 pub(crate) fn record_id(
     ctx: &ApplyContext<'_, '_>,
     usage: &mut DedupUsage,
@@ -124,7 +124,8 @@ pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool 
     usage
         .segments
         .retain(|segment| segment.segment >= first_segment(first_day));
-    // Messages this old are now rejected from any device, so the cutoff is no longer needed.
+    // Messages this old are now rejected regardless of the device, so the device's own cutoff is no
+    // longer needed.
     if usage.evicted_ms < u64::from(first_day) * DAY_MS + CLOCK_AHEAD_MAX_MS {
         usage.evicted_ms = 0;
     }
@@ -134,7 +135,7 @@ pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool 
 /// Returns the latest send time in a segment. For a segment from an earlier day, this is an upper
 /// bound derived from the day.
 fn newest_ms(segment: &DedupSegment) -> u64 {
-    let (day, _) = split(segment.segment);
+    let (day, _) = split_segment(segment.segment);
     match segment.newest_ms {
         0 => u64::from(day + 1) * DAY_MS + CLOCK_AHEAD_MAX_MS,
         newest_ms => newest_ms,

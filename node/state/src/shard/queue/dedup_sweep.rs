@@ -1,5 +1,5 @@
-//! Deletes expired dedup state: the ids of days that have left the window, and the rows of senders
-//! that have been inactive for that long.
+//! Deletes expired dedup state: the ids from days that are now outside the dedup window, and the
+//! rows of senders that have been inactive for the entire window.
 
 use bytes::Bytes;
 use roost_base::ids::{DeviceId, UserHash};
@@ -23,10 +23,10 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
         ctx.applied.swept_day = ctx.applied.first_id_day;
     }
     ctx.txn.flush();
-    let from = ctx.applied.sweep.take().unwrap_or_default();
-    let next = delete_empty(ctx, &from)?;
-    ctx.applied.sweep = next.or_else(|| {
-        (!from.uses).then(|| SweepPosition {
+    let position = ctx.applied.sweep.take().unwrap_or_default();
+    let next_position = delete_empty(ctx, &position)?;
+    ctx.applied.sweep = next_position.or_else(|| {
+        (!position.uses).then(|| SweepPosition {
             uses: true,
             ..SweepPosition::default()
         })
@@ -34,26 +34,26 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     Ok(done(ctx.applied.sweep.is_some()))
 }
 
-/// Scans a bounded batch of rows of one type after `from` and deletes the empty ones. Returns the
-/// position for the next batch, or `None` when done.
+/// Scans a bounded batch of rows of one type after `position` and deletes the empty ones. Returns
+/// the position for the next batch, or `None` when done.
 fn delete_empty(
     ctx: &mut ApplyContext<'_, '_>,
-    from: &SweepPosition,
+    position: &SweepPosition,
 ) -> Result<Option<SweepPosition>, Error> {
     let prefix = ctx.prefix();
-    let mut range = if from.uses {
+    let mut range = if position.uses {
         keys::dedup_usages(prefix)
     } else {
         keys::senders(prefix)
     };
-    if let Some(last) = key_at(prefix, from) {
+    if let Some(last) = key_at(prefix, position) {
         // No key is a prefix of another key of the same type, so this is the smallest key after
         // `last`.
         range.start = [&last.bytes()[..], &[0]].concat().into();
     }
     let rows = ctx.txn.scan(range).take(STEP_ROWS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
-    let is_full = rows.len() == STEP_ROWS_MAX;
+    let is_full_batch = rows.len() == STEP_ROWS_MAX;
     let mut last = None;
     for (bytes, value) in rows {
         let key = Key::decode(Column::State, &bytes)?;
@@ -79,12 +79,13 @@ fn delete_empty(
             }
             _ => continue,
         }
-        last = position_of(&key);
+        last = sweep_position(&key);
     }
-    Ok(last.filter(|_| is_full))
+    Ok(last.filter(|_| is_full_batch))
 }
 
-/// Returns the key of the last row that the sweep scanned, or `None` at the start of a row type.
+/// Returns the key of the last row that the sweep scanned, or `None` if it has not yet scanned any
+/// row of the current type.
 fn key_at(prefix: StatePrefix, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
     let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));
@@ -95,7 +96,7 @@ fn key_at(prefix: StatePrefix, position: &SweepPosition) -> Option<Key<'static>>
     })
 }
 
-fn position_of(key: &Key<'_>) -> Option<SweepPosition> {
+fn sweep_position(key: &Key<'_>) -> Option<SweepPosition> {
     let bytes = |hash: UserHash| Bytes::copy_from_slice(&hash.0);
     match *key {
         Key::Sender(_, recipient, sender, device) => Some(SweepPosition {

@@ -2,16 +2,16 @@
 //! first device acks an entry, and *expired* when an entry is deleted without any ack.
 //!
 //! A new device starts at the delivered mark (`User.delivered_seq`). Every device therefore acks a
-//! range that begins at or below the mark, and a single number describes what is delivered. An
-//! entry deleted without an ack is reported as expired before the mark passes it, so a watermark
-//! never claims that it was delivered.
+//! range that begins at or below the mark, so this single number is enough to record which entries
+//! are delivered. An entry deleted without an ack is reported as expired before the mark passes it,
+//! so a watermark never claims that it was delivered.
 //!
 //! For group messages, the group gets a receipt that lists exactly which messages were delivered
 //! ([`group_receipts`](crate::shard::groups::group_receipts)). Expired group messages are not
 //! reported. When an account is removed, its undelivered messages are reported as well, so that the
 //! group stops waiting for that member.
 //!
-//! Entries without a sender ([`entries::has_sender`]) get no receipts.
+//! Entries without a sender ([`entries::has_sender`]) do not generate receipts.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use crate::shard::engine::outbox;
 use crate::shard::engine::outbox::OutgoingReceipt;
 use crate::storage::Error;
 
-/// Maximum number of entries read per step to notify their senders.
+/// Maximum number of entries that one step reads in order to notify their senders.
 const REPORT_STEP_ENTRIES_MAX: usize = 4096;
 
 /// Whether any device has acked an entry. Valid only for entries that still exist.
@@ -34,9 +34,9 @@ pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
     seq <= user.delivered_seq
 }
 
-/// Advances the delivered mark past the newest entry if all earlier entries are delivered. That
-/// entry must have no sender. New devices then start after it, and it may be evicted from a full
-/// queue.
+/// Advances the delivered mark past the newest entry if all earlier entries are delivered. The
+/// newest entry must not have a sender. Afterward, new devices skip the entry, and it can be
+/// evicted if the queue is full.
 pub(crate) fn skip_newest(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
         if user.reported_seq == user.delivered_seq {
@@ -50,7 +50,7 @@ pub(crate) fn skip_newest(user: &mut User, seq: u64) {
 /// number of entries up to the mark. Returns false if the outbox is full. The caller stores `user`.
 pub(crate) fn report_delivered(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
     user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
@@ -59,8 +59,8 @@ pub(crate) fn report_delivered(
         return Ok(true);
     }
     let (first, last) = (user.reported_seq + 1, user.delivered_seq);
-    let entries = entries::headers(ctx, name, first, last, REPORT_STEP_ENTRIES_MAX)?;
-    if !outbox::enqueue_receipts(ctx, watermarks(name, user, entries.iter()))? {
+    let entries = entries::load_headers(ctx, user_id, first, last, REPORT_STEP_ENTRIES_MAX)?;
+    if !outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))? {
         return Ok(false);
     }
     user.reported_seq = match entries.last() {
@@ -76,7 +76,7 @@ pub(crate) fn report_delivered(
 /// reported. Returns false and writes nothing if the outbox is full.
 pub(crate) fn report_removed(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &User,
     removed: &[EntryHeader],
 ) -> Result<bool, Error> {
@@ -89,8 +89,8 @@ pub(crate) fn report_removed(
         .iter()
         .filter(|header| header.seq > user.reported_seq && is_delivered(user, header.seq));
     // An *expired* receipt must precede any watermark that covers the same entries.
-    let mut receipts = expired_receipts(name, user, undelivered());
-    receipts.extend(watermarks(name, user, unreported));
+    let mut receipts = expired_receipts(user_id, user, undelivered());
+    receipts.extend(delivered_receipts(user_id, user, unreported));
     if user.removed {
         receipts.extend(group_receipts_for(undelivered(), true));
     }
@@ -98,15 +98,15 @@ pub(crate) fn report_removed(
         return Ok(false);
     }
     for entry in undelivered().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
-        dedup::mark_expired(ctx, name, user.incarnation, entry)?;
+        dedup::mark_expired(ctx, user_id, user.incarnation, entry)?;
     }
     Ok(true)
 }
 
 /// Builds the receipts for a delivered prefix of the queue: a *delivered* watermark at each
 /// sender's last entry, plus the group receipts.
-fn watermarks<'k>(
-    name: &str,
+fn delivered_receipts<'k>(
+    user_id: &str,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader> + Clone,
 ) -> Vec<OutgoingReceipt> {
@@ -115,7 +115,7 @@ fn watermarks<'k>(
         .map(|header| (header.from.as_str(), header.seq))
         .collect();
     let receipts = last_seqs.into_iter().map(|(sender, up_to_seq)| {
-        let receipt = outbox::watermark(name, user, Status::Delivered, up_to_seq);
+        let receipt = outbox::watermark(user_id, user, Status::Delivered, up_to_seq);
         (sender.to_owned(), Content::Receipt(receipt))
     });
     receipts.chain(group_receipts_for(entries, false)).collect()
@@ -164,7 +164,7 @@ fn is_direct_message(entry: &EntryHeader) -> bool {
 
 /// Builds an *expired* receipt for each sender, listing exactly these entries.
 fn expired_receipts<'k>(
-    name: &str,
+    user_id: &str,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader>,
 ) -> Vec<OutgoingReceipt> {
@@ -175,7 +175,7 @@ fn expired_receipts<'k>(
     let receipts = ranges.into_iter().map(|(sender, seqs)| {
         let receipt = Receipt {
             ranges: seqs,
-            ..outbox::receipt(name, user, Status::Expired)
+            ..outbox::receipt(user_id, user, Status::Expired)
         };
         (sender.to_owned(), Content::Receipt(receipt))
     });

@@ -11,7 +11,7 @@ use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
 use super::{cleanup_schedule, message_index};
-use crate::shard::accounts::{push_pending, webhooks};
+use crate::shard::accounts::{push_eligibility, webhooks};
 use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
 use crate::storage::Error;
@@ -46,9 +46,9 @@ pub(crate) struct GroupRef {
     pub(crate) member: u64,
 }
 
-/// Returns the number of bytes that an entry counts against its queue's limit. It depends only on
-/// fields that no future version will change, so that the amount added is the amount later
-/// subtracted.
+/// Returns the number of bytes that an entry counts against its queue's limit. The result depends
+/// only on fields that will not change in future versions, so that deleting an entry subtracts
+/// exactly the amount that appending it added.
 pub(crate) fn entry_bytes(envelope: &Envelope) -> u64 {
     (envelope.body.len() + envelope.id.len() + envelope.from.len()) as u64
 }
@@ -58,8 +58,9 @@ pub(crate) fn holder(entry: &Entry) -> Option<UserHash> {
     entry.holder[..].try_into().ok().map(UserHash)
 }
 
-/// Whether an entry has a sender that gets receipts for it. Notices have no sender, and for a copy
-/// the receipts come from the original message's recipient.
+/// Whether an entry has a sender that gets receipts for it. Notices do not have a sender. Sent
+/// copies do not generate receipts either, because those come from the recipient of the original
+/// message.
 pub(crate) fn has_sender(envelope: &Envelope) -> bool {
     !envelope.from.is_empty() && envelope.to.is_empty()
 }
@@ -68,7 +69,7 @@ pub(crate) fn has_sender(envelope: &Envelope) -> bool {
 /// caused it. The caller must have ensured capacity, and stores `user`.
 pub(crate) fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     mut envelope: Envelope,
     ttl_ms: u64,
@@ -77,10 +78,10 @@ pub(crate) fn append(
     let seq = user.next_seq;
     let bytes = entry_bytes(&envelope);
     if let Some(holder) = holder {
-        let mut share = load_share(ctx, name, holder)?;
+        let mut share = load_share(ctx, user_id, holder)?;
         share.entries += 1;
         share.bytes += bytes;
-        let key = Key::QueueShare(ctx.prefix(), name, holder);
+        let key = Key::QueueShare(ctx.prefix(), user_id, holder);
         ctx.txn.put_hot(&key, share);
     }
     let accepted_ms = ctx.now();
@@ -90,10 +91,10 @@ pub(crate) fn append(
     user.bytes += bytes;
     ctx.applied.queued_entries += 1;
     ctx.applied.queued_bytes += bytes;
-    cleanup_schedule::schedule_expiry(ctx, name, user, expires_ms);
-    push_pending::on_append(ctx, name, user, seq, &envelope, expires_ms);
-    webhooks::on_append(ctx, name, user, seq, &mut envelope)?;
-    message_index::insert(ctx, name, seq, &envelope);
+    cleanup_schedule::schedule_expiry(ctx, user_id, user, expires_ms);
+    push_eligibility::on_append(ctx, user_id, user, seq, &envelope, expires_ms);
+    webhooks::on_append(ctx, user_id, user, seq, &mut envelope)?;
+    message_index::insert(ctx, user_id, seq, &envelope);
     let entry = Entry {
         envelope: Some(envelope),
         accepted_ms,
@@ -101,22 +102,23 @@ pub(crate) fn append(
         holder: holder.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.0)),
     };
     let prefix = ctx.prefix();
-    ctx.txn.put_new_row(&Key::Entry(prefix, name, seq), &entry);
-    ctx.wake(name);
+    ctx.txn
+        .put_new_row(&Key::Entry(prefix, user_id, seq), &entry);
+    ctx.wake(user_id);
     Ok(seq)
 }
 
-/// Returns up to `max` existing entries from `first` to `last`.
-pub(crate) fn headers(
+/// Loads the headers of up to `max` existing entries with seqs from `first` to `last`, inclusive.
+pub(crate) fn load_headers(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     first: u64,
     last: u64,
     max: usize,
 ) -> Result<Vec<EntryHeader>, Error> {
     let prefix = ctx.prefix();
     let seqs = first..last.saturating_add(1);
-    let rows = numbered_rows::rows(&*ctx.txn, seqs, |seq| Key::Entry(prefix, name, seq));
+    let rows = numbered_rows::rows(&*ctx.txn, seqs, |seq| Key::Entry(prefix, user_id, seq));
     let headers = rows.take(max).map(|row| {
         let (seq, entry): (u64, Entry) = row?;
         let holder = holder(&entry);
@@ -147,12 +149,12 @@ pub(crate) fn headers(
 /// message from that user. The caller stores `user`.
 pub(crate) fn redact_body(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     seq: u64,
     author: Option<&str>,
 ) -> Result<(), Error> {
-    let key = Key::Entry(ctx.prefix(), name, seq);
+    let key = Key::Entry(ctx.prefix(), user_id, seq);
     let Some(mut entry) = ctx.txn.row::<Entry>(&key)? else {
         return Ok(());
     };
@@ -169,9 +171,9 @@ pub(crate) fn redact_body(
     user.bytes = subtract(user.bytes, bytes);
     ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, bytes);
     if let Some(holder) = holder(&entry) {
-        let mut share = load_share(ctx, name, holder)?;
+        let mut share = load_share(ctx, user_id, holder)?;
         share.bytes = subtract(share.bytes, bytes);
-        let key = Key::QueueShare(ctx.prefix(), name, holder);
+        let key = Key::QueueShare(ctx.prefix(), user_id, holder);
         ctx.txn.put_hot(&key, share);
     }
     // The store requires a delete between two puts of an entry.
@@ -183,41 +185,41 @@ pub(crate) fn redact_body(
 /// Deletes entries. The caller stores `user`.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     removed: &[EntryHeader],
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
     for entry in removed {
         if let Some(refs) = &entry.index_refs {
-            message_index::remove(ctx, name, entry.seq, refs)?;
+            message_index::remove(ctx, user_id, entry.seq, refs)?;
         }
-        ctx.txn.delete_row(&Key::Entry(prefix, name, entry.seq));
+        ctx.txn.delete_row(&Key::Entry(prefix, user_id, entry.seq));
         user.entries = subtract(user.entries, 1);
         user.bytes = subtract(user.bytes, entry.bytes);
         ctx.applied.queued_entries = subtract(ctx.applied.queued_entries, 1);
         ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, entry.bytes);
     }
     if user.entries == 0 {
-        cleanup_schedule::clear_expiry(ctx, name, user);
+        cleanup_schedule::clear_expiry(ctx, user_id, user);
     }
-    release_shares(ctx, name, removed)
+    release_shares(ctx, user_id, removed)
 }
 
-/// Returns the part of a queue that is charged to a holder.
+/// Returns the usage of a queue that is charged to `holder`.
 pub(crate) fn load_share(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     holder: UserHash,
 ) -> Result<QueueShare, Error> {
-    let key = Key::QueueShare(ctx.prefix(), name, holder);
+    let key = Key::QueueShare(ctx.prefix(), user_id, holder);
     Ok(ctx.txn.hot(&key)?.unwrap_or_default())
 }
 
 /// Subtracts deleted entries from their senders' shares.
 fn release_shares(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     removed: &[EntryHeader],
 ) -> Result<(), Error> {
     let mut shares: BTreeMap<UserHash, QueueShare> = BTreeMap::new();
@@ -228,12 +230,12 @@ fn release_shares(
         share.bytes += entry.bytes;
     }
     for (holder, freed_share) in shares {
-        let current_share = load_share(ctx, name, holder)?;
+        let current_share = load_share(ctx, user_id, holder)?;
         let new_share = QueueShare {
             entries: subtract(current_share.entries, freed_share.entries),
             bytes: subtract(current_share.bytes, freed_share.bytes),
         };
-        let key = Key::QueueShare(ctx.prefix(), name, holder);
+        let key = Key::QueueShare(ctx.prefix(), user_id, holder);
         match new_share.entries {
             0 => ctx.txn.delete_hot::<QueueShare>(&key),
             _ => ctx.txn.put_hot(&key, new_share),

@@ -1,9 +1,9 @@
 //! Queue capacity: how much of a queue a sender may use, and which entries are evicted to fit a new
 //! entry.
 //!
-//! The messages and notices caused by one user may not take up more of a queue than remains free
-//! ([`FairShare`]). Shares are tracked only when more than an eighth of the queue is in use, so
-//! most messages need just one comparison.
+//! The messages and notices caused by one user may not take up more space than is still free in the
+//! queue ([`FairShare`]). Shares are tracked only when more than an eighth of the queue is in use,
+//! so most messages need just one comparison.
 //!
 //! Entries that any device has acked are retained for the other devices until their space is
 //! needed, and are then evicted oldest first. Their senders get a *delivered* receipt if none was
@@ -19,8 +19,8 @@ use super::{delivery_tracking, entries};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
-/// Maximum number of entries evicted for one message. If it needs more space, it gets a retryable
-/// rejection, and the retry evicts more.
+/// Maximum number of entries evicted to fit one message. If that does not free enough space, the
+/// message gets a retryable rejection, and the retry evicts more entries.
 const EVICT_STEP_ENTRIES_MAX: usize = 4096;
 
 /// Maximum number of entries evicted at a time. Queues with a small limit evict fewer.
@@ -29,9 +29,9 @@ const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
 /// Whether a queue can accept another entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capacity {
-    /// The entry fits. If more than an eighth of the queue is in use, it is `counted` toward its
-    /// sender's share.
-    Available { counted: bool },
+    /// The entry fits. `is_counted` is set if it counts toward its sender's share, which is the
+    /// case when more than an eighth of the queue is in use.
+    Available { is_counted: bool },
     /// The entry does not fit yet, but a retry may succeed: entries are pending deletion, or the
     /// outbox is full.
     RetryLater,
@@ -42,29 +42,30 @@ pub(crate) enum Capacity {
 /// Frees capacity for another entry from a sender, if possible. The caller stores `user`.
 pub(crate) fn ensure_capacity(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
-    from: UserHash,
+    sender: UserHash,
     bytes: u64,
 ) -> Result<Capacity, Error> {
     if is_uncontended(ctx, user, bytes) {
-        return Ok(Capacity::Available { counted: false });
+        return Ok(Capacity::Available { is_counted: false });
     }
     let mut evicted_count = 0;
-    while let Some(code) = exceeded_limit(ctx, name, user, from, bytes)? {
+    while let Some(code) = exceeded_limit(ctx, user_id, user, sender, bytes)? {
         if user.trimmed_seq < user.done_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
             return Ok(Capacity::RetryLater);
         }
-        match evict(ctx, name, user)? {
+        match evict(ctx, user_id, user)? {
             Some(0) => return Ok(Capacity::Exhausted(code)),
             Some(count) => evicted_count += count,
             None => return Ok(Capacity::RetryLater),
         }
     }
-    Ok(Capacity::Available { counted: true })
+    Ok(Capacity::Available { is_counted: true })
 }
 
-/// Whether the queue is empty enough that another entry need not be charged to its holder's share.
+/// Whether queue usage is low enough that a new entry does not need to be charged to its holder's
+/// share.
 pub(crate) fn is_uncontended(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.is_uncontended(1) && total_bytes.is_uncontended(bytes)
@@ -76,15 +77,15 @@ pub(crate) fn has_capacity(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) 
     entries.has_capacity(1) && total_bytes.has_capacity(bytes)
 }
 
-/// Whether a notice caused by another user fits. Such notices must leave half of the queue free,
-/// because strangers can cause any number of them and no one is accountable for them.
+/// Whether a notice caused by another user fits. These notices must leave half of the queue free,
+/// because strangers can trigger any number of them without being charged.
 pub(crate) fn is_half_free(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.allows(user.entries, 1) && total_bytes.allows(user.bytes, bytes)
 }
 
-/// Whether a message that will not be resent still fits while entries are pending deletion. It may
-/// fill the queue to twice its limits.
+/// Whether a message that will not be resent may exceed the queue's limits while entries are
+/// pending deletion. These messages may fill the queue to twice its limits.
 pub(crate) fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let doubled = |limit: FairShare| FairShare {
         max: limit.max.saturating_mul(2),
@@ -109,16 +110,16 @@ fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShar
 /// Returns the reason why another entry from a sender does not fit, or `None` if it does.
 fn exceeded_limit(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &User,
-    from: UserHash,
+    sender: UserHash,
     bytes: u64,
 ) -> Result<Option<Code>, Error> {
     let (entries, total_bytes) = queue_limits(ctx, user);
     if !entries.has_capacity(1) || !total_bytes.has_capacity(bytes) {
         return Ok(Some(Code::QueueFull));
     }
-    let share = entries::load_share(ctx, name, from)?;
+    let share = entries::load_share(ctx, user_id, sender)?;
     let is_allowed = entries.allows(share.entries, 1) && total_bytes.allows(share.bytes, bytes);
     Ok((!is_allowed).then_some(Code::SenderQuota))
 }
@@ -127,21 +128,27 @@ fn exceeded_limit(
 /// Returns `None` if the receipts do not fit in the outbox.
 fn evict(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<Option<usize>, Error> {
     let page_size = (ctx.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
-    let oldest = entries::headers(ctx, name, user.done_seq + 1, user.delivered_seq, page_size)?;
+    let oldest = entries::load_headers(
+        ctx,
+        user_id,
+        user.done_seq + 1,
+        user.delivered_seq,
+        page_size,
+    )?;
     let Some(last) = oldest.last().map(|entry| entry.seq) else {
         return Ok(Some(0));
     };
-    if !delivery_tracking::report_removed(ctx, name, user, &oldest)? {
+    if !delivery_tracking::report_removed(ctx, user_id, user, &oldest)? {
         return Ok(None);
     }
-    entries::remove(ctx, name, user, &oldest)?;
+    entries::remove(ctx, user_id, user, &oldest)?;
     (user.done_seq, user.trimmed_seq) = (last, last);
     user.reported_seq = user.reported_seq.max(last);
     ctx.effects.evicted_entries += oldest.len() as u64;
-    ctx.wake(name);
+    ctx.wake(user_id);
     Ok(Some(oldest.len()))
 }

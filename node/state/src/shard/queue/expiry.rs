@@ -1,7 +1,7 @@
 //! Deletes entries whose time to live has elapsed.
 //!
-//! A pass scans every entry of a due queue. It runs in bounded steps and stores its progress in the
-//! user's row.
+//! When a queue is due for expiry, a pass scans all of its entries. The pass runs in bounded steps
+//! and stores its progress in the user's row.
 
 use roost_proto::storage::{Expire, Outcome, User};
 
@@ -14,48 +14,51 @@ use crate::storage::Error;
 /// Maximum number of entries that one command scans, across all its users.
 const EXPIRE_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Delay before retrying expired entries whose senders cannot be notified yet because the outbox is
-/// full.
+/// Delay before trying again to delete expired entries whose senders could not be notified because
+/// the outbox was full.
 pub(crate) const EXPIRY_RETRY_DELAY_MS: u64 = 10_000;
 
 /// Deletes expired entries from the given users' queues, in order, up to the limit for one step.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<Outcome, Error> {
     let mut budget = EXPIRE_STEP_ENTRIES_MAX;
     let mut has_more = false;
-    for name in &expire.users {
+    for user_id in &expire.users {
         if budget == 0 {
             has_more = true;
             break;
         }
-        has_more |= continue_pass(ctx, name, &mut budget)?;
+        has_more |= continue_pass(ctx, user_id, &mut budget)?;
     }
     Ok(done(has_more))
 }
 
-/// Continues the pass over one user's queue. Returns true if it has not reached the end.
+/// Continues the pass over one user's queue. Returns true if entries remain to be scanned.
 fn continue_pass(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     budget: &mut usize,
 ) -> Result<bool, Error> {
     // Reading the user's row also counts against the budget.
     *budget -= 1;
-    if !ctx.owns(name) {
+    if !ctx.owns(user_id) {
         return Ok(false);
     }
-    let Some(mut user) = ctx.txn.user(name)?.filter(|user| !user.removed) else {
+    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
         return Ok(false);
     };
     if user.expiry_due_ms == 0 || user.expiry_due_ms > ctx.now() {
         return Ok(false);
     }
     let first = user.expiry_seq.max(user.done_seq) + 1;
-    // Scan at least one entry, or the last user of a full command would make no progress.
+    // Scan at least one entry. Otherwise the user on whom the budget runs out would make no
+    // progress.
     let max = (*budget).max(1);
-    let scanned = entries::headers(ctx, name, first, user.next_seq, max)?;
-    *budget -= scanned.len().min(*budget);
-    let is_complete = scanned.len() < max;
-    let last_seq = scanned.last().map_or(user.expiry_seq, |entry| entry.seq);
+    let scanned_entries = entries::load_headers(ctx, user_id, first, user.next_seq, max)?;
+    *budget -= scanned_entries.len().min(*budget);
+    let is_complete = scanned_entries.len() < max;
+    let last_seq = scanned_entries
+        .last()
+        .map_or(user.expiry_seq, |entry| entry.seq);
     let now = ctx.now();
     // An acked entry is retained until its *delivered* receipt can be sent.
     let is_unreported = |entry: &EntryHeader| {
@@ -63,14 +66,14 @@ fn continue_pass(
             && entry.seq > user.reported_seq
             && delivery_tracking::is_delivered(&user, entry.seq)
     };
-    let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned
+    let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned_entries
         .into_iter()
         .partition(|entry| entry.expires_ms <= now && !is_unreported(entry));
-    if !delivery_tracking::report_removed(ctx, name, &user, &expired_entries)? {
+    if !delivery_tracking::report_removed(ctx, user_id, &user, &expired_entries)? {
         // Postpone this user so that a full outbox does not block the following users.
         let retry_ms = now.saturating_add(EXPIRY_RETRY_DELAY_MS);
-        cleanup_schedule::set_expiry(ctx, name, &mut user, retry_ms);
-        ctx.txn.put_user(name, user);
+        cleanup_schedule::set_expiry(ctx, user_id, &mut user, retry_ms);
+        ctx.txn.put_user(user_id, user);
         return Ok(false);
     }
     user.expiry_seq = last_seq;
@@ -87,21 +90,25 @@ fn continue_pass(
     }
     if let Some(last) = expired_entries.last() {
         user.expired_seq = user.expired_seq.max(last.seq);
-        entries::remove(ctx, name, &mut user, &expired_entries)?;
-        advance_head(ctx, name, &mut user)?;
-        acks::settle(ctx, name, &mut user)?;
-        ctx.wake(name);
+        entries::remove(ctx, user_id, &mut user, &expired_entries)?;
+        advance_head(ctx, user_id, &mut user)?;
+        acks::settle(ctx, user_id, &mut user)?;
+        ctx.wake(user_id);
     }
     if is_complete {
-        finish_pass(ctx, name, &mut user);
+        finish_pass(ctx, user_id, &mut user);
     }
-    ctx.txn.put_user(name, user);
+    ctx.txn.put_user(user_id, user);
     Ok(!is_complete)
 }
 
 /// Advances `done_seq` past the expired entries at the head of the queue.
-fn advance_head(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<(), Error> {
-    let head = entries::headers(ctx, name, user.done_seq + 1, user.next_seq, 1)?;
+fn advance_head(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<(), Error> {
+    let head = entries::load_headers(ctx, user_id, user.done_seq + 1, user.next_seq, 1)?;
     let head_seq = head.first().map_or(user.next_seq, |entry| entry.seq);
     let is_trimmed = user.trimmed_seq == user.done_seq;
     user.done_seq = head_seq - 1;
@@ -111,12 +118,12 @@ fn advance_head(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> 
     Ok(())
 }
 
-fn finish_pass(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+fn finish_pass(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     let next_ms = user.expiry_next_ms;
-    cleanup_schedule::clear_expiry(ctx, name, user);
-    // `next_ms` is 0 if the pass kept no entries. All remaining rows are then just pending
-    // deletion.
+    cleanup_schedule::clear_expiry(ctx, user_id, user);
+    // `next_ms` is 0 if the pass did not retain any entries. In that case, all remaining rows are
+    // already pending deletion.
     if next_ms != 0 {
-        cleanup_schedule::schedule_expiry(ctx, name, user, next_ms);
+        cleanup_schedule::schedule_expiry(ctx, user_id, user, next_ms);
     }
 }

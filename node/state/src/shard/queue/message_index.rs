@@ -2,9 +2,9 @@
 //! queued message.
 //!
 //! Users identify a message by its message ref within the conversation. For a direct message to the
-//! queue's owner, the ref is the entry's seq. Group messages and copies of sent messages have refs
-//! assigned elsewhere, so their entries need an index row. The latest edit of a message also has a
-//! row, under that message's ref.
+//! queue's owner, the ref is the entry's seq. Group messages and sent copies get their refs from
+//! the group or the recipient, so their entries need an index row. The latest edit of a message
+//! also has an index row, keyed by the ref of the edited message.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{UserHash, UserId};
@@ -26,7 +26,7 @@ pub(crate) struct IndexRefs {
 }
 
 impl IndexRefs {
-    /// Returns `None` for most entries, which need no index row.
+    /// Returns `None` if the entry does not need an index row, which is the common case.
     pub(crate) fn from_envelope(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
         let has_foreign_ref = !(envelope.group.is_empty() && envelope.to.is_empty());
         // Group notices cannot be edited or deleted.
@@ -46,18 +46,18 @@ impl IndexRefs {
 }
 
 /// Indexes a new entry.
-pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envelope: &Envelope) {
+pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, user_id: &str, seq: u64, envelope: &Envelope) {
     let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
         return;
     };
     let (prefix, conversation) = (ctx.prefix(), refs.conversation);
     let row = Number { number: seq };
     if let Some(message_ref) = refs.own_ref {
-        let key = Key::MessageIndex(prefix, name, conversation, message_ref, false);
+        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
         ctx.txn.put_row(&key, &row);
     }
     if let Some(message_ref) = refs.edited_ref {
-        let key = Key::MessageIndex(prefix, name, conversation, message_ref, true);
+        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
         ctx.txn.put_row(&key, &row);
     }
 }
@@ -66,17 +66,17 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envel
 /// later edit.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     seq: u64,
     refs: &IndexRefs,
 ) -> Result<(), Error> {
     let (prefix, conversation) = (ctx.prefix(), refs.conversation);
     if let Some(message_ref) = refs.own_ref {
-        let key = Key::MessageIndex(prefix, name, conversation, message_ref, false);
+        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
         ctx.txn.delete_row(&key);
     }
     if let Some(message_ref) = refs.edited_ref {
-        let key = Key::MessageIndex(prefix, name, conversation, message_ref, true);
+        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
         if ctx.txn.row(&key)? == Some(Number { number: seq }) {
             ctx.txn.delete_row(&key);
         }
@@ -89,14 +89,14 @@ pub(crate) fn remove(
 /// redacted.
 pub(crate) fn find(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     envelope: &Envelope,
     message_ref: u64,
 ) -> Result<Vec<u64>, Error> {
     let conversation = conversation_hash(ctx.secret, envelope);
     let mut seqs = Vec::new();
     for is_edit in [false, true] {
-        let key = Key::MessageIndex(ctx.prefix(), name, conversation, message_ref, is_edit);
+        let key = Key::MessageIndex(ctx.prefix(), user_id, conversation, message_ref, is_edit);
         let row: Option<Number> = ctx.txn.row(&key)?;
         seqs.extend(row.map(|row| row.number));
     }

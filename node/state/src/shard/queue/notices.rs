@@ -1,5 +1,5 @@
-//! Notices: entries in a user's own queue that inform their devices of account changes. Notices
-//! have no sender, so they generate no receipts.
+//! Notices: entries in a user's own queue that inform their devices of account changes. Notices do
+//! not have a sender, so they do not generate receipts.
 
 use prost::Message as _;
 use roost_proto::storage::{Device, User};
@@ -28,7 +28,7 @@ pub(crate) enum DeviceChange {
 /// `user`.
 pub(crate) fn notify_device_change(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     device: &Device,
     change: DeviceChange,
@@ -42,13 +42,13 @@ pub(crate) fn notify_device_change(
         DeviceChange::Added => notice::Notice::DeviceAdded(details),
         DeviceChange::Removed | DeviceChange::WasIdle => notice::Notice::DeviceRemoved(details),
     };
-    append(ctx, name, user, notice)
+    append(ctx, user_id, user, notice)
 }
 
 /// Notifies the user's devices of a contact list change. The caller stores `user`.
 pub(crate) fn notify_contact_change(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     contact: Contact,
     action: Subscription,
@@ -57,13 +57,13 @@ pub(crate) fn notify_contact_change(
         contact: Some(contact),
         action: action.into(),
     });
-    append(ctx, name, user, notice)
+    append(ctx, user_id, user, notice)
 }
 
 /// Notifies the user's devices that a peer was blocked or unblocked. The caller stores `user`.
 pub(crate) fn notify_block_change(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     peer: &str,
     blocked: bool,
@@ -72,14 +72,14 @@ pub(crate) fn notify_block_change(
         user: peer.to_owned(),
         blocked,
     });
-    append(ctx, name, user, notice)
+    append(ctx, user_id, user, notice)
 }
 
 /// Notifies the user's devices that a device or an administrator changed the registration lock. The
 /// caller stores `user`.
 pub(crate) fn notify_lock_change(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     by_device: u32,
     is_set: bool,
@@ -91,25 +91,25 @@ pub(crate) fn notify_lock_change(
         name: acting_device.map_or_else(String::new, |device| device.name.clone()),
         is_set,
     });
-    append(ctx, name, user, notice)
+    append(ctx, user_id, user, notice)
 }
 
 /// Notifies a user that a group member will not receive a message. Returns false if the user does
 /// not exist.
 pub(crate) fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     undelivered: &UndeliveredNotice,
 ) -> Result<bool, Error> {
-    if !ctx.owns(name) {
+    if !ctx.owns(user_id) {
         return Ok(false);
     }
-    let Some(mut user) = ctx.account(name)? else {
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(false);
     };
     let notice = notice::Notice::Undelivered(undelivered.clone());
-    append(ctx, name, &mut user, notice)?;
-    ctx.txn.put_user(name, user);
+    append(ctx, user_id, &mut user, notice)?;
+    ctx.txn.put_user(user_id, user);
     Ok(true)
 }
 
@@ -129,11 +129,11 @@ pub(crate) fn envelope(ctx: &ApplyContext<'_, '_>, notice: notice::Notice) -> En
 /// Appends a notice. It is dropped if it does not fit in the queue or the user has no devices.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     notice: notice::Notice,
 ) -> Result<(), Error> {
-    let is_by_others = matches!(
+    let is_caused_by_other_user = matches!(
         notice,
         notice::Notice::ContactChanged(_) | notice::Notice::Undelivered(_)
     );
@@ -149,13 +149,13 @@ fn append(
     let envelope = envelope(ctx, notice);
     let bytes = entries::entry_bytes(&envelope);
     let holder = peer.filter(|_| !eviction::is_uncontended(ctx, user, bytes));
-    let has_capacity = if is_by_others {
+    let has_capacity = if is_caused_by_other_user {
         eviction::is_half_free(ctx, user, bytes)
     } else {
         eviction::has_capacity(ctx, user, bytes)
     };
     if !user.devices.is_empty() && has_capacity {
-        entries::append(ctx, name, user, envelope, TTL_MS, holder)?;
+        entries::append(ctx, user_id, user, envelope, TTL_MS, holder)?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ pub(crate) fn expected_position(producers: &[Producer], item: &SendItem) -> Opti
 }
 
 /// Rejects an item that is not at its producer's next position.
-pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejection> {
+pub(crate) fn check_position(producers: &[Producer], item: &SendItem) -> Result<(), Rejection> {
     let next_position = expected_position(producers, item);
     let expected = next_position.unwrap_or(1);
     if item.position == expected {
@@ -29,7 +29,7 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
             "the position was already consumed, and its response is no longer stored",
         ));
     }
-    let gap = match next_position {
+    let gap_error = match next_position {
         Some(_) => rejection(Code::PositionGap, "an earlier position is missing"),
         None => rejection(
             Code::UnknownProducer,
@@ -38,7 +38,7 @@ pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejec
     };
     Err(Rejection {
         expected_position: next_position.unwrap_or(0),
-        ..gap
+        ..gap_error
     })
 }
 
@@ -68,7 +68,8 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
     producers.push(new_producer);
 }
 
-/// Removes producers that have been idle for a full window. Returns false if there were none.
+/// Removes producers that have been idle for longer than the dedup window. Returns false if there
+/// were none.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
     let (now, window) = (ctx.now(), ctx.limits.dedup_window_ms);
     let old_len = producers.len();

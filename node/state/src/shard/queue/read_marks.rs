@@ -50,7 +50,8 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     }
     let sender = ctx.user_hash(&read.from);
     let mark = read_up_to(ctx, &read.user, sender)?;
-    // *Read* implies *delivered*. Entries between the mark and the cursor have expired.
+    // *Read* implies *delivered*, so cap the read mark at `delivered_seq`. Any entries between that
+    // seq and the cursor have expired.
     let up_to_seq = up_to.seq.min(user.delivered_seq);
     if up_to_seq <= mark.unwrap_or(0) {
         return Ok(done(false));
@@ -105,7 +106,7 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcom
     Ok(done(false))
 }
 
-/// Returns the current seq of the mark that this command advances. It never decreases.
+/// Returns the current seq of the read mark that `read` would advance. This seq never decreases.
 pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<u64, Error> {
     if ctx.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
         return Ok(0);
@@ -123,9 +124,9 @@ pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Resul
 /// mark.
 pub(crate) fn read_up_to(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     sender: UserHash,
 ) -> Result<Option<u64>, Error> {
-    let mark: Option<ReadMarkRow> = ctx.txn.row(&Key::ReadMark(ctx.prefix(), name, sender))?;
+    let mark: Option<ReadMarkRow> = ctx.txn.row(&Key::ReadMark(ctx.prefix(), user_id, sender))?;
     Ok(mark.map(|mark| mark.up_to_seq))
 }

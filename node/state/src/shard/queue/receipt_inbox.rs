@@ -8,7 +8,7 @@
 //! If a device never acknowledges receipts, the oldest rows are dropped when the quota is reached
 //! or when they exceed the maximum message lifetime. The device is then notified that it missed
 //! everything up to `User.dropped_revision`, and queries the status of its pending messages by id.
-//! Receipts are therefore bounded in number but never lost silently.
+//! The number of stored receipts is therefore bounded, but a receipt is never lost silently.
 
 use std::ops::Range;
 
@@ -27,11 +27,11 @@ use crate::storage::keys::Key;
 /// Maximum number of receipt rows that one command deletes.
 const TRIM_STEP_ROWS_MAX: usize = 1024;
 
-/// Number of rows read at a time while evicting for a new receipt.
+/// Number of rows read at a time when evicting rows to fit a new receipt.
 const EVICT_BATCH_ROWS: usize = 32;
 
-/// Maximum number of rows evicted for one new receipt. This suffices for the largest receipt: an
-/// *expired* receipt with one range per entry that an expiry step scans.
+/// Maximum number of rows evicted to fit one new receipt. This is enough for the largest possible
+/// receipt: an *expired* receipt with one range for each entry that an expiry step scans.
 const EVICT_ROWS_MAX: usize = 4096;
 
 /// Advances a device's receipt revision and deletes the rows that every device has acknowledged.
@@ -46,7 +46,8 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
         return Ok(done(false));
     }
     let trimmed_revision = if user.trimming {
-        // Rows that all devices acknowledged earlier might still exist.
+        // A trim is still in progress, so rows that all devices acknowledged earlier might still
+        // exist.
         0
     } else {
         min_acked_revision(&user).unwrap_or_default()
@@ -62,11 +63,11 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
 /// Starts deleting the rows that every device has acknowledged. The caller stores `user`.
 pub(crate) fn start_trim(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<(), Error> {
-    if !trim(ctx, name, user)? {
-        cleanup_schedule::schedule_trim(ctx, name, user);
+    if !trim(ctx, user_id, user)? {
+        cleanup_schedule::schedule_trim(ctx, user_id, user);
     }
     Ok(())
 }
@@ -75,29 +76,29 @@ pub(crate) fn start_trim(
 /// account. Returns true if no such rows remain.
 pub(crate) fn trim(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
-    trim_from(ctx, name, user, 0)
+    trim_from(ctx, user_id, user, 0)
 }
 
 /// Stores a receipt from any shard's outbox for a user. Returns false if the user does not exist.
 pub(crate) fn merge(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     receipt: &Receipt,
 ) -> Result<bool, Error> {
-    if !ctx.owns(name) || !UserId::is_valid(&receipt.peer) {
+    if !ctx.owns(user_id) || !UserId::is_valid(&receipt.peer) {
         return Ok(false);
     }
-    let Some(mut user) = ctx.txn.user(name)?.filter(|user| !user.removed) else {
+    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
         return Ok(false);
     };
     let revision = user.next_revision;
-    if is_watermark(receipt) && !replace_watermark(ctx, name, &mut user, receipt)? {
+    if is_watermark(receipt) && !replace_watermark(ctx, user_id, &mut user, receipt)? {
         return Ok(true);
     }
-    evict_oldest(ctx, name, &mut user, receipt_bytes(receipt))?;
+    evict_oldest(ctx, user_id, &mut user, receipt_bytes(receipt))?;
     let receipt = Receipt {
         revision,
         ..receipt.clone()
@@ -107,11 +108,11 @@ pub(crate) fn merge(
         written_ms: ctx.now(),
     };
     add_usage(ctx, &mut user, &receipt);
-    let key = Key::Receipt(ctx.prefix(), name, revision);
+    let key = Key::Receipt(ctx.prefix(), user_id, revision);
     ctx.txn.put_new_row(&key, &row);
     user.next_revision += 1;
-    ctx.txn.put_user(name, user);
-    ctx.emit_receipt(name, receipt);
+    ctx.txn.put_user(user_id, user);
+    ctx.emit_receipt(user_id, receipt);
     Ok(true)
 }
 
@@ -119,18 +120,23 @@ pub(crate) fn merge(
 /// and writes nothing if the watermark does not advance. The caller stores `user`.
 fn replace_watermark(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     receipt: &Receipt,
 ) -> Result<bool, Error> {
     let prefix = ctx.prefix();
     let number = user.next_revision;
-    let index = Key::ReceiptIndex(prefix, name, ctx.user_hash(&receipt.peer), receipt.status());
-    let Some(current) = ctx.txn.row::<Number>(&index)? else {
-        ctx.txn.put_new_row(&index, &Number { number });
+    let index_key = Key::ReceiptIndex(
+        prefix,
+        user_id,
+        ctx.user_hash(&receipt.peer),
+        receipt.status(),
+    );
+    let Some(index_row) = ctx.txn.row::<Number>(&index_key)? else {
+        ctx.txn.put_new_row(&index_key, &Number { number });
         return Ok(true);
     };
-    let key = Key::Receipt(prefix, name, current.number);
+    let key = Key::Receipt(prefix, user_id, index_row.number);
     let old: ReceiptRow = ctx.txn.row(&key)?.unwrap_or_default();
     let old = old.receipt.unwrap_or_default();
     if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
@@ -142,16 +148,17 @@ fn replace_watermark(
         ctx.txn.delete_row(&key);
         subtract_usage(ctx, user, &old);
     }
-    ctx.txn.put_row(&index, &Number { number });
+    ctx.txn.put_row(&index_key, &Number { number });
     Ok(true)
 }
 
-/// Returns the number of bytes that a receipt counts against the quota. It depends only on fields
-/// that no future version will change, so that the amount added is the amount later subtracted.
+/// Returns the number of bytes that a receipt counts against the quota. The result depends only on
+/// fields that will not change in future versions, so that deleting a receipt subtracts exactly the
+/// amount that storing it added.
 pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
     /// Size of the key and of the fields common to all receipts.
     const OVERHEAD_BYTES: usize = 64;
-    /// Size of two seqs.
+    /// Size of a range, which consists of two seqs.
     const RANGE_BYTES: usize = 16;
     let ranges = receipt.ranges.len() + receipt.lost.len();
     (OVERHEAD_BYTES + receipt.peer.len() + RANGE_BYTES * ranges) as u64
@@ -161,7 +168,7 @@ pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
 /// Rescanning that range would iterate over all of its tombstones.
 fn trim_from(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     trimmed_revision: u64,
 ) -> Result<bool, Error> {
@@ -171,10 +178,16 @@ fn trim_from(
         None => return Ok(true),
     };
     let revisions = trimmed_revision.saturating_add(1)..up_to.saturating_add(1);
-    let rows = load_rows(ctx, name, revisions, TRIM_STEP_ROWS_MAX)?;
+    let rows = load_rows(ctx, user_id, revisions, TRIM_STEP_ROWS_MAX)?;
     let is_done = rows.len() < TRIM_STEP_ROWS_MAX;
     for (revision, row) in rows {
-        delete_receipt(ctx, name, user, revision, &row.receipt.unwrap_or_default())?;
+        delete_receipt(
+            ctx,
+            user_id,
+            user,
+            revision,
+            &row.receipt.unwrap_or_default(),
+        )?;
     }
     Ok(is_done)
 }
@@ -190,7 +203,7 @@ fn min_acked_revision(user: &User) -> Option<u64> {
 /// older than the maximum message lifetime. The caller stores `user`.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     bytes: u64,
 ) -> Result<(), Error> {
@@ -203,7 +216,7 @@ fn evict_oldest(
     }
     for _ in 0..EVICT_ROWS_MAX / EVICT_BATCH_ROWS {
         let revisions = user.dropped_revision + 1..user.next_revision;
-        let rows = load_rows(ctx, name, revisions, EVICT_BATCH_ROWS)?;
+        let rows = load_rows(ctx, user_id, revisions, EVICT_BATCH_ROWS)?;
         let is_last_batch = rows.len() < EVICT_BATCH_ROWS;
         for (revision, row) in rows {
             user.receipts_since_ms = row.written_ms;
@@ -212,7 +225,7 @@ fn evict_oldest(
             }
             let receipt = row.receipt.unwrap_or_default();
             user.dropped_revision = revision;
-            delete_receipt(ctx, name, user, revision, &receipt)?;
+            delete_receipt(ctx, user_id, user, revision, &receipt)?;
             ctx.effects.dropped_receipts += 1;
         }
         if is_last_batch {
@@ -225,12 +238,12 @@ fn evict_oldest(
 /// Loads up to `max` existing rows with these revisions.
 fn load_rows(
     ctx: &ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     revisions: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, ReceiptRow)>, Error> {
     let prefix = ctx.prefix();
-    let key = move |revision| Key::Receipt(prefix, name, revision);
+    let key = move |revision| Key::Receipt(prefix, user_id, revision);
     let rows = numbered_rows::rows(&*ctx.txn, revisions, key);
     rows.take(max).collect()
 }
@@ -257,20 +270,25 @@ fn subtract_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Rec
 /// stores `user`.
 fn delete_receipt(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     revision: u64,
     receipt: &Receipt,
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
-    ctx.txn.delete_row(&Key::Receipt(prefix, name, revision));
+    ctx.txn.delete_row(&Key::Receipt(prefix, user_id, revision));
     subtract_usage(ctx, user, receipt);
     if !is_watermark(receipt) {
         return Ok(());
     }
-    let index = Key::ReceiptIndex(prefix, name, ctx.user_hash(&receipt.peer), receipt.status());
-    if ctx.txn.row(&index)? == Some(Number { number: revision }) {
-        ctx.txn.delete_row(&index);
+    let index_key = Key::ReceiptIndex(
+        prefix,
+        user_id,
+        ctx.user_hash(&receipt.peer),
+        receipt.status(),
+    );
+    if ctx.txn.row(&index_key)? == Some(Number { number: revision }) {
+        ctx.txn.delete_row(&index_key);
     }
     Ok(())
 }

@@ -21,7 +21,8 @@ pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
     }
 }
 
-/// Like [`authorize`], for a group message. The sender of a group message is retained for 30 days.
+/// Like [`authorize`], but for a group message. The group records the sender of each message for 30
+/// days.
 pub(crate) fn authorize_in_group(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
@@ -44,7 +45,7 @@ pub(crate) fn authorize_in_group(
 /// If the user sent the message, deleting it also deletes its file. The caller stores `user`.
 pub(crate) fn redact(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     envelope: &Envelope,
 ) -> Result<(), Error> {
@@ -56,19 +57,19 @@ pub(crate) fn redact(
         return Ok(());
     };
     let message_ref = relates_to.message_ref.unwrap_or_default();
-    let mut seqs = message_index::find(ctx, name, envelope, message_ref.seq)?;
+    let mut seqs = message_index::find(ctx, user_id, envelope, message_ref.seq)?;
     // For a group message, the group's shard has already authorized the sender.
     let is_direct = envelope.group.is_empty() && envelope.to.is_empty();
     if is_direct && [0, user.incarnation].contains(&message_ref.incarnation) {
         seqs.push(message_ref.seq);
     }
     if !is_direct && relates_to.relation() == Relation::Deletion {
-        media::delete_for_message(ctx, name, envelope, message_ref.seq)?;
+        media::delete_for_message(ctx, user_id, envelope, message_ref.seq)?;
     }
     let author = is_direct.then_some(&envelope.from[..]);
     for seq in seqs {
         if seq > user.done_seq {
-            entries::redact_body(ctx, name, user, seq, author)?;
+            entries::redact_body(ctx, user_id, user, seq, author)?;
         }
     }
     Ok(())

@@ -22,25 +22,25 @@ use crate::storage::Error;
 /// false if the sender's account or the sending device does not exist.
 pub(crate) fn accept(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     copy: &MessageCopy,
 ) -> Result<bool, Error> {
-    let Some(envelope) = copy.envelope.clone().filter(|_| ctx.owns(name)) else {
+    let Some(envelope) = copy.envelope.clone().filter(|_| ctx.owns(user_id)) else {
         return Ok(false);
     };
-    // Device numbers are never reused, so a recreated account receives no copies of earlier
-    // messages.
-    let Some((mut user, _)) = ctx.device(name, envelope.device)? else {
+    // Device numbers are never reused, so a recreated account does not receive copies of the old
+    // account's messages.
+    let Some((mut user, _)) = ctx.device(user_id, envelope.device)? else {
         return Ok(false);
     };
     // Apply the redaction even if the copy has expired or does not fit.
-    redaction::redact(ctx, name, &mut user, &envelope)?;
-    media::record_sent(ctx, name, &envelope)?;
+    redaction::redact(ctx, user_id, &mut user, &envelope)?;
+    media::record_sent(ctx, user_id, &envelope)?;
     let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
     if ttl_ms > 0 && user.devices.len() > 1 {
-        append(ctx, name, &mut user, envelope, ttl_ms)?;
+        append(ctx, user_id, &mut user, envelope, ttl_ms)?;
     }
-    ctx.txn.put_user(name, user);
+    ctx.txn.put_user(user_id, user);
     Ok(true)
 }
 
@@ -49,9 +49,9 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
     if !read.copies {
         return read_marks::mark_read(ctx, read);
     }
-    let before = read_marks::current_mark(ctx, read)?;
+    let old_seq = read_marks::current_mark(ctx, read)?;
     let outcome = read_marks::mark_read(ctx, read)?;
-    if read_marks::current_mark(ctx, read)? > before {
+    if read_marks::current_mark(ctx, read)? > old_seq {
         notify_read(ctx, read)?;
     }
     Ok(outcome)
@@ -86,16 +86,23 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error>
 /// Appends the copy to the queue if it fits. The caller stores `user`.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    name: &str,
+    user_id: &str,
     user: &mut User,
     envelope: Envelope,
     ttl_ms: u64,
 ) -> Result<(), Error> {
     let bytes = entries::entry_bytes(&envelope);
-    let from = ctx.user_hash(name);
-    match eviction::ensure_capacity(ctx, name, user, from, bytes)? {
-        Capacity::Available { counted } => {
-            let seq = entries::append(ctx, name, user, envelope, ttl_ms, counted.then_some(from))?;
+    let sender = ctx.user_hash(user_id);
+    match eviction::ensure_capacity(ctx, user_id, user, sender, bytes)? {
+        Capacity::Available { is_counted } => {
+            let seq = entries::append(
+                ctx,
+                user_id,
+                user,
+                envelope,
+                ttl_ms,
+                is_counted.then_some(sender),
+            )?;
             // The sending device already has the message.
             delivery_tracking::skip_newest(user, seq);
         }

@@ -1,4 +1,4 @@
-//! Reads of contacts, profiles, topics and groups.
+//! Read access to contacts, profiles, topics and groups.
 
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
@@ -17,10 +17,10 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn blocked(&self, name: &str) -> Result<Vec<String>, Error> {
+    pub fn blocked(&self, user_id: &str) -> Result<Vec<String>, Error> {
         let rows = self
             .store
-            .scan(Column::State, keys::blocks_of(self.prefix, name));
+            .scan(Column::State, keys::blocks_of(self.prefix, user_id));
         let rows = decode_rows(rows, usize::MAX, |key, _, _| {
             Ok(match key {
                 Key::Block(_, _, blocked) => Some(blocked.to_owned()),
@@ -34,10 +34,10 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn contacts(&self, name: &str) -> Result<Vec<Contact>, Error> {
+    pub fn contacts(&self, user_id: &str) -> Result<Vec<Contact>, Error> {
         let rows = self
             .store
-            .scan(Column::State, keys::contacts_of(self.prefix, name));
+            .scan(Column::State, keys::contacts_of(self.prefix, user_id));
         let rows = decode_rows(rows, usize::MAX, |key, bytes, value| {
             let contact: Contact = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
@@ -55,12 +55,12 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn contact(&self, name: &str, other: &str) -> Result<Option<Contact>, Error> {
-        let block = Key::Block(self.prefix, name, other);
+    pub fn contact(&self, user_id: &str, other: &str) -> Result<Option<Contact>, Error> {
+        let block = Key::Block(self.prefix, user_id, other);
         if self.store.get(Column::State, &block.bytes())?.is_some() {
             return Ok(None);
         }
-        let key = Key::Contact(self.prefix, name, other);
+        let key = Key::Contact(self.prefix, user_id, other);
         Ok(Some(value::get(self.store, &key)?.unwrap_or_default()))
     }
 
@@ -68,8 +68,8 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn lookups(&self, name: &str) -> Result<Vec<u64>, Error> {
-        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.prefix, name))?;
+    pub fn lookups(&self, user_id: &str) -> Result<Vec<u64>, Error> {
+        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.prefix, user_id))?;
         Ok(row.unwrap_or_default().peers)
     }
 
@@ -80,14 +80,18 @@ impl Reader<'_> {
     pub fn is_known_peer(
         &self,
         secret: &ClusterSecret,
-        name: &str,
+        user_id: &str,
         peer: &str,
     ) -> Result<bool, Error> {
-        let contact = self.contact(name, peer)?.unwrap_or_default();
+        let contact = self.contact(user_id, peer)?.unwrap_or_default();
         if contact.is_subscribed || contact.is_subscriber || contact.is_pending_in {
             return Ok(true);
         }
-        let range = keys::senders_of(self.prefix, secret.user_hash(name), secret.user_hash(peer));
+        let range = keys::senders_of(
+            self.prefix,
+            secret.user_hash(user_id),
+            secret.user_hash(peer),
+        );
         let first = self.store.scan(Column::State, range).next();
         Ok(first.transpose()?.is_some())
     }
@@ -96,24 +100,24 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn profile(&self, name: &str) -> Result<Profile, Error> {
-        Ok(value::get(self.store, &Key::Profile(self.prefix, name))?.unwrap_or_default())
+    pub fn profile(&self, user_id: &str) -> Result<Profile, Error> {
+        Ok(value::get(self.store, &Key::Profile(self.prefix, user_id))?.unwrap_or_default())
     }
 
     /// Returns one of a user's topics.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn topic(&self, name: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
-        value::get(self.store, &Key::Topic(self.prefix, name, topic))
+    pub fn topic(&self, user_id: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
+        value::get(self.store, &Key::Topic(self.prefix, user_id, topic))
     }
 
     /// Returns the names of a user's topics, in order.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn topics(&self, name: &str) -> Result<Vec<String>, Error> {
-        let range = keys::topics_of(self.prefix, name);
+    pub fn topics(&self, user_id: &str) -> Result<Vec<String>, Error> {
+        let range = keys::topics_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let names = decode_rows(rows, usize::MAX, |key, _, _| {
             Ok(match key {
@@ -124,15 +128,15 @@ impl Reader<'_> {
         Ok(names?.into_iter().flatten().collect())
     }
 
-    /// Returns a group and its members with their numbers. Both are empty if the group does not
-    /// exist.
+    /// Returns a group's row, and its members with their member numbers. Both are empty if the
+    /// group does not exist.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn group(&self, name: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
+    pub fn group(&self, user_id: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
         let (prefix, store) = (self.prefix, self.store);
-        let row: GroupRow = value::get(store, &Key::Group(prefix, name))?.unwrap_or_default();
-        let key = |number| Key::Member(prefix, name, number);
+        let row: GroupRow = value::get(store, &Key::Group(prefix, user_id))?.unwrap_or_default();
+        let key = |number| Key::Member(prefix, user_id, number);
         let members = numbered_rows::rows(store, 0..u64::MAX, key).collect::<Result<_, _>>()?;
         Ok((row, members))
     }
@@ -141,16 +145,16 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn group_receipts(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
-        value::get(self.store, &Key::GroupReceipts(self.prefix, name, seq))
+    pub fn group_receipts(&self, user_id: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
+        value::get(self.store, &Key::GroupReceipts(self.prefix, user_id, seq))
     }
 
     /// Returns the address and name of each group that a user belongs to, in order.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn memberships(&self, name: &str) -> Result<Vec<(String, String)>, Error> {
-        let range = keys::memberships_of(self.prefix, name);
+    pub fn memberships(&self, user_id: &str) -> Result<Vec<(String, String)>, Error> {
+        let range = keys::memberships_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let groups = decode_rows(rows, usize::MAX, |key, bytes, value| {
             let row: MembershipRow = value::decode(key.kind_name(), bytes, value)?;
@@ -166,8 +170,8 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn items(&self, name: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
-        let range = keys::items_of(self.prefix, name, topic);
+    pub fn items(&self, user_id: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
+        let range = keys::items_of(self.prefix, user_id, topic);
         let rows = self.store.scan(Column::State, range);
         let items = decode_rows(rows, usize::MAX, |key, bytes, value| {
             let item: ItemRow = value::decode(key.kind_name(), bytes, value)?;

@@ -18,7 +18,7 @@ use crate::storage::{self, Column, value};
 
 /// Maximum number of rows per page.
 const PAGE_ROWS_MAX: usize = 500;
-/// Maximum size of a page's JSON. A larger row gets its own page.
+/// Maximum size of a page's JSON. A row that exceeds this size gets a page of its own.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns a page of the user's data. The page is empty if the account does not exist.
@@ -26,15 +26,19 @@ pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, s
     export_page(reader, &request.user, &request.from)
 }
 
-fn export_page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, storage::Error> {
+fn export_page(
+    reader: &Reader<'_>,
+    user_id: &str,
+    from: &[u8],
+) -> Result<UserExport, storage::Error> {
     let mut page = UserExport::default();
-    let Some(user) = reader.user(name)?.filter(|user| !user.removed) else {
+    let Some(user) = reader.user(user_id)?.filter(|user| !user.removed) else {
         return Ok(page);
     };
     let mut bytes = 0;
-    for row in reader.rows_of_user(name, from) {
+    for row in reader.rows_of_user(user_id, from) {
         let row = row?;
-        let exported_rows = export_row(name, &user, &row)?;
+        let exported_rows = export_row(user_id, &user, &row)?;
         bytes += exported_rows
             .iter()
             .map(|row| row.json.len())
@@ -50,7 +54,11 @@ fn export_page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExpor
 }
 
 /// Converts a stored row to exported rows. Index rows are not exported.
-fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
+fn export_row(
+    user_id: &str,
+    user: &User,
+    row: &UserRow,
+) -> Result<Vec<ExportedRow>, storage::Error> {
     let key = Key::decode(Column::State, &row.key)?;
     let row_kind = key.kind_name();
     let value = row.value.clone();
@@ -60,7 +68,7 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
                 .devices
                 .iter()
                 .map(|device| ("device", device_json(device)));
-            let rows = std::iter::once(("account", account_json(name, user))).chain(devices);
+            let rows = std::iter::once(("account", account_json(user_id, user))).chain(devices);
             rows.map(|(kind, json)| json_row(kind, &json)).collect()
         }
         Key::Entry(_, _, seq) if seq > user.done_seq => {
@@ -93,7 +101,7 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
         }
         Key::Lookups(..) => {
             let row: Lookups = value::decode(row_kind, &row.key, value)?;
-            // The shard stores only hashes of these users.
+            // The shard stores only hashes of these users' ids, so export just their count.
             let json = json!({ "users": row.peers.len() });
             vec![json_row("lookups", &json)]
         }
@@ -127,7 +135,9 @@ fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>
         }
         Key::Media(_, _, id) => {
             let media: Media = value::decode(row_kind, &row.key, value)?;
-            let json = json!({ "id": id, "type": media.r#type, "size": media.size, "reader": media.reader });
+            let json = json!({
+                "id": id, "type": media.r#type, "size": media.size, "reader": media.reader,
+            });
             vec![json_row("file", &json)]
         }
         Key::FormerDevice(_, _, device) => {
@@ -144,9 +154,9 @@ fn json_row(kind: &str, json: &Value) -> ExportedRow {
     }
 }
 
-fn account_json(name: &str, user: &User) -> Value {
+fn account_json(user_id: &str, user: &User) -> Value {
     json!({
-        "user": name,
+        "user": user_id,
         "incarnation": user.incarnation,
         "queued_entries": user.entries,
         "queued_bytes": user.bytes,
@@ -231,7 +241,7 @@ mod tests {
     use crate::shard::{Machine as _, Txn, UserShard};
     use crate::storage::keys::StatePrefix;
     use crate::storage::memory::MemoryStore;
-    use crate::storage::{Batch as Writes, Store as _};
+    use crate::storage::{Batch as WriteBatch, Store as _};
     use crate::testing::{NOON_MS, SHARD, add, limits, messages};
 
     const STATE_PREFIX: StatePrefix = StatePrefix {
@@ -266,16 +276,16 @@ mod tests {
         machine.apply(&mut txn, &batch).unwrap();
         let mark = Key::ReadMark(STATE_PREFIX, "bob", UserHash([0xab; 16]));
         txn.put_row(&mark, &ReadMarkRow { up_to_seq: 3 });
-        store.write(Writes(txn.into_ops())).unwrap();
+        store.write(WriteBatch(txn.into_ops())).unwrap();
         store
     }
 
     /// Returns all pages, and their rows as (kind, JSON).
-    fn export(store: &MemoryStore, name: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
+    fn export(store: &MemoryStore, user_id: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
         let reader = Reader::new(store, STATE_PREFIX);
-        let mut pages = vec![export_page(&reader, name, b"").unwrap()];
+        let mut pages = vec![export_page(&reader, user_id, b"").unwrap()];
         while let Some(last) = pages.last().filter(|last| !last.next.is_empty()) {
-            pages.push(export_page(&reader, name, &last.next).unwrap());
+            pages.push(export_page(&reader, user_id, &last.next).unwrap());
         }
         let rows = pages.iter().flat_map(|page| &page.rows);
         let rows = rows.map(|row| (row.kind.clone(), serde_json::from_str(&row.json).unwrap()));

@@ -1,5 +1,5 @@
-//! Read access to a shard's state for the layers above, outside of apply. Only a leader that has
-//! applied the first entry of its own term may serve clients from these reads.
+//! Read access to a shard's state for higher layers, outside of the apply path. Only a leader that
+//! has applied the first entry of its own term may serve clients from these reads.
 
 mod contacts_and_groups;
 mod export;
@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
         Self { store, prefix }
     }
 
-    /// Returns the shard time and the totals over all users.
+    /// Returns the shard's current time and its totals across all users.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
@@ -63,28 +63,31 @@ impl<'a> Reader<'a> {
         Ok(value::get(self.store, &Key::Applied(self.prefix))?.unwrap_or_default())
     }
 
-    /// Returns a user's row. An account that is being erased still has one.
+    /// Returns a user's row. The row still exists while the account is being erased.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn user(&self, name: &str) -> Result<Option<User>, Error> {
-        value::get(self.store, &Key::User(self.prefix, name))
+    pub fn user(&self, user_id: &str) -> Result<Option<User>, Error> {
+        value::get(self.store, &Key::User(self.prefix, user_id))
     }
 
     /// Returns an account's rarely read fields.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn account(&self, name: &str) -> Result<AccountSettings, Error> {
-        Ok(value::get(self.store, &Key::AccountSettings(self.prefix, name))?.unwrap_or_default())
+    pub fn account(&self, user_id: &str) -> Result<AccountSettings, Error> {
+        Ok(
+            value::get(self.store, &Key::AccountSettings(self.prefix, user_id))?
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the record of a replaced device.
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn former_device(&self, name: &str, device: u32) -> Result<Option<FormerDevice>, Error> {
-        let key = Key::FormerDevice(self.prefix, name, DeviceId(device));
+    pub fn former_device(&self, user_id: &str, device: u32) -> Result<Option<FormerDevice>, Error> {
+        let key = Key::FormerDevice(self.prefix, user_id, DeviceId(device));
         value::get(self.store, &key)
     }
 
@@ -147,9 +150,9 @@ impl<'a> Reader<'a> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// Returns a destination's outbox rows in order, starting at `from_number`. The result is
-    /// limited to `max` [queues](queue_count) and `bytes_max` bytes of receipts and messages, but
-    /// the first row is returned regardless of its size.
+    /// Returns a destination's outbox rows in order, starting at `from_number`. The rows may target
+    /// at most `max` [queues](queue_count) and contain at most `bytes_max` bytes of receipts and
+    /// messages, but the first row is returned regardless of its size.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
@@ -162,13 +165,13 @@ impl<'a> Reader<'a> {
     ) -> Result<Vec<(u64, OutboxItem)>, Error> {
         let numbers = from_number..self.outbox_head(destination)?.next_number;
         let key = |number| Key::Outbox(self.prefix, destination, number);
-        let (mut items, mut bytes, mut queues) = (Vec::new(), 0, 0_usize);
+        let (mut items, mut total_bytes, mut total_queues) = (Vec::new(), 0, 0_usize);
         for row in numbered_rows::rows(self.store, numbers, key).take(max) {
             let (number, row): (u64, OutboxRow) = row?;
             let item = row.item.unwrap_or_default();
-            bytes += item_bytes(&item);
-            queues = queues.saturating_add(queue_count(&item));
-            if !items.is_empty() && (bytes > bytes_max || queues > max) {
+            total_bytes += item_bytes(&item);
+            total_queues = total_queues.saturating_add(queue_count(&item));
+            if !items.is_empty() && (total_bytes > bytes_max || total_queues > max) {
                 break;
             }
             items.push((number, item));
@@ -185,7 +188,7 @@ impl<'a> Reader<'a> {
         Ok(value::get(self.store, &key)?.unwrap_or_default())
     }
 
-    /// Returns the head of every destination that has ever had outbox rows.
+    /// Returns the outbox head for every destination that has ever had outbox rows.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
@@ -227,9 +230,9 @@ impl<'a> Reader<'a> {
         }
         let rows = self.store.scan(Column::State, range);
         let rows = decode_rows(rows, max, |decoded_key, key, _| {
-            let name = user_id_from_key(key)?;
+            let user_id = user_id_from_key(key)?;
             Ok(match decoded_key {
-                Key::Expiry(_, due_ms, _) => name.map(|name| (due_ms, name)),
+                Key::Expiry(_, due_ms, _) => user_id.map(|user_id| (due_ms, user_id)),
                 _ => None,
             })
         });
@@ -265,8 +268,8 @@ impl<'a> Reader<'a> {
             }
             let (key, value) = row?;
             let user: User = value::decode("user", &key, value)?;
-            if let (false, Some(name)) = (user.removed, user_id_from_key(&key)?) {
-                users.push((name, user));
+            if let (false, Some(user_id)) = (user.removed, user_id_from_key(&key)?) {
+                users.push((user_id, user));
             }
         }
         Ok(users)
@@ -276,20 +279,20 @@ impl<'a> Reader<'a> {
     /// [position](UserRow::position). An empty position starts at the beginning.
     pub fn rows_of_user(
         &self,
-        name: &str,
+        user_id: &str,
         from: &[u8],
     ) -> impl Iterator<Item = Result<UserRow, Error>> + use<'a> {
         let Self { store, prefix } = *self;
-        let home_bytes = keys::generation_range(prefix).start;
-        let first = Bytes::from([&home_bytes[..], from].concat());
-        let ranges = keys::rows_of_user(prefix, name).into_iter();
+        let prefix_bytes = keys::generation_range(prefix).start;
+        let start_key = Bytes::from([&prefix_bytes[..], from].concat());
+        let ranges = keys::rows_of_user(prefix, user_id).into_iter();
         let rows = ranges.flat_map(move |range| {
-            let start = range.start.max(first.clone());
+            let start = range.start.max(start_key.clone());
             store.scan(Column::State, start..range.end)
         });
         rows.map(move |row| {
             let (key, value) = row?;
-            let position = key.slice(home_bytes.len()..);
+            let position = key.slice(prefix_bytes.len()..);
             Ok(UserRow {
                 position,
                 key,
@@ -310,7 +313,8 @@ impl<'a> Reader<'a> {
         for row in self.store.scan(Column::State, range.clone()) {
             let (key, value) = row?;
             let decoded_key = Key::decode(Column::State, &key)?;
-            // Not written by apply. It contains log indexes, which depend on batch sizes.
+            // Skip the Raft state, which is not written by apply. It contains log indexes, which
+            // depend on batch sizes.
             if matches!(decoded_key, Key::RaftState(_)) {
                 continue;
             }
@@ -359,8 +363,8 @@ fn decode_rows<T>(
     rows.collect()
 }
 
-/// Returns the smallest key after `key`. Relies on no key being a prefix of another key of its
-/// kind.
+/// Returns the smallest key after `key`. Assumes that a key is never a prefix of another key of the
+/// same kind.
 fn key_after(key: &Key<'_>) -> Bytes {
     [&key.encode()[..], &[0]].concat().into()
 }

@@ -23,8 +23,8 @@ use crate::storage;
 /// Maximum number of users per page of a listing.
 const LIST_USERS_MAX: usize = 500;
 
-/// Maximum number of peers in a lookup for which [`Reader::is_known_peer`] is checked, at three
-/// reads each. In a larger lookup, known peers are charged like strangers.
+/// Maximum size of a lookup whose peers are checked with [`Reader::is_known_peer`], which costs
+/// three reads per peer. In a larger lookup, known peers are charged like strangers.
 const RELATED_PEERS_MAX: usize = 100;
 
 /// A query error.
@@ -73,11 +73,11 @@ pub fn lookups(
         return Ok(state);
     }
     let charged_peers: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
-    let is_small = request.peers.len() <= RELATED_PEERS_MAX;
+    let is_small_lookup = request.peers.len() <= RELATED_PEERS_MAX;
     for peer in request.peers {
         let is_known = peer == *user
             || charged_peers.contains(&lookup_hash(secret, user, &peer))
-            || is_small && reader.is_known_peer(secret, user, &peer)?;
+            || is_small_lookup && reader.is_known_peer(secret, user, &peer)?;
         if !is_known {
             state.unknown.push(peer);
         }
@@ -132,14 +132,14 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
     Ok(reader.media(user.as_str(), &request.id)?)
 }
 
-/// Returns the part of a user's profile that is visible to the requester. An unknown user yields an
-/// empty profile, to prevent account enumeration.
+/// Returns the part of a user's profile that is visible to the requester. Returns an empty profile
+/// if the user does not exist, to prevent account enumeration.
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
-    let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
-    Ok(visible_profile(reader, &user, &by)?)
+    let (user, requester) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
+    Ok(visible_profile(reader, &user, &requester)?)
 }
 
-/// Returns the requested users that have an account and do not hide it from `by`.
+/// Returns those of the requested users who have an account that is visible to the requester.
 pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
     for user in request.users {
@@ -150,15 +150,17 @@ pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers,
     Ok(FoundUsers { users })
 }
 
-/// Returns the topics and items of a user that the requester may read.
+/// Returns the user's topics and items that the requester is allowed to read.
 pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Published, Error> {
-    let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
+    let (user, requester) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
     let mut published = Published::default();
-    let Some(contact) = reader.contact(user.as_str(), by.as_str())? else {
+    let Some(contact) = reader.contact(user.as_str(), requester.as_str())? else {
         return Ok(published);
     };
     if request.with_profile {
-        published.profile = Some(summarize_profile(visible_profile(reader, &user, &by)?));
+        published.profile = Some(summarize_profile(visible_profile(
+            reader, &user, &requester,
+        )?));
     }
     let is_listing = request.topics.is_empty();
     let names = if is_listing {
@@ -173,8 +175,8 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
         let options = row.options.unwrap_or(TOPIC_DEFAULT);
         let may_read = match options.access() {
             Access::Public => true,
-            Access::Contacts => user == by || contact.is_subscriber,
-            Access::Owner | Access::Unspecified => user == by,
+            Access::Contacts => user == requester || contact.is_subscriber,
+            Access::Owner | Access::Unspecified => user == requester,
         };
         if !may_read {
             continue;
@@ -204,13 +206,13 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
 
 /// Returns a group with its members, or an empty group if the requester is not a member.
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
-    let (group, by) = (UserId::parse(&request.group)?, &request.by);
+    let (group, requester) = (UserId::parse(&request.group)?, &request.by);
     let (row, members) = reader.group(group.as_str())?;
     let members: Vec<_> = members
         .iter()
         .map(|(_, row)| to_group_member(row))
         .collect();
-    if !by.is_empty() && !members.iter().any(|member| member.user == *by) {
+    if !requester.is_empty() && !members.iter().any(|member| member.user == *requester) {
         return Ok(Group::default());
     }
     let user = reader.user(group.as_str())?;
@@ -230,20 +232,21 @@ pub fn message_receipts(
     reader: &Reader<'_>,
     request: &ReadGroupReceipts,
 ) -> Result<GroupReceipts, Error> {
-    let (group, by) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
+    let (group, requester) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
     let receipts = reader.group_receipts(group.as_str(), request.seq)?;
     let (_, members) = reader.group(group.as_str())?;
     let Some(receipts) = receipts else {
         return Ok(GroupReceipts::default());
     };
     let is_sender = |(number, member): &(u64, MemberRow)| {
-        *number == receipts.sender && member.user == by.as_str()
+        *number == receipts.sender && member.user == requester.as_str()
     };
     if !members.iter().any(is_sender) {
         return Ok(GroupReceipts::default());
     }
     let member_names = |set: &[u8]| {
-        // A new member may have reused a former member's slot.
+        // A new member may have reused a former member's slot, so skip members who joined after the
+        // message was sent.
         let members = members.iter().filter(|(number, member)| {
             member.since < request.seq && group_receipts::contains(set, *number)
         });
@@ -271,25 +274,25 @@ pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
     })
 }
 
-fn is_listed(reader: &Reader<'_>, user: &str, by: &str) -> Result<bool, storage::Error> {
+fn is_listed(reader: &Reader<'_>, user: &str, requester: &str) -> Result<bool, storage::Error> {
     let row = reader.user(user)?;
     let exists = row.is_some_and(|row| !row.removed && !row.devices.is_empty());
-    Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, by)?.is_some())
+    Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, requester)?.is_some())
 }
 
 fn visible_profile(
     reader: &Reader<'_>,
     user: &UserId,
-    by: &UserId,
+    requester: &UserId,
 ) -> Result<Profile, storage::Error> {
     let profile = reader.profile(user.as_str())?;
-    if user == by {
+    if user == requester {
         return Ok(profile);
     }
     if UserId::is_group(user.as_str()) {
         let (row, members) = reader.group(user.as_str())?;
         let mut members = members.iter().map(|(_, member)| &member.user);
-        return Ok(if members.any(|member| member == by.as_str()) {
+        return Ok(if members.any(|member| member == requester.as_str()) {
             Profile {
                 name: row.name,
                 ..profile
@@ -298,7 +301,7 @@ fn visible_profile(
             Profile::default()
         });
     }
-    let Some(contact) = reader.contact(user.as_str(), by.as_str())? else {
+    let Some(contact) = reader.contact(user.as_str(), requester.as_str())? else {
         return Ok(Profile::default());
     };
     let visible_fields = if contact.is_listed || !profile.contacts_only {
@@ -335,10 +338,10 @@ fn avatar_id(avatar: &[u8]) -> String {
     hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar))
 }
 
-/// Reduces an ephemeral request to the parts that may reach its recipient. Nothing is accepted from
-/// blocked users. Presence and pubsub events are accepted only from users to whom the recipient is
-/// subscribed. An IQ would reveal whether the recipient is online, so it is accepted only from the
-/// recipient's subscribers.
+/// Filters an ephemeral request down to the parts that are allowed to reach its recipient. Nothing
+/// is accepted from blocked users. Presence and pubsub events are accepted only from users to whom
+/// the recipient is subscribed. An IQ would reveal whether the recipient is online, so it is
+/// accepted only from the recipient's subscribers.
 pub fn filter_ephemeral(
     reader: &Reader<'_>,
     to: &UserId,
@@ -396,7 +399,7 @@ mod tests {
         }
     }
 
-    /// Returns whether Ann's event reaches Bob, and whether her presence request does.
+    /// Returns whether Ann's event and her presence request, respectively, reach Bob.
     fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
         let filtered_request = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
@@ -408,7 +411,8 @@ mod tests {
         (has_event, filtered_request.wants_presence)
     }
 
-    /// Presence is neither revealed nor received without the recipient's consent.
+    /// A user's presence is not revealed, and the user does not receive other users' presence,
+    /// without their consent.
     #[test]
     fn ephemeral_events_require_recipient_consent() {
         let mut shard = Shard::empty();
@@ -430,7 +434,7 @@ mod tests {
         assert_eq!(
             run_filter(&shard, presence()),
             (false, false),
-            "not yet approved"
+            "the subscription is not approved yet"
         );
         let inbound_change = |action: Subscription| {
             let item = OutboxItem {
@@ -492,16 +496,16 @@ mod tests {
             shard.apply(vec![publish("b"), publish("a")]);
         }
         let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
-        let read = |by: &UserId, request: &ReadPublished| {
+        let read = |requester: &UserId, request: &ReadPublished| {
             let request = ReadPublished {
                 user: bob.to_string(),
-                by: by.to_string(),
+                by: requester.to_string(),
                 ..request.clone()
             };
             published(&shard.reader(), &request).unwrap().topics
         };
-        let names = |by| {
-            let topics = read(by, &ReadPublished::default());
+        let names = |requester| {
+            let topics = read(requester, &ReadPublished::default());
             assert!(topics.iter().all(|topic| topic.items.is_empty()));
             topics
                 .into_iter()
@@ -510,15 +514,15 @@ mod tests {
         };
         assert_eq!(names(&ann), ["keys"]);
         assert_eq!(names(&bob), ["keys", "mood", "rooms"]);
-        let last = ReadPublished {
+        let latest_item_request = ReadPublished {
             topics: vec!["rooms".to_owned(), "none".to_owned(), "keys".to_owned()],
             items_max: 1,
             ..ReadPublished::default()
         };
-        let keys = read(&ann, &last);
+        let keys = read(&ann, &latest_item_request);
         assert!(matches!(&keys[..], [keys] if keys.name == "keys"
             && matches!(&keys.items[..], [item] if item.id == "a" && item.payload == "<a/>")));
-        assert_eq!(read(&bob, &last).len(), 2);
+        assert_eq!(read(&bob, &latest_item_request).len(), 2);
     }
 
     #[test]
@@ -527,7 +531,7 @@ mod tests {
         shard.apply(vec![add("bob")]);
         let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
         for (contacts_only, expected) in [(false, "Bob"), (true, "")] {
-            let set = SetProfile {
+            let set_profile = SetProfile {
                 user: "bob".to_owned(),
                 by_device: 1,
                 profile: Some(Profile {
@@ -536,8 +540,12 @@ mod tests {
                     ..Profile::default()
                 }),
             };
-            shard.apply(vec![Command::SetProfile(set)]);
-            let name = |by| visible_profile(&shard.reader(), &bob, by).unwrap().name;
+            shard.apply(vec![Command::SetProfile(set_profile)]);
+            let name = |requester| {
+                visible_profile(&shard.reader(), &bob, requester)
+                    .unwrap()
+                    .name
+            };
             assert_eq!((&*name(&ann), &*name(&bob)), (expected, "Bob"));
         }
     }

@@ -1,7 +1,7 @@
-//! Reads of the entries and receipts that are pending for a user's devices.
+//! Read access to the entries and receipts that are pending for a user's devices.
 //!
-//! A queue is read through its user's row: entries at or below `done_seq` count as deleted, even if
-//! their rows still exist.
+//! The user's row determines which entries are visible: entries at or below `done_seq` count as
+//! deleted, even if their rows still exist.
 
 use roost_base::ids::DeviceId;
 use roost_proto::storage::{Entry, ReceiptRow};
@@ -26,13 +26,13 @@ pub struct Slice {
     /// Seqs between the start of the read and `next_seq` whose entries no longer exist because they
     /// expired, were evicted, or were acknowledged by every device.
     pub skipped: Vec<Range>,
-    /// No entry above this seq has expired, been evicted or lost, or been acknowledged by all
+    /// Highest seq that may have expired, been evicted or lost, or been acknowledged by all
     /// devices. Set only if there are skipped ranges.
-    missed_seq: u64,
+    max_missed_seq: u64,
     /// Start of the next read, or the end of the queue if no entries remain.
     pub next_seq: u64,
     /// Whether the read stopped at a limit, in which case more entries may follow.
-    pub is_full: bool,
+    pub hit_limit: bool,
 }
 
 impl Reader<'_> {
@@ -44,16 +44,16 @@ impl Reader<'_> {
     /// Fails if the store fails or a row is corrupt.
     pub fn entries(
         &self,
-        name: &str,
+        user_id: &str,
         from_seq: u64,
         entries_max: usize,
         bytes_max: u64,
     ) -> Result<Slice, Error> {
-        let mut slice = self.read_slice(name, from_seq, entries_max, bytes_max)?;
+        let mut slice = self.read_slice(user_id, from_seq, entries_max, bytes_max)?;
         // Reread the user's row after the entries, so that it accounts for entries that were
         // deleted concurrently.
         if !slice.skipped.is_empty() {
-            slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
+            slice.max_missed_seq = self.user(user_id)?.map_or(u64::MAX, |user| {
                 let lost_seq = user.lost.last().map_or(0, |range| range.last);
                 user.expired_seq.max(lost_seq).max(user.done_seq)
             });
@@ -63,7 +63,7 @@ impl Reader<'_> {
 
     fn read_slice(
         &self,
-        name: &str,
+        user_id: &str,
         from_seq: u64,
         entries_max: usize,
         bytes_max: u64,
@@ -72,7 +72,7 @@ impl Reader<'_> {
             next_seq: from_seq.max(1),
             ..Slice::default()
         };
-        let Some(user) = self.user(name)?.filter(|user| !user.removed) else {
+        let Some(user) = self.user(user_id)?.filter(|user| !user.removed) else {
             return Ok(slice);
         };
         slice.skip_to(user.done_seq + 1);
@@ -81,19 +81,19 @@ impl Reader<'_> {
             return Ok(slice);
         }
         let seqs = slice.next_seq..user.next_seq;
-        let key = |seq| Key::Entry(self.prefix, name, seq);
+        let key = |seq| Key::Entry(self.prefix, user_id, seq);
         for row in numbered_rows::rows(self.store, seqs, key) {
             let (seq, entry): (u64, Entry) = row?;
             bytes += entry.envelope.as_ref().map_or(0, entry_bytes);
             if !slice.entries.is_empty() && bytes > bytes_max {
-                slice.is_full = true;
+                slice.hit_limit = true;
                 return Ok(slice);
             }
             slice.skip_to(seq);
             slice.next_seq = seq + 1;
             slice.entries.push((seq, entry));
             if slice.entries.len() == entries_max {
-                slice.is_full = true;
+                slice.hit_limit = true;
                 return Ok(slice);
             }
         }
@@ -108,20 +108,20 @@ impl Reader<'_> {
     /// Fails if the store fails or a row is corrupt.
     pub fn receipts(
         &self,
-        name: &str,
+        user_id: &str,
         after_revision: u64,
         max: usize,
         bytes_max: u64,
     ) -> Result<Receipts, Error> {
         // Fast path: most reads find no new receipts, and the user's row is enough to detect that.
-        let user = self.user(name)?.unwrap_or_default();
+        let user = self.user(user_id)?.unwrap_or_default();
         if user.next_revision <= after_revision.saturating_add(1) {
             return Ok(Receipts::default());
         }
         let mut receipts: Vec<Receipt> = Vec::new();
         let mut bytes = 0;
         let revisions = after_revision + 1..user.next_revision;
-        let key = |revision| Key::Receipt(self.prefix, name, revision);
+        let key = |revision| Key::Receipt(self.prefix, user_id, revision);
         for row in numbered_rows::rows(self.store, revisions, key).take(max) {
             let (_, row): (u64, ReceiptRow) = row?;
             let receipt = row.receipt.unwrap_or_default();
@@ -131,9 +131,9 @@ impl Reader<'_> {
             }
             receipts.push(receipt);
         }
-        // Reread the user's row after the receipts, so that a concurrently deleted receipt counts
-        // as missed rather than as never written.
-        let user = self.user(name)?.unwrap_or_default();
+        // Reread the user's row after the receipts, so that a concurrently deleted receipt is
+        // reported as missed instead of being silently skipped.
+        let user = self.user(user_id)?.unwrap_or_default();
         let acked_revisions = user.devices.iter().map(|device| device.receipt_revision);
         let deleted_up_to = user
             .dropped_revision
@@ -158,9 +158,10 @@ impl Reader<'_> {
         })
     }
 
-    /// Returns the time at which the oldest entry was accepted. To stay cheap, this reads only the
-    /// first entry of the [`OLDEST_QUEUES_MAX`] queues that expire first. The result is exact if
-    /// all messages have the same TTL; a message with a longer TTL may be older.
+    /// Returns the time at which the oldest entry was accepted. To keep the cost low, this reads
+    /// only the first entry of each of the [`OLDEST_QUEUES_MAX`] queues that expire first. The
+    /// result is exact if all messages have the same TTL; otherwise it may miss an older message
+    /// with a longer TTL.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
@@ -178,8 +179,9 @@ impl Reader<'_> {
 
 impl Slice {
     /// Removes the copies of messages that this device sent and appends their seqs to `own_seqs`,
-    /// which must hold only lower seqs. Skipped ranges above `missed_seq` are moved there too: they
-    /// are copies that were deleted once the other devices had acknowledged them.
+    /// whose existing seqs must all be lower. Skipped ranges above `max_missed_seq` are also moved
+    /// to `own_seqs`, because they are copies that were deleted once the other devices had
+    /// acknowledged them.
     pub fn remove_own_copies(&mut self, device: DeviceId, own_seqs: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
@@ -190,7 +192,7 @@ impl Slice {
             }
             !is_own
         });
-        let is_own = |range: &mut Range| range.first > self.missed_seq;
+        let is_own = |range: &mut Range| range.first > self.max_missed_seq;
         own_seqs.extend(self.skipped.extract_if(.., is_own));
         own_seqs.sort_unstable_by_key(|range| range.first);
         own_seqs.dedup_by(|next, range| {

@@ -1,5 +1,5 @@
 //! Resuming from an older state after a recovery or a restore.
 
+pub(crate) mod advance_counters;
 pub(crate) mod reconcile;
-pub(crate) mod renumber;
 pub(crate) mod seq_gaps;

@@ -8,14 +8,14 @@
 //! |---|---|---|
 //! | membership, group name | `MemberRow`, `GroupRow`; `MembershipRow` | A join that the member's shard lost is replayed. Any other one-sided membership is removed, so a removal is never undone. |
 //! | presence subscription | `Contact` of both users | A one-sided subscription is canceled. A pending request is resent. |
-//! | outbox position | `OutboxHead`; `InboundMark` | The source skips numbers ([`renumber`](super::renumber)). |
+//! | outbox position | `OutboxHead`; `InboundMark` | The source skips numbers ([`renumber`](super::advance_counters)). |
 //! | message status | the recipient's queue; the sender's receipts | Lost seqs count as expired, and devices query again ([`seq_gaps`](super::seq_gaps)). |
 //! | recipients of a group message | `GroupReceipts`; the members' queues | None. If an entry or a receipt is lost, the message stays *accepted*. |
 //! | file of a message | `Media`; the recipient's entry | None. The download fails, or the file remains until it expires. |
 //!
-//! For the first two, a job scans the shard's users and sends its side of the state through the
-//! outbox. The rolled-back shard sends to all shards, and every other shard sends to the
-//! rolled-back one.
+//! To repair memberships and subscriptions, a job scans the shard's users and sends the shard's
+//! view of that state through the outbox. The rolled-back shard sends its view to all shards, and
+//! every other shard sends its view to the rolled-back shard.
 
 use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
@@ -29,19 +29,18 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::txn::Txn;
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::group_state::GroupState;
-use crate::shard::groups::{management, memberships};
+use crate::shard::groups::{management, user_group_list};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Row budget of one job. The job stops after the user that exhausts it.
-const STEP_ROWS: usize = 512;
+/// Number of rows that one job may read. The job finishes the current user before it stops.
+const STEP_ROW_BUDGET: usize = 512;
 
-/// Maximum outbox backlog for a shard. At this limit the scan pauses, to leave capacity for
-/// messages.
+/// Outbox backlog for a shard at which the scan pauses, to leave capacity for messages.
 const BACKLOG_ROWS_MAX: u64 = 4096;
 
 /// Delay before a paused scan resumes.
-const PAUSE_MS: u64 = 1_000;
+const RESUME_DELAY_MS: u64 = 1_000;
 
 /// Schedules reconciliation with all shards. Called before the shard starts serving. The caller
 /// stores `applied`.
@@ -67,8 +66,8 @@ pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: L
     applied.reconciliation = Some(id);
 }
 
-/// Schedules reconciliation with a recovered shard. A scan in progress restarts and includes that
-/// shard. Returns false if the shard does not exist.
+/// Schedules reconciliation with a recovered shard. If a scan is already in progress, it restarts
+/// with that shard included. Returns false if the shard does not exist.
 pub(crate) fn start_for_shard(
     ctx: &mut ApplyContext<'_, '_>,
     recovered_shard: u32,
@@ -84,7 +83,7 @@ pub(crate) fn start_for_shard(
         if let Some(job::Job::Reconcile(running_scan)) =
             timers::get(ctx, id)?.and_then(|row| row.job)
         {
-            let is_included = includes(&running_scan, ShardId(recovered_shard));
+            let is_included = includes_shard(&running_scan, ShardId(recovered_shard));
             scan = running_scan;
             scan.after.clear();
             scan.shards
@@ -109,21 +108,21 @@ pub(crate) fn run(
     }
     ctx.txn.flush();
     let mut rows = 0;
-    while rows < STEP_ROWS {
-        let Some((name, user)) = next_user(ctx, &scan.after)? else {
+    while rows < STEP_ROW_BUDGET {
+        let Some((user_id, user)) = next_user(ctx, &scan.after)? else {
             return Ok(());
         };
         let result = if user.is_group {
-            check_group(ctx, &scan, &name, user)?
+            reconcile_group(ctx, &scan, &user_id, user)?
         } else {
-            check_account(ctx, &scan, &name, &user)?
+            reconcile_account(ctx, &scan, &user_id, &user)?
         };
         let Some(rows_read) = result else {
-            schedule(ctx, ctx.now().saturating_add(PAUSE_MS), scan);
+            schedule(ctx, ctx.now().saturating_add(RESUME_DELAY_MS), scan);
             return Ok(());
         };
         rows += 1 + rows_read;
-        scan.after = name;
+        scan.after = user_id;
     }
     schedule(ctx, id.due_ms, scan);
     Ok(())
@@ -152,24 +151,27 @@ fn next_user(ctx: &ApplyContext<'_, '_>, after: &str) -> Result<Option<(String, 
     let after = Some(after).filter(|after| !after.is_empty());
     for row in ctx.txn.scan(keys::users(ctx.prefix(), after)) {
         let (key, bytes) = row?;
-        if let Key::User(_, name) = Key::decode(Column::State, &key)? {
-            return Ok(Some((name.to_owned(), value::decode("user", &key, bytes)?)));
+        if let Key::User(_, user_id) = Key::decode(Column::State, &key)? {
+            return Ok(Some((
+                user_id.to_owned(),
+                value::decode("user", &key, bytes)?,
+            )));
         }
     }
     Ok(None)
 }
 
-/// Sends a group's side of its memberships. Returns the number of rows read, or `None` if a backlog
-/// prevented sending.
-fn check_group(
+/// Sends a group's view of its memberships to the members' shards. Returns the number of rows read,
+/// or `None` if an outbox backlog prevented sending.
+fn reconcile_group(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
-    name: &str,
+    user_id: &str,
     user: User,
 ) -> Result<Option<usize>, Error> {
-    let group = GroupState::load(ctx, name, user)?;
+    let group = GroupState::load(ctx, user_id, user)?;
     let mut members = group.recipients(|_| true);
-    members.retain(|member| includes(scan, ctx.shard_of(&member.user)));
+    members.retain(|member| includes_shard(scan, ctx.shard_of(&member.user)));
     if has_backlog(ctx, members.iter().map(|member| &member.user))? {
         return Ok(None);
     }
@@ -177,39 +179,42 @@ fn check_group(
     Ok(Some(group.members.len()))
 }
 
-/// Like [`check_group`], for an account's side of its memberships and subscriptions.
-fn check_account(
+/// Like [`reconcile_group`], but sends an account's view of its memberships and subscriptions.
+fn reconcile_account(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
-    name: &str,
+    user_id: &str,
     user: &User,
 ) -> Result<Option<usize>, Error> {
     if user.removed {
         return Ok(Some(0));
     }
-    let (mut groups, mut contacts) = (memberships::load_all(ctx, name)?, load_contacts(ctx, name)?);
+    let (mut groups, mut contacts) = (
+        user_group_list::load_all(ctx, user_id)?,
+        load_contacts(ctx, user_id)?,
+    );
     let rows_read = groups.len() + contacts.len();
-    groups.retain(|(group, _)| includes(scan, ctx.shard_of(group)));
+    groups.retain(|(group, _)| includes_shard(scan, ctx.shard_of(group)));
     contacts.retain(|entry| {
         entry.is_subscribed || entry.is_subscriber || entry.is_pending_out || entry.is_pending_in
     });
-    contacts.retain(|entry| includes(scan, ctx.shard_of(&entry.user)));
+    contacts.retain(|entry| includes_shard(scan, ctx.shard_of(&entry.user)));
     let peers = groups.iter().map(|(group, _)| group);
     if has_backlog(ctx, peers.chain(contacts.iter().map(|entry| &entry.user)))? {
         return Ok(None);
     }
-    let claims = groups.into_iter().map(|(group, row)| {
-        let claim = GroupResponse {
+    let responses = groups.into_iter().map(|(group, row)| {
+        let response = GroupResponse {
             incarnation: row.incarnation,
-            joined: vec![memberships::recipient(name, &row)],
+            joined: vec![user_group_list::recipient(user_id, &row)],
             ..GroupResponse::default()
         };
-        (group, Content::GroupResponse(claim))
+        (group, Content::GroupResponse(response))
     });
-    let is_enqueued = outbox::enqueue_receipts(ctx, claims.collect())?;
+    let is_enqueued = outbox::enqueue_receipts(ctx, responses.collect())?;
     debug_assert!(is_enqueued, "group responses always fit in the outbox");
     for mut contact in contacts {
-        let to = std::mem::replace(&mut contact.user, name.to_owned());
+        let to = std::mem::replace(&mut contact.user, user_id.to_owned());
         let (shard, content) = (ctx.shard_of(&to), Some(Content::ContactCheck(contact)));
         outbox::enqueue_item(ctx, shard, OutboxItem { to, content })?;
     }
@@ -217,9 +222,9 @@ fn check_account(
 }
 
 /// Loads a user's contacts without the names and groups that the user assigned to them.
-fn load_contacts(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
+fn load_contacts(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<Vec<Contact>, Error> {
     let mut contacts = Vec::new();
-    for row in ctx.txn.scan(keys::contacts_of(ctx.prefix(), name)) {
+    for row in ctx.txn.scan(keys::contacts_of(ctx.prefix(), user_id)) {
         let (key, bytes) = row?;
         if let Key::Contact(_, _, peer) = Key::decode(Column::State, &key)? {
             contacts.push(Contact {
@@ -233,7 +238,7 @@ fn load_contacts(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Vec<Contact>,
     Ok(contacts)
 }
 
-fn includes(scan: &Reconciliation, shard: ShardId) -> bool {
+fn includes_shard(scan: &Reconciliation, shard: ShardId) -> bool {
     scan.shards.is_empty() || scan.shards.contains(&shard.0)
 }
 

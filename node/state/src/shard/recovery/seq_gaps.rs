@@ -1,4 +1,5 @@
-//! Gaps that a recovery or a restore leaves in a queue's seqs ([`renumber`](super::renumber)).
+//! Gaps that a recovery or a restore leaves in a queue's seqs
+//! ([`renumber`](super::advance_counters)).
 //!
 //! A seq in `User.lost` was either never assigned or assigned in a history that this shard no
 //! longer has. Code that counts messages by seq uses [`rank`] and [`seq_at_rank`], which ignore
@@ -7,34 +8,36 @@
 use roost_proto::storage::User;
 use roost_proto::v1::{Cursor, Range};
 
-/// Minimum distance of a [`Leap`]. No shard assigns this many numbers between its last surviving
-/// state and its loss.
+/// Minimum distance of a [`Leap`]. This is more numbers than a shard can assign between its last
+/// surviving state and the time it is lost.
 pub const LEAP_DISTANCE_MIN: u64 = 1 << 32;
 
-/// Seq reported for a message that was dropped because the recipient blocked the sender. It exceeds
-/// every real seq, so no receipt covers it, even after the sender is unblocked. JavaScript clients
-/// can still represent it exactly.
+/// Seq reported for a message that was dropped because the recipient blocked the sender. It is
+/// higher than every real seq, so a receipt never covers it, even after the sender is unblocked.
+/// JavaScript clients can still represent it exactly.
 pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
 
-/// Maximum sum of a shard's leaps, enough for about 1,000 consecutive restores. JavaScript clients
-/// represent only seqs below 2^53 exactly, and device numbers must fit in 32 bits.
+/// Maximum sum of a shard's leaps, enough for about 1,000 consecutive restores. The limit exists
+/// because JavaScript clients can represent seqs exactly only below 2^53, and device numbers must
+/// fit in 32 bits.
 pub const SKIPPED_MAX: u64 = 1 << 51;
 
 /// Minimum leap distance for a restore. It exceeds the distance that the old cluster skips in its
 /// first few recoveries.
 const RESTORE_DISTANCE_MIN: u64 = 1 << 36;
 
-/// Size of the interval from which a restore picks its distance.
+/// Size of the range from which a restore picks its random leap distance.
 const RESTORE_DISTANCE_SPAN: u64 = 1 << 42;
 
 /// Number of seqs at each end of a skipped range that count as part of this queue's history. The
-/// seqs at the start follow on from the entries before the range; a device whose cursor was further
-/// ahead receives those entries again. The last seq of the range is the cursor of a device that was
-/// notified of the gap.
+/// seqs at the start may have been assigned to entries that were then lost; a device whose cursor
+/// points to one of them receives the entries again. The last seq of the range becomes the cursor
+/// of a device that was notified of the gap.
 const MARGIN_SEQS: u64 = 1 << 20;
 
-/// Maximum number of skipped ranges per user. Beyond it, two adjacent ranges are merged or the
-/// oldest is dropped, in which case watermarks also cover the messages lost in that range.
+/// Maximum number of skipped ranges per user. Above this limit, two adjacent ranges are merged if
+/// possible. Otherwise the oldest range is dropped, and watermarks then also cover the messages
+/// lost in that range.
 const RANGES_MAX: usize = 16;
 
 /// The amount by which a shard's counters advance before it resumes from an older state.
@@ -59,8 +62,9 @@ impl Leap {
 
     /// Returns the leap for the restore with this random id.
     ///
-    /// A restore cannot know which other restores have happened, so its distance is random. Two
-    /// restored clusters that each assign n seqs in a queue overlap with probability 2n / 2^42.
+    /// A restore has no record of other restores of the same backup, so its distance is random. If
+    /// two restored clusters each assign n seqs in a queue, their seqs overlap with probability 2n
+    /// / 2^42.
     #[must_use]
     pub fn restore(id: u64) -> Self {
         Self {
@@ -78,15 +82,18 @@ impl Leap {
 /// Advances the counters of a user or group.
 pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
-    let marks = [
+    let watermarks = [
         &mut user.done_seq,
         &mut user.trimmed_seq,
         &mut user.delivered_seq,
         &mut user.reported_seq,
     ];
-    // Marks that were at the end of the queue stay at the end.
-    for mark in marks.into_iter().filter(|mark| **mark == first - 1) {
-        *mark = last;
+    // Watermarks that were at the end of the queue move to its new end.
+    for watermark in watermarks
+        .into_iter()
+        .filter(|watermark| **watermark == first - 1)
+    {
+        *watermark = last;
     }
     user.lost.push(Range { first, last });
     if user.lost.len() > RANGES_MAX {
@@ -105,7 +112,7 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     user.lost_revision = user.next_revision - 1;
 }
 
-/// Returns whether `seq` was assigned after a leap that this queue did not make, for example in
+/// Returns whether `seq` comes from a history with a different leap than this queue's, such as
 /// another restore of the same backup.
 ///
 /// A foreign seq does not show where the two histories diverged, so it must not acknowledge
@@ -122,9 +129,9 @@ pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
 pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
     let is_skipped = |range: &Range| (range.first..=range.last).contains(&message_ref.seq);
     if message_ref.incarnation == user.incarnation {
-        let is_beyond = message_ref.seq != DROPPED_SEQ
+        let is_beyond_end = message_ref.seq != DROPPED_SEQ
             && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
-        is_beyond || user.lost.iter().any(is_skipped)
+        is_beyond_end || user.lost.iter().any(is_skipped)
     } else {
         // The account was recreated in the part of the history that was lost.
         message_ref.incarnation > user.incarnation
@@ -165,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn skipped_seqs_have_no_rank() {
+    fn rank_ignores_skipped_seqs() {
         let mut user = user(4);
         apply_leap(&mut user, Leap::recovery(0));
         let first = LEAP_DISTANCE_MIN + 4;
@@ -174,8 +181,8 @@ mod tests {
         apply_leap(&mut user, Leap::recovery(0));
         let second = first + 2 + LEAP_DISTANCE_MIN;
         let seqs = [1, 2, 3, first, first + 1, second, second + 1];
-        for (before, seq) in seqs.into_iter().enumerate() {
-            let count = before as u64 + 1;
+        for (index, seq) in seqs.into_iter().enumerate() {
+            let count = index as u64 + 1;
             assert_eq!((rank(&user, seq), seq_at_rank(&user, count)), (count, seq));
         }
         assert_eq!([4, first - 1].map(|seq| rank(&user, seq)), [3, 3]);
@@ -204,15 +211,17 @@ mod tests {
         let leaps = [0, 1].map(Leap::recovery).into_iter();
         let leaps = leaps.chain([7, u64::MAX].map(Leap::restore));
         let histories: Vec<User> = leaps.map(|leap| user_after(11, leap)).collect();
-        for (index, own) in histories.iter().enumerate() {
-            let foreign = |seq| is_foreign(&own.lost, own.next_seq - 1, seq);
+        for (index, history) in histories.iter().enumerate() {
+            let is_foreign_seq = |seq| is_foreign(&history.lost, history.next_seq - 1, seq);
             assert!(
-                ![0, 10, 11, 5_000, own.next_seq - 1]
+                ![0, 10, 11, 5_000, history.next_seq - 1]
                     .into_iter()
-                    .any(foreign)
+                    .any(is_foreign_seq)
             );
             for sibling in histories[..index].iter().chain(&histories[index + 1..]) {
-                assert!(foreign(sibling.next_seq - 1) && foreign(sibling.next_seq + 9));
+                assert!(
+                    is_foreign_seq(sibling.next_seq - 1) && is_foreign_seq(sibling.next_seq + 9)
+                );
             }
         }
     }

@@ -38,30 +38,30 @@ fn status_query_is_never_accepted_as_message() {
         status_of: Some(Cursor::default()),
         ..SendItem::default()
     };
-    let before = shard.rows();
+    let rows_before = shard.rows();
     assert_eq!(
         shard.send_one("alice", "bob", status_query(1)),
         Err(Code::IdTooOld)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
     assert_eq!(
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    let before = shard.rows();
+    let rows_before = shard.rows();
     assert_eq!(
         shard.send_one("alice", "bob", status_query(1)),
         Ok(Status::Accepted)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
 }
 
 #[test]
 fn accepts_only_next_position() {
     let mut shard = Shard::new();
-    let mut later = item(3);
+    let mut later_item = item(3);
     assert_eq!(
-        shard.send_one("alice", "bob", later.clone()),
+        shard.send_one("alice", "bob", later_item.clone()),
         Err(Code::UnknownProducer)
     );
     assert_eq!(
@@ -69,12 +69,12 @@ fn accepts_only_next_position() {
         Ok(Status::Accepted)
     );
     assert_eq!(
-        shard.send_one("alice", "bob", later.clone()),
+        shard.send_one("alice", "bob", later_item.clone()),
         Err(Code::PositionGap)
     );
-    later.position = 1;
+    later_item.position = 1;
     assert_eq!(
-        shard.send_one("alice", "bob", later),
+        shard.send_one("alice", "bob", later_item),
         Err(Code::PositionTaken)
     );
     assert_eq!(
@@ -194,10 +194,13 @@ fn session_rejection_consumes_position_and_is_recorded() {
 #[test]
 fn retryable_rejection_changes_nothing() {
     let mut shard = Shard::new();
-    let before = shard.rows();
-    let mut early = item(1);
-    early.sent_at_ms = NOON_MS + 6 * 60 * 1000;
-    assert_eq!(shard.send_one("alice", "bob", early), Err(Code::ClockAhead));
+    let rows_before = shard.rows();
+    let mut future_item = item(1);
+    future_item.sent_at_ms = NOON_MS + 6 * 60 * 1000;
+    assert_eq!(
+        shard.send_one("alice", "bob", future_item),
+        Err(Code::ClockAhead)
+    );
     assert_eq!(
         shard.send_one("alice", "bob", item(2)),
         Err(Code::UnknownProducer)
@@ -207,7 +210,7 @@ fn retryable_rejection_changes_nothing() {
         shard.send_one("alice", "bob", item(1)),
         Err(Code::Overloaded)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
 }
 
 #[test]
@@ -230,20 +233,21 @@ fn rejects_retry_after_dedup_window() {
     assert_eq!(shard.seqs("bob"), [1]);
 }
 
-/// The clocks of most nodes were a day ahead for a while. Shard time is still ahead, but clients
-/// are given the correct time again. A client that still uses the wrong time is rejected with
-/// `CLOCK_AHEAD`, and ids are retained for a full window in client time.
+/// Simulates a period in which most nodes' clocks were a day ahead. Shard time is still ahead
+/// afterward, but clients are given the correct time again. A client that still uses the wrong time
+/// is rejected with `CLOCK_AHEAD`, and ids are retained for a full dedup window as measured by the
+/// clients' time.
 #[test]
 fn id_age_uses_time_reported_to_clients() {
     let mut shard = Shard::new();
     shard.now_ms += DAY_MS;
     shard.ahead_ms = DAY_MS;
-    let skewed = SendItem {
+    let skewed_item = SendItem {
         sent_at_ms: shard.now_ms,
         ..item(1)
     };
     assert_eq!(
-        shard.send_one("alice", "bob", skewed),
+        shard.send_one("alice", "bob", skewed_item),
         Err(Code::ClockAhead)
     );
     assert_eq!(
@@ -263,23 +267,26 @@ fn id_age_uses_time_reported_to_clients() {
     assert_eq!(shard.seqs("bob"), [1, 2]);
 }
 
-/// Regression test: a device that sent a million messages in a week got `OVERLOADED` until the
-/// oldest were a week old.
+/// Regression test: a device that sent a million messages in a week got `OVERLOADED` until its
+/// oldest messages were a week old.
 #[test]
-fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
+fn dedup_eviction_does_not_block_sender_or_accept_duplicates() {
     let mut shard = Shard::new();
     shard.limits.sender_ids_max = 16;
-    let nth = |n: u64| SendItem {
+    let nth_item = |n: u64| SendItem {
         sent_at_ms: NOON_MS + n,
         ..item(n)
     };
     for n in 1..=100 {
         shard.now_ms = NOON_MS + n;
-        assert_eq!(shard.send_one("alice", "bob", nth(n)), Ok(Status::Accepted));
+        assert_eq!(
+            shard.send_one("alice", "bob", nth_item(n)),
+            Ok(Status::Accepted)
+        );
     }
     assert!(
         shard.rows().len() < 100 + 16 + 12,
-        "few dedup entries are retained"
+        "too many dedup entries were retained"
     );
     // Resend every message, newest first, like a client that lost its producer id and the
     // responses.
@@ -287,7 +294,7 @@ fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
         let retry = SendItem {
             producer_id: 1 + n,
             position: 1,
-            ..nth(n)
+            ..nth_item(n)
         };
         let response = shard.send_one("alice", "bob", retry);
         match n {
@@ -300,7 +307,7 @@ fn dedup_eviction_neither_blocks_sender_nor_admits_duplicates() {
 }
 
 #[test]
-fn longer_window_does_not_readmit_swept_ids() {
+fn longer_dedup_window_does_not_accept_swept_ids() {
     let mut shard = Shard::new();
     fill_queue(&mut shard, 1..=1);
     shard.now_ms += 10 * DAY_MS;
@@ -312,7 +319,7 @@ fn longer_window_does_not_readmit_swept_ids() {
 #[test]
 fn sweep_deletes_rows_of_inactive_senders() {
     let mut shard = Shard::new();
-    let before = shard.rows().len();
+    let initial_row_count = shard.rows().len();
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.relay_outbox();
@@ -320,7 +327,7 @@ fn sweep_deletes_rows_of_inactive_senders() {
     assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(true));
     assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(false));
     // The outbox head, the inbound mark, and Alice's receipt and its index remain.
-    assert_eq!(shard.rows().len(), before + 4);
+    assert_eq!(shard.rows().len(), initial_row_count + 4);
 }
 
 #[test]
@@ -359,10 +366,10 @@ fn evicts_least_recently_used_producer() {
 #[test]
 fn expiry_restarts_dedup_window() {
     let mut shard = Shard::new();
-    let mut old = item(1);
-    old.ttl_ms = 10 * DAY_MS;
+    let mut old_item = item(1);
+    old_item.ttl_ms = 10 * DAY_MS;
     assert_eq!(
-        shard.send_one("alice", "bob", old.clone()),
+        shard.send_one("alice", "bob", old_item.clone()),
         Ok(Status::Accepted)
     );
     shard.now_ms += 9 * DAY_MS;
@@ -370,7 +377,7 @@ fn expiry_restarts_dedup_window() {
     // A retry that is rejected before the message expires must not mask the later status.
     let early_retry = SendItem {
         producer_id: 9,
-        ..old.clone()
+        ..old_item.clone()
     };
     assert_eq!(
         shard.send_one("alice", "bob", early_retry),
@@ -381,30 +388,36 @@ fn expiry_restarts_dedup_window() {
     shard.now_ms += 6 * DAY_MS;
     shard.sweep();
     // The client has lost all of its state, so it retries with a new producer id.
-    old.producer_id = 2;
+    old_item.producer_id = 2;
     assert_eq!(
-        shard.send_one("alice", "bob", old.clone()),
+        shard.send_one("alice", "bob", old_item.clone()),
         Ok(Status::Expired)
     );
     shard.now_ms += 3 * DAY_MS;
     shard.sweep();
-    old.producer_id = 3;
-    assert_eq!(shard.send_one("alice", "bob", old), Err(Code::IdTooOld));
+    old_item.producer_id = 3;
+    assert_eq!(
+        shard.send_one("alice", "bob", old_item),
+        Err(Code::IdTooOld)
+    );
 }
 
 #[test]
 fn rejects_invalid_input_without_panicking() {
     let mut shard = Shard::new();
-    let before = shard.rows();
+    let rows_before = shard.rows();
     for user in ["", "a\0b", "Not Valid"] {
         assert_eq!(shard.ack(user, 1, 1), Err(Code::Invalid));
         assert_eq!(shard.execute(expire(&[user])), Ok(false));
         assert_eq!(shard.send_one(user, "bob", item(1)), Err(Code::Invalid));
     }
     for id in ["", "a\0b"] {
-        let mut bad = item(1);
-        bad.id = id.into();
-        assert_eq!(shard.send_one("alice", "bob", bad), Err(Code::Invalid));
+        let mut invalid_item = item(1);
+        invalid_item.id = id.into();
+        assert_eq!(
+            shard.send_one("alice", "bob", invalid_item),
+            Err(Code::Invalid)
+        );
     }
     let mutations: [fn(&mut SendItem); 3] = [
         |item| item.producer_id = 0,
@@ -412,11 +425,14 @@ fn rejects_invalid_input_without_panicking() {
         |item| item.ttl_ms = 0,
     ];
     for mutate in mutations {
-        let mut bad = item(1);
-        mutate(&mut bad);
-        assert_eq!(shard.send_one("alice", "bob", bad), Err(Code::Invalid));
+        let mut invalid_item = item(1);
+        mutate(&mut invalid_item);
+        assert_eq!(
+            shard.send_one("alice", "bob", invalid_item),
+            Err(Code::Invalid)
+        );
     }
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
     let mut max_ttl = item(1);
     max_ttl.ttl_ms = u64::MAX;
     assert_eq!(
@@ -454,14 +470,15 @@ fn restricted_user_can_message_only_known_recipients() {
         }))
     };
     assert!(matches!(send("bob"), outcome::Outcome::Send(_)));
-    let rejected = outcome::Outcome::Rejected(crate::shard::too_many_lookups(0));
+    let rejection = outcome::Outcome::Rejected(crate::shard::too_many_lookups(0));
     assert_eq!(
         [send("carol"), send("nobody")],
-        [rejected.clone(), rejected]
+        [rejection.clone(), rejection]
     );
 }
 
-/// Charges Alice for these peers twice, as if the first response was lost. Returns the retry delay.
+/// Charges Alice for looking up these peers. Applies the command twice, as if the first response
+/// had been lost. Returns the retry delay.
 fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: bool) -> u64 {
     let lookup = Command::LookUp(LookUp {
         user: "alice".into(),
@@ -476,7 +493,8 @@ fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: b
     }
 }
 
-/// A user can look up 2,100 peers in a burst and 100 per hour, and is charged once per peer.
+/// A user can look up 2,100 peers in a burst and then 100 per hour, and is charged only once per
+/// peer.
 #[test]
 fn lookups_are_rate_limited() {
     const HOUR_MS: u64 = 3_600_000;
@@ -489,7 +507,7 @@ fn lookups_are_rate_limited() {
     assert_eq!(
         charge_lookup(shard, 0..2_100, false),
         0,
-        "all were already charged"
+        "peers must not be charged twice"
     );
     assert_eq!(
         charge_lookup(shard, 2_100..2_200, true),

@@ -9,12 +9,12 @@ use crate::testing::shard_fixture::*;
 #[test]
 fn acking_everything_deletes_entries_and_expiry_row() {
     let mut shard = Shard::new();
-    let before = shard.rows().len();
+    let initial_row_count = shard.rows().len();
     fill_queue(&mut shard, 1..=3);
     assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
-    // One dedup entry (the first two ids are inlined in the sender row), the sender's two rows, and
-    // one outbox row with its index and head.
-    assert_eq!(shard.rows().len(), before + 1 + 2 + 3);
+    // The remaining rows are one dedup entry (the first two ids are inlined in the sender row), the
+    // sender's two rows, and one outbox row with its index and head.
+    assert_eq!(shard.rows().len(), initial_row_count + 1 + 2 + 3);
     let applied = shard.reader().applied().unwrap();
     assert_eq!((applied.queued_entries, applied.queued_bytes), (0, 0));
     assert_eq!(pending_receipts(&shard), [delivered("alice", 3)]);
@@ -109,8 +109,8 @@ fn expired_entries_are_reported_once_and_skipped() {
         [expired("alice", &[(2, 3), (5, 5)]), delivered("alice", 4)]
     );
     assert_eq!(shard.send_one("alice", "bob", item(3)), Ok(Status::Expired));
-    // The remaining entries expire for the second device without a receipt, because the first
-    // device acknowledged them.
+    // The remaining entries expire before the second device acks them. This does not generate a
+    // receipt, because the first device has already acked them.
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(pending_receipts(&shard).len(), 2);
@@ -126,7 +126,7 @@ fn long_queue_expires_in_bounded_steps() {
     while !positions.is_empty() {
         let items = positions.by_ref().take(1000).map(|position| {
             let mut item = item(position);
-            // Every other message survives.
+            // Every second message has a long TTL and does not expire.
             item.ttl_ms = if position % 2 == 0 { TTL_MS } else { 5000 };
             item
         });
@@ -227,17 +227,17 @@ fn removing_account_deletes_queue_and_receipts() {
 #[test]
 fn adding_device_is_idempotent() {
     let mut shard = Shard::new();
-    let before = shard.rows();
+    let rows_before = shard.rows();
     shard.add("bob", "phone");
-    assert_eq!(shard.rows(), before);
-    let other = AddDevice {
+    assert_eq!(shard.rows(), rows_before);
+    let conflicting_device = AddDevice {
         user: "bob".into(),
         name: "phone".into(),
         key_hash: bytes::Bytes::from_static(b"other"),
         ..AddDevice::default()
     };
     assert_eq!(
-        shard.execute(Command::AddDevice(other)),
+        shard.execute(Command::AddDevice(conflicting_device)),
         Err(Code::AlreadyExists)
     );
     shard.limits.devices_max = 1;
@@ -245,5 +245,5 @@ fn adding_device_is_idempotent() {
         shard.execute(add("bob", "laptop")),
         Err(Code::TooManyDevices)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
 }

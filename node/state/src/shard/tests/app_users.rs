@@ -79,7 +79,7 @@ fn token_adds_only_one_device() {
     assert_eq!(log_in(&mut shard, 1, 1), Ok(1));
     assert_eq!(log_in(&mut shard, 1, 2), Err(Code::Forbidden));
     assert_eq!(log_in(&mut shard, 2, 2), Ok(2));
-    assert_eq!(shard.seqs(ANN), [1], "the first device is notified");
+    assert_eq!(shard.seqs(ANN), [1], "the first device should be notified");
     assert_eq!(log_in(&mut shard, 1, 2), Err(Code::Forbidden));
 
     assert_eq!(shard.execute(remove_device(ANN, "browser-1")), Ok(false));
@@ -156,8 +156,8 @@ fn only_service_accounts_manage_app_groups() {
     let member = GroupRole::Member;
     assert_eq!(members, [("alice", member), ("bob", member)]);
     assert_eq!(shard.send_one("bob", TEAM, item(1)), Ok(Status::Accepted));
-    let by_alice = in_group(TEAM, "alice", Action::Edit(edit(&["carol"])));
-    assert_eq!(shard.execute(by_alice), Err(Code::Forbidden));
+    let edit_by_alice = in_group(TEAM, "alice", Action::Edit(edit(&["carol"])));
+    assert_eq!(shard.execute(edit_by_alice), Err(Code::Forbidden));
 }
 
 /// A message that arrives at any point during a webhook call triggers another call, and no job
@@ -172,7 +172,7 @@ fn webhook_has_one_job_while_entries_are_pending() {
     assert_eq!(webhook_jobs(&shard), []);
     assert_eq!(shard.send_one("bob", "bot", item(1)), Ok(Status::Accepted));
     let [(first, 0)] = webhook_jobs(&shard)[..] else {
-        panic!("expected one call");
+        panic!("expected exactly one webhook job");
     };
     finish_job(&mut shard, first, NOON_MS + 1_000);
     assert_eq!(shard.send_one("bob", "bot", item(2)), Ok(Status::Accepted));
@@ -186,10 +186,10 @@ fn webhook_has_one_job_while_entries_are_pending() {
         finish_job(&mut shard, retry, 0);
     }
     let [(next, 0)] = webhook_jobs(&shard)[..] else {
-        panic!("expected one call for the second message");
+        panic!("expected exactly one webhook job for the second message");
     };
     assert_eq!(next.due_ms, NOON_MS);
-    // The node crashes after acknowledging.
+    // The node crashes after acking the message, without finishing the job.
     assert_eq!(shard.ack("bot", 1, 2), Ok((2, false)));
     shard.run_jobs();
     assert_eq!(webhook_jobs(&shard), []);

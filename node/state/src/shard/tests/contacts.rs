@@ -76,12 +76,12 @@ fn users_subscribe_to_each_other() {
         is_listed: true,
         ..Contact::default()
     };
-    let named_entry = Contact {
+    let named_contact = Contact {
         name: "my bob".into(),
         groups: vec!["friends".into()],
         ..mutual_contact.clone()
     };
-    assert_eq!(contact(&shard, "alice", "bob"), named_entry);
+    assert_eq!(contact(&shard, "alice", "bob"), named_contact);
     assert_eq!(contact(&shard, "bob", "alice"), mutual_contact);
     let unspecified = Subscription::Unspecified;
     assert_eq!(
@@ -106,8 +106,8 @@ fn users_subscribe_to_each_other() {
     assert_eq!((row.contacts, row.subscription_requests), (0, 0));
 }
 
-/// If a former subscriber recreates their account and subscribes again, no second approval is
-/// needed.
+/// If a former subscriber recreates their account and subscribes again, the subscription does not
+/// need to be approved a second time.
 #[test]
 fn recreated_account_is_approved_automatically() {
     let mut shard = Shard::new();
@@ -155,7 +155,7 @@ fn blocked_user_cannot_subscribe() {
 /// Regression test: a stranger filled an offline user's queue with notices, and messages from
 /// contacts were rejected.
 #[test]
-fn notices_from_others_leave_space_for_messages() {
+fn notices_from_other_users_leave_space_for_messages() {
     let mut shard = Shard::new();
     shard.limits.queue_entries_max = 100;
     for _ in 0..100 {
@@ -177,17 +177,17 @@ fn notices_from_others_leave_space_for_messages() {
 #[test]
 fn sets_and_clears_profile() {
     let mut shard = Shard::new();
-    let named_entry = Profile {
+    let named_profile = Profile {
         name: "Bob".into(),
         ..Profile::default()
     };
-    for profile in [named_entry, Profile::default()] {
-        let set = SetProfile {
+    for profile in [named_profile, Profile::default()] {
+        let set_profile = SetProfile {
             user: "bob".into(),
             by_device: 1,
             profile: Some(profile.clone()),
         };
-        assert_eq!(shard.execute(Command::SetProfile(set)), Ok(false));
+        assert_eq!(shard.execute(Command::SetProfile(set_profile)), Ok(false));
         assert_eq!(shard.reader().profile("bob").unwrap(), profile);
     }
 }
@@ -196,7 +196,9 @@ proptest! {
     /// Two users always agree on their subscriptions, and the contact counters are correct. Each
     /// random change is relayed before the next one.
     #[test]
-    fn contact_entries_of_both_users_agree(steps in prop::collection::vec((any::<bool>(), 0..6_usize), 1..30)) {
+    fn contact_entries_of_both_users_stay_consistent(
+        steps in prop::collection::vec((any::<bool>(), 0..6_usize), 1..30),
+    ) {
         let mut shard = Shard::new();
         for (is_alice, step) in steps {
             let (user, peer) = if is_alice { ("alice", "bob") } else { ("bob", "alice") };

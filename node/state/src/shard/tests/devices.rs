@@ -20,7 +20,7 @@ fn create_link(by_device: u32, code: &'static str) -> Command {
 }
 
 /// Builds a command that adds a device to Bob's account with a link code.
-fn link(name: &'static str, code: &'static str) -> AddDevice {
+fn link_device(name: &'static str, code: &'static str) -> AddDevice {
     AddDevice {
         user: "bob".into(),
         name: name.into(),
@@ -79,36 +79,45 @@ fn notices(shard: &Shard) -> Vec<(u64, &'static str, String)> {
 fn link_code_adds_one_device_and_notifies_others() {
     let mut shard = Shard::new();
     assert_eq!(
-        add_device(&mut shard, link("tv", "")),
+        add_device(&mut shard, link_device("tv", "")),
         Ok(2),
-        "an administrator"
+        "an administrator does not need a link code"
     );
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
-    let before = shard.rows();
+    let rows_before = shard.rows();
     let rejection = Err(Code::WrongPin);
-    assert_eq!(add_device(&mut shard, link("laptop", "other")), rejection);
+    assert_eq!(
+        add_device(&mut shard, link_device("laptop", "other")),
+        rejection
+    );
     let unknown_user = AddDevice {
         user: "nobody".into(),
-        ..link("laptop", "code")
+        ..link_device("laptop", "code")
     };
     assert_eq!(add_device(&mut shard, unknown_user), rejection);
     shard.now_ms += LINK_TTL_MS;
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), rejection);
-    assert_eq!(shard.rows().len(), before.len());
+    assert_eq!(
+        add_device(&mut shard, link_device("laptop", "code")),
+        rejection
+    );
+    assert_eq!(shard.rows().len(), rows_before.len());
 
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(3));
+    assert_eq!(add_device(&mut shard, link_device("laptop", "code")), Ok(3));
     assert_eq!(
-        add_device(&mut shard, link("laptop", "code")),
+        add_device(&mut shard, link_device("laptop", "code")),
         Ok(3),
-        "again"
+        "a retry should return the same device"
     );
-    assert_eq!(add_device(&mut shard, link("tablet", "code")), rejection);
+    assert_eq!(
+        add_device(&mut shard, link_device("tablet", "code")),
+        rejection
+    );
     assert_eq!(notices(&shard), [(1, "added", "laptop".to_owned())]);
     assert_eq!(
         shard.user("bob").devices[2].cursor_seq,
         1,
-        "the new device is not notified of itself"
+        "the new device should not be notified of its own addition"
     );
 }
 
@@ -116,20 +125,20 @@ fn link_code_adds_one_device_and_notifies_others() {
 #[test]
 fn removing_device_revokes_link_code() {
     let mut shard = Shard::new();
-    assert_eq!(add_device(&mut shard, link("stolen", "")), Ok(2));
+    assert_eq!(add_device(&mut shard, link_device("stolen", "")), Ok(2));
     assert_eq!(shard.execute(create_link(2, "code")), Ok(false));
     assert_eq!(shard.execute(remove_device("bob", "stolen")), Ok(false));
-    let result = add_device(&mut shard, link("thief", "code"));
+    let result = add_device(&mut shard, link_device("thief", "code"));
     assert_eq!(result, Err(Code::WrongPin));
 }
 
-/// A notice generates no receipts, and does not delay the receipts of later messages while an older
-/// device has not read it.
+/// A notice does not generate receipts. It also does not delay the receipts of later messages if an
+/// older device has not read it yet.
 #[test]
-fn notice_neither_gets_nor_delays_receipts() {
+fn notice_does_not_generate_or_delay_receipts() {
     let mut shard = Shard::new();
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(2));
+    assert_eq!(add_device(&mut shard, link_device("laptop", "code")), Ok(2));
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 2, 2), Ok((2, false)));
     assert_eq!(pending_receipts(&shard), [delivered("alice", 2)]);
@@ -146,20 +155,20 @@ fn full_queue_drops_notice() {
     shard.limits.queue_entries_max = 1;
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(2));
+    assert_eq!(add_device(&mut shard, link_device("laptop", "code")), Ok(2));
     assert_eq!(shard.seqs("bob"), [1]);
 }
 
 #[test]
 fn password_device_cannot_manage_account() {
     let mut shard = Shard::new();
-    let password = AddDevice {
+    let password_device = AddDevice {
         by_device: 1,
         has_password: true,
         link_hash: Bytes::new(),
-        ..link("xmpp", "")
+        ..link_device("xmpp", "")
     };
-    assert_eq!(add_device(&mut shard, password), Ok(2));
+    assert_eq!(add_device(&mut shard, password_device), Ok(2));
     let rows = shard.rows();
     assert_eq!(shard.execute(create_link(2, "code")), Err(Code::Forbidden));
     assert_eq!(
@@ -220,26 +229,26 @@ fn removes_idle_devices_except_last_one() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
     shard.add("bob", "tv");
-    let run = |shard: &mut Shard| {
+    let run_due_jobs = |shard: &mut Shard| {
         let due_jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
         let jobs: Vec<_> = due_jobs.into_iter().map(|(id, _)| id).collect();
         let count = jobs.len();
         assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
         count
     };
-    let names = |shard: &Shard| {
+    let device_names = |shard: &Shard| {
         let devices = shard.user("bob").devices.into_iter();
         devices.map(|device| device.name).collect::<Vec<_>>()
     };
     shard.advance_days(10);
     assert_eq!(shard.execute(touch_device(2)), Ok(false));
-    assert_eq!(run(&mut shard), 0);
+    assert_eq!(run_due_jobs(&mut shard), 0);
     shard.advance_days(21);
-    assert_eq!(run(&mut shard), 1);
+    assert_eq!(run_due_jobs(&mut shard), 1);
     assert_eq!(
-        names(&shard),
+        device_names(&shard),
         ["laptop"],
-        "the most recently seen device remains"
+        "the most recently seen device should remain"
     );
     assert_eq!(shard.effects.closed_sessions.len(), 2);
     // The remaining device receives the notices.
@@ -247,7 +256,11 @@ fn removes_idle_devices_except_last_one() {
     let notified_names: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
     assert_eq!(notified_names, removed_names);
     shard.now_ms += 1000 * DAY_MS;
-    assert_eq!(run(&mut shard), 0, "a single device needs no job");
+    assert_eq!(
+        run_due_jobs(&mut shard),
+        0,
+        "no job should be scheduled for a single device"
+    );
 }
 
 /// The time gap represents an outage, the age of a restored backup, or a clock jump.
@@ -286,7 +299,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
     assert_eq!(
         shard.seqs("bob"),
         [1, 2],
-        "one message and the block notice"
+        "expected one message and the block notice"
     );
     for _ in 0..2 {
         assert_eq!(shard.execute(block("alice", false)), Ok(false));
@@ -303,7 +316,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
         shard.send_one("alice", "bob", item(2)),
         Ok(Status::Accepted)
     );
-    // This holds even after Bob's account is recreated.
+    // The status stays *accepted* even after Bob's account is recreated.
     assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     shard.add("bob", "phone");
     assert_eq!(
@@ -329,7 +342,7 @@ fn suspended_account_is_rejected_but_still_receives_messages() {
 }
 
 #[test]
-fn removed_account_leaves_no_settings() {
+fn removing_account_deletes_its_settings() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
     assert_eq!(shard.execute(block("alice", true)), Ok(false));

@@ -1,4 +1,4 @@
-//! An erased account leaves only a keyed hash of its user id.
+//! After an account is erased, only a keyed hash of its user id remains.
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{FormerAccount, Trim};
@@ -9,8 +9,8 @@ use crate::storage::{Column, value};
 use crate::testing::erasure_fixture::{ANN, contains_ann, fetch_remaining, remove_ann};
 use crate::testing::shard_fixture::*;
 
-/// After the removal, Ann's id appears only in the messages and receipts that Bob has not fetched.
-/// Searches all keys and values before and after Bob fetches them.
+/// After Ann's account is removed, her id appears only in the messages and receipts that Bob has
+/// not fetched yet. The test searches all keys and values before and after Bob fetches them.
 #[test]
 fn erased_user_appears_only_in_undelivered_items() {
     let mut shard = Shard::empty();

@@ -13,14 +13,17 @@ fn small_shard() -> Shard {
     shard
 }
 
-/// Sends messages until one is rejected. Returns its position and the error code.
+/// Sends messages until one is rejected. Returns the position of the rejected message and the error
+/// code.
 fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
-    let responses = (first..first + 1000).map(|n| (n, shard.send_one(from, "bob", item(n))));
-    let mut rejections = responses.filter_map(|(n, response)| Some((n, response.err()?)));
+    let responses = (first..first + 1000)
+        .map(|position| (position, shard.send_one(from, "bob", item(position))));
+    let mut rejections =
+        responses.filter_map(|(position, response)| Some((position, response.err()?)));
     rejections.next().unwrap()
 }
 
-/// Regression test: one sender filled a queue, and messages of all other senders were rejected.
+/// Regression test: one sender filled a queue, and messages from all other senders were rejected.
 #[test]
 fn one_sender_cannot_fill_queue() {
     let mut shard = small_shard();
@@ -111,7 +114,11 @@ fn evicts_delivered_entries_for_new_messages() {
     );
     let seqs: Vec<u64> = slice.entries.iter().map(|(seq, _)| *seq).collect();
     assert_eq!(seqs, (first..=301).collect::<Vec<_>>());
-    assert!(seqs.len() >= 50, "evicted too many: {}", seqs.len());
+    assert!(
+        seqs.len() >= 50,
+        "too many entries were evicted: only {} remain",
+        seqs.len()
+    );
     assert_eq!(shard.ack("bob", 2, 301), Ok((301, false)));
 }
 

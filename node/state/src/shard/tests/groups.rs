@@ -17,12 +17,12 @@ use crate::shard::groups::group_receipts::{MEMBERS_MAX, count};
 use crate::shard::groups::management::NAMES_MAX;
 use crate::shard::to_group_member;
 use crate::storage::keys::Key;
-use crate::storage::{Batch as Writes, Column, Store as _, value};
+use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
 use crate::testing::shard_fixture::*;
 
 /// Returns a shard on which Alice has created a group with Bob and Carol. Dave has an account but
 /// is not a member.
-fn shard() -> Shard {
+fn shard_with_group() -> Shard {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
     shard.add("dave", "phone");
@@ -32,14 +32,20 @@ fn shard() -> Shard {
 }
 
 fn create(members: &[&str]) -> Command {
-    change_by("alice", true, "Friends", members, &[])
+    group_command("alice", true, "Friends", members, &[])
 }
 
-fn change(by: &str, add: &[&str], remove: &[&str]) -> Command {
-    change_by(by, false, "", add, remove)
+fn change(actor: &str, add: &[&str], remove: &[&str]) -> Command {
+    group_command(actor, false, "", add, remove)
 }
 
-fn change_by(by: &str, is_create: bool, name: &str, add: &[&str], remove: &[&str]) -> Command {
+fn group_command(
+    actor: &str,
+    is_create: bool,
+    name: &str,
+    add: &[&str],
+    remove: &[&str],
+) -> Command {
     let to_strings = |users: &[&str]| users.iter().map(ToString::to_string).collect();
     let edit = GroupEdit {
         name: name.into(),
@@ -52,7 +58,7 @@ fn change_by(by: &str, is_create: bool, name: &str, add: &[&str], remove: &[&str
     } else {
         Action::Edit
     };
-    in_group(GROUP, by, action(edit))
+    in_group(GROUP, actor, action(edit))
 }
 
 fn member(user: &str, role: GroupRole) -> GroupMember {
@@ -63,12 +69,12 @@ fn member(user: &str, role: GroupRole) -> GroupMember {
     }
 }
 
-fn set_role(by: &str, user: &str, role: GroupRole) -> Command {
+fn set_role(actor: &str, user: &str, role: GroupRole) -> Command {
     let edit = GroupEdit {
         roles: vec![member(user, role)],
         ..GroupEdit::default()
     };
-    in_group(GROUP, by, Action::Edit(edit))
+    in_group(GROUP, actor, Action::Edit(edit))
 }
 
 fn members(shard: &Shard) -> Vec<GroupMember> {
@@ -115,7 +121,7 @@ fn memberships(shard: &Shard, user: &str) -> Vec<(String, String)> {
 
 #[test]
 fn other_members_receive_each_message_once_in_order() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
@@ -157,7 +163,7 @@ fn group_notice(added: &[&str], removed: &[&str]) -> notice::Notice {
 
 #[test]
 fn changes_notify_members_and_update_memberships() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let membership = (GROUP.to_owned(), "Friends".to_owned());
     for user in ["alice", "bob", "carol"] {
         let expected_notices = [
@@ -189,7 +195,7 @@ fn changes_notify_members_and_update_memberships() {
 /// group notice.
 #[test]
 fn new_member_receives_messages_sent_while_join_is_pending() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(shard.execute(change("alice", &["dave"], &[])), Ok(false));
     assert!(members(&shard)[3].is_invited);
     assert_eq!(shard.send_one("bob", GROUP, item(1)), Ok(Status::Accepted));
@@ -199,13 +205,14 @@ fn new_member_receives_messages_sent_while_join_is_pending() {
     assert_eq!(kinds, [Kind::Notice, Kind::Text]);
 }
 
-/// The cost of adding users without an account is linear rather than quadratic, and members are not
-/// notified of them. Compares the inter-shard bytes for n and 4n such users.
+/// The cost of adding users who do not have an account is linear rather than quadratic, and members
+/// are not notified about them. Compares the bytes sent between shards when adding 200 and 800 of
+/// these users.
 #[test]
 fn cost_of_adding_unknown_users_is_linear() {
     let cost = |count: usize| {
-        let mut shard = shard();
-        let before = ["alice", "bob"].map(|user| queue(&shard, user).len());
+        let mut shard = shard_with_group();
+        let lengths_before = ["alice", "bob"].map(|user| queue(&shard, user).len());
         let many: Vec<_> = (0..count).map(|n| format!("nobody{n}")).collect();
         let many: Vec<_> = many.iter().map(String::as_str).collect();
         assert_eq!(shard.execute(change("alice", &many, &[])), Ok(false));
@@ -215,26 +222,33 @@ fn cost_of_adding_unknown_users_is_linear() {
         );
         let bytes = shard.drain_outbox();
         assert_eq!(members(&shard).len(), 3);
-        let after = ["alice", "bob"].map(|user| queue(&shard, user).len());
-        assert_eq!(after, [before[0], before[1] + 1], "only the message");
+        let lengths_after = ["alice", "bob"].map(|user| queue(&shard, user).len());
+        assert_eq!(
+            lengths_after,
+            [lengths_before[0], lengths_before[1] + 1],
+            "only the message should be queued"
+        );
         assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
         assert_eq!(shard.ack("carol", 1, 3), Ok((3, false)));
         shard.drain_outbox();
         assert_eq!(
             group_receipts(&shard, "alice").len(),
             1,
-            "delivered to all members"
+            "expected a receipt once all members have the message"
         );
         bytes
     };
-    let (few, many) = (cost(200), cost(800));
-    assert!(many < 5 * few, "{few} and {many} bytes");
+    let (few_bytes, many) = (cost(200), cost(800));
+    assert!(
+        many < 5 * few_bytes,
+        "cost is not linear: {few_bytes} bytes for 200 users, {many} bytes for 800"
+    );
 }
 
 /// An unresponsive shard does not prevent the other members from being notified of joins.
 #[test]
 fn joins_are_announced_despite_unresponsive_shard() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.execute(change("alice", &["dave", "nobody"], &[])),
         Ok(false)
@@ -260,11 +274,11 @@ fn joins_are_announced_despite_unresponsive_shard() {
 /// empty group is erased.
 #[test]
 fn roles_restrict_changes_but_anyone_may_leave() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     for forbidden_change in [
         change("bob", &["dave"], &[]),
         change("bob", &[], &["carol"]),
-        change_by("bob", false, "Bob's", &[], &["bob"]),
+        group_command("bob", false, "Bob's", &[], &["bob"]),
         set_role("bob", "bob", GroupRole::Admin),
     ] {
         assert_eq!(shard.execute(forbidden_change), Err(Code::Forbidden));
@@ -281,8 +295,8 @@ fn roles_restrict_changes_but_anyone_may_leave() {
     ] {
         assert_eq!(shard.execute(forbidden_change), Err(Code::Forbidden));
     }
-    let stranger = change("dave", &["dave"], &[]);
-    assert_eq!(shard.execute(stranger), Err(Code::NotFound));
+    let change_by_non_member = change("dave", &["dave"], &[]);
+    assert_eq!(shard.execute(change_by_non_member), Err(Code::NotFound));
     assert_eq!(shard.execute(change("alice", &[], &["alice"])), Ok(false));
     let remaining = [
         member("bob", GroupRole::Member),
@@ -300,9 +314,9 @@ fn roles_restrict_changes_but_anyone_may_leave() {
 
 #[test]
 fn invite_code_is_valid_until_member_is_removed() {
-    let mut shard = shard();
-    let invite = |by, hash: &'static str| in_group(GROUP, by, Action::Invite(hash.into()));
-    let join = |by, hash: &'static str| in_group(GROUP, by, Action::Join(hash.into()));
+    let mut shard = shard_with_group();
+    let invite = |actor, hash: &'static str| in_group(GROUP, actor, Action::Invite(hash.into()));
+    let join = |actor, hash: &'static str| in_group(GROUP, actor, Action::Join(hash.into()));
     assert_eq!(shard.execute(join("dave", "")), Err(Code::NotFound));
     assert_eq!(shard.execute(join("dave", "first")), Err(Code::NotFound));
     assert_eq!(shard.execute(invite("bob", "first")), Err(Code::Forbidden));
@@ -315,7 +329,8 @@ fn invite_code_is_valid_until_member_is_removed() {
         members(&shard).last(),
         Some(&member("dave", GroupRole::Member))
     );
-    // The code stays valid when members leave voluntarily, and is revoked when one is removed.
+    // The code stays valid when a member leaves voluntarily, and is revoked when a member is
+    // removed.
     assert_eq!(shard.execute(change("dave", &[], &["dave"])), Ok(false));
     assert_eq!(shard.execute(join("dave", "second")), Ok(false));
     assert_eq!(shard.execute(change("alice", &[], &["dave"])), Ok(false));
@@ -327,7 +342,7 @@ fn invite_code_is_valid_until_member_is_removed() {
 /// notifies the remaining members.
 #[test]
 fn erased_account_leaves_its_groups() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
@@ -351,7 +366,7 @@ fn erased_account_leaves_its_groups() {
 /// does not become a member.
 #[test]
 fn does_not_add_unknown_users_or_users_who_blocked_inviter() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let block = SetBlocked {
         user: "dave".into(),
         peer: "alice".into(),
@@ -372,7 +387,7 @@ fn does_not_add_unknown_users_or_users_who_blocked_inviter() {
 
 #[test]
 fn only_admins_can_post_in_read_only_group() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let edit = GroupEdit {
         only_admins_post: Some(true),
         ..GroupEdit::default()
@@ -415,7 +430,7 @@ fn read_group(shard: &mut Shard, user: &str, seq: u64) {
 /// member has read it.
 #[test]
 fn sender_gets_receipt_once_all_members_have_message() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
@@ -439,7 +454,7 @@ fn sender_gets_receipt_once_all_members_have_message() {
     assert_eq!(
         group_receipts(&shard, "bob"),
         [],
-        "Alice has not received it"
+        "Alice has not received Bob's message yet"
     );
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
@@ -456,7 +471,7 @@ fn sender_gets_receipt_once_all_members_have_message() {
 
 #[test]
 fn member_with_full_queue_is_reported_to_sender() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     shard.limits.queue_entries_max = 1;
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
@@ -475,11 +490,11 @@ fn member_with_full_queue_is_reported_to_sender() {
     );
 }
 
-/// When a newly added device acknowledges a later message, a full queue must not evict the entries
-/// that older devices have yet to receive.
+/// When a newly added device acknowledges a later message, a full queue must not evict entries that
+/// the older devices have not received yet.
 #[test]
 fn full_queue_retains_undelivered_group_messages() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
@@ -502,7 +517,7 @@ fn full_queue_retains_undelivered_group_messages() {
 /// reported as delivered.
 #[test]
 fn group_message_expires_after_ttl() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let short_lived_item = SendItem {
         ttl_ms: TTL_MS / 2,
         ..item(1)
@@ -531,15 +546,15 @@ fn group_message_expires_after_ttl() {
 #[test]
 fn rejects_creating_group_without_owner() {
     let mut shard = Shard::new();
-    for (by, remove) in [("alice", &["alice"][..]), (GROUP, &[])] {
-        let create = change_by(by, true, "Friends", &[], remove);
+    for (actor, remove) in [("alice", &["alice"][..]), (GROUP, &[])] {
+        let create = group_command(actor, true, "Friends", &[], remove);
         assert_eq!(shard.execute(create), Err(Code::Invalid));
     }
 }
 
 #[test]
 fn enforces_member_limit() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let users: Vec<_> = (0..=NAMES_MAX).map(|n| format!("user{n}")).collect();
     let users: Vec<_> = users.iter().map(String::as_str).collect();
     assert_eq!(
@@ -555,12 +570,12 @@ fn enforces_member_limit() {
 }
 
 /// An unreachable shard never prevents members from leaving or being removed; the shard is notified
-/// later. The test overwrites the outbox head so that the outbox appears full, first for messages
-/// and then also for notices.
+/// later. The test overwrites the outbox head so that the outbox appears too full for messages, and
+/// then too full for notices as well.
 #[test]
 fn removing_and_leaving_succeed_with_full_outbox() {
-    let mut shard = shard();
-    let fill = |shard: &Shard, rows| {
+    let mut shard = shard_with_group();
+    let fill_outbox = |shard: &Shard, rows| {
         let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
         let head: OutboxHead = value::get(
             &shard.store,
@@ -568,23 +583,27 @@ fn removing_and_leaving_succeed_with_full_outbox() {
         )
         .unwrap()
         .unwrap();
-        let mut writes = Writes::default();
-        let full = OutboxHead { rows, ..head };
-        writes.put(Column::State, key.clone(), value::encode(&key, &full));
+        let mut writes = WriteBatch::default();
+        let full_head = OutboxHead { rows, ..head };
+        writes.put(Column::State, key.clone(), value::encode(&key, &full_head));
         shard.store.write(writes).unwrap();
     };
-    let rename = || change_by("alice", false, "Enemies", &[], &[]);
-    fill(&shard, COPIES_MAX);
+    let rename = || group_command("alice", false, "Enemies", &[], &[]);
+    fill_outbox(&shard, COPIES_MAX);
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
     );
     assert_eq!(shard.outbox_of(ShardId(0).copy_outbox()), []);
     assert_eq!(shard.execute(rename()), Ok(false));
-    fill(&shard, 2 * COPIES_MAX);
-    assert_eq!(shard.execute(rename()), Ok(false), "it has this name");
-    let other = change_by("alice", false, "Friends", &[], &[]);
-    assert_eq!(shard.execute(other), Err(Code::Overloaded));
+    fill_outbox(&shard, 2 * COPIES_MAX);
+    assert_eq!(
+        shard.execute(rename()),
+        Ok(false),
+        "the group already has this name"
+    );
+    let second_rename = group_command("alice", false, "Friends", &[], &[]);
+    assert_eq!(shard.execute(second_rename), Err(Code::Overloaded));
     assert_eq!(shard.execute(change("alice", &[], &["carol"])), Ok(false));
     assert_eq!(shard.execute(change("bob", &[], &["bob"])), Ok(false));
     assert_eq!(members(&shard).len(), 1);
@@ -594,27 +613,31 @@ fn removing_and_leaving_succeed_with_full_outbox() {
     }
 }
 
-/// Strangers cannot exhaust a user's limit of group memberships.
+/// Strangers cannot use up a user's group quota.
 #[test]
 fn one_stranger_cannot_exhaust_membership_limit() {
-    let mut shard = shard();
-    let add = |shard: &mut Shard, by: &str, group: &str| {
-        let create = create_group(&format!("group.{group}"), by, &["bob"]);
+    let mut shard = shard_with_group();
+    let add = |shard: &mut Shard, actor: &str, group: &str| {
+        let create = create_group(&format!("group.{group}"), actor, &["bob"]);
         let before = memberships(shard, "bob").len();
         assert_eq!(shard.execute(create), Ok(false));
         shard.drain_outbox();
         memberships(shard, "bob").len() > before
     };
     let joined = (0..600).filter(|n| add(&mut shard, "dave", &format!("dave{n}")));
-    assert_eq!(joined.count(), 249, "half of the quota for strangers");
+    assert_eq!(
+        joined.count(),
+        249,
+        "one stranger should get half of the stranger quota"
+    );
     assert!(add(&mut shard, "carol", "carol"));
-    let list = SetContact {
+    let add_contact = SetContact {
         user: "bob".into(),
         by_device: 1,
         peer: "alice".into(),
         ..SetContact::default()
     };
-    assert_eq!(shard.execute(Command::SetContact(list)), Ok(false));
+    assert_eq!(shard.execute(Command::SetContact(add_contact)), Ok(false));
     let joined = (0..400).filter(|n| add(&mut shard, "alice", &format!("alice{n}")));
     assert!(joined.count() > 300);
     let edit = GroupEdit {
@@ -631,7 +654,7 @@ fn one_stranger_cannot_exhaust_membership_limit() {
 /// message reached their shard.
 #[test]
 fn delivery_status_ignores_removed_accounts() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
@@ -648,11 +671,11 @@ fn delivery_status_ignores_removed_accounts() {
     assert_eq!(group_receipts(&shard, "alice"), [(Status::Delivered, 3, 4)]);
 }
 
-/// Receipt sets stay proportional to the group size regardless of churn, and do not confuse members
-/// who used the same slot.
+/// Receipt sets stay proportional to the group size regardless of churn, and members who used the
+/// same member slot are not confused with each other.
 #[test]
 fn new_member_reuses_slot_of_former_member() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
@@ -677,7 +700,7 @@ fn new_member_reuses_slot_of_former_member() {
     assert_eq!(
         group_receipts(&shard, "alice"),
         [],
-        "Carol has neither message"
+        "Carol has not received either message yet"
     );
     ack_all(&mut shard, "carol");
     let delivered = [(Status::Delivered, 3, 3), (Status::Delivered, seq, seq)];
@@ -686,17 +709,20 @@ fn new_member_reuses_slot_of_former_member() {
 
 #[test]
 fn receipts_expire_after_30_days_even_in_idle_group() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     assert_eq!(
         shard.send_one("alice", GROUP, item(1)),
         Ok(Status::Accepted)
     );
     shard.now_ms += DAY_MS;
-    let later = SendItem {
+    let later_item = SendItem {
         sent_at_ms: shard.now_ms,
         ..item(2)
     };
-    assert_eq!(shard.send_one("alice", GROUP, later), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", GROUP, later_item),
+        Ok(Status::Accepted)
+    );
     let remaining = |shard: &Shard| {
         let rows = [3, 4].map(|seq| shard.reader().group_receipts(GROUP, seq).unwrap());
         rows.map(|receipts| receipts.is_some())
@@ -708,13 +734,13 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
     shard.run_jobs();
     assert_eq!(remaining(&shard), [false, false]);
     let jobs = shard.reader().due_jobs(u64::MAX, None, 9).unwrap();
-    assert_eq!(jobs, [], "no jobs remain");
+    assert_eq!(jobs, [], "no jobs should remain");
 }
 
 /// Every command reports the size of its fan-out, so that the sender can be charged for it.
 #[test]
 fn reported_fan_out_covers_entries_and_bytes_written() {
-    let mut shard = shard();
+    let mut shard = shard_with_group();
     let users: Vec<_> = (0..200).map(|n| format!("user{n}")).collect();
     for user in &users {
         shard.add(user, "phone");
@@ -730,7 +756,7 @@ fn reported_fan_out_covers_entries_and_bytes_written() {
     for command in [
         change("alice", &users, &[]),
         message,
-        change_by("alice", false, "another name", &[], &[]),
+        group_command("alice", false, "another name", &[], &[]),
         change("alice", &[], &users[..100]),
         change("bob", &[], &["bob"]),
     ] {
@@ -742,9 +768,12 @@ fn reported_fan_out_covers_entries_and_bytes_written() {
         let bytes = after.queued_bytes - before.queued_bytes;
         assert!(
             (entries..2 * entries).contains(&fan_out.entries),
-            "{entries}: {fan_out:?}"
+            "{entries} entries were queued, but the reported fan-out is {fan_out:?}"
         );
-        assert!(bytes <= fan_out.bytes, "{bytes}: {fan_out:?}");
+        assert!(
+            bytes <= fan_out.bytes,
+            "{bytes} bytes were queued, but the reported fan-out is {fan_out:?}"
+        );
     }
 }
 

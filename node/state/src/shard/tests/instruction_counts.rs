@@ -8,7 +8,8 @@ use roost_proto::v1::Status;
 use crate::testing::count_instructions;
 use crate::testing::shard_fixture::{Shard, ack, item, send_result};
 
-/// Number of users. Each sends a message to the next user and acknowledges one.
+/// Number of users. Each user sends a message to the next user and acknowledges the message from
+/// the previous one.
 const USERS: usize = 256;
 
 #[test]
@@ -23,10 +24,14 @@ fn apply_sends() {
 fn apply_acks() {
     let mut shard = populated_shard();
     shard.apply(sends(2));
-    let before = shard.outbox().len();
+    let initial_row_count = shard.outbox().len();
     let acks = acks(2);
     count_instructions(|| shard.apply(acks));
-    assert_eq!(shard.outbox().len(), before + USERS, "one receipt per user");
+    assert_eq!(
+        shard.outbox().len(),
+        initial_row_count + USERS,
+        "expected one receipt per user"
+    );
 }
 
 /// Returns a shard whose users have each received a message, so that no table is empty.

@@ -63,7 +63,11 @@ fn file_expires_after_ttl() {
     assert!(!exists(&shard));
     assert_eq!(shard.execute(complete()), Err(Code::NotFound));
     let account = shard.reader().account("alice").unwrap();
-    assert_eq!(account, AccountSettings::default(), "no state remains");
+    assert_eq!(
+        account,
+        AccountSettings::default(),
+        "no file state should remain"
+    );
 }
 
 /// Runs all due jobs, as the leader would.
@@ -100,7 +104,7 @@ fn many_files_expire_in_bounded_steps() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// Paging returns every file.
+/// Paging returns every file, even if the files span several pages.
 #[test]
 fn paging_returns_all_files() {
     let mut shard = Shard::new();
@@ -122,7 +126,7 @@ fn paging_returns_all_files() {
 /// A file has one reader, and its row lists the devices that have released it, starting with the
 /// uploading device.
 #[test]
-fn file_tracks_reader_and_releases() {
+fn file_records_its_reader_and_releasing_devices() {
     let mut shard = Shard::new();
     assert_eq!(shard.execute(begin("a", 5)), Ok(false));
     for (reader, expected) in [

@@ -1,12 +1,13 @@
-//! Tests of individual behaviors, grouped by topic. `properties` checks random command sequences
-//! against `model`.
+//! Tests for individual behaviors, grouped by topic. `properties` checks random command sequences
+//! against `reference_model`.
 #![allow(clippy::unwrap_used)]
 
 mod accept;
 mod acks_and_expiry;
+mod advance_counters;
 mod app_users;
 mod contacts;
-mod counters;
+mod counter_invariants;
 mod devices;
 mod erasure;
 mod eviction;
@@ -19,7 +20,6 @@ mod push;
 mod receipts;
 mod redaction;
 mod reference_model;
-mod renumber;
 mod row_cache;
 mod sent_copies;
 mod sign_up;

@@ -1,5 +1,5 @@
-//! Property test that checks random commands against the model and replays them with different
-//! batch sizes.
+//! Property test that checks random commands against the reference model and replays them with
+//! different batch sizes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::reference_model::{Device, EntryRef, Model};
 use crate::shard::{Machine as _, Txn};
 use crate::storage::keys::{Key, StatePrefix};
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch as Writes, Column, Store as _, value};
+use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
 use crate::testing::shard_fixture::*;
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
@@ -33,7 +33,8 @@ enum Operation {
         device: usize,
         lag: u64,
         incarnation: bool,
-        /// Number of new rows that the outbox can accept at that point, or `None` for no limit.
+        /// Number of new rows that the outbox can accept during this operation, or `None` for no
+        /// limit.
         outbox_space: Option<u64>,
     },
     Read {
@@ -62,41 +63,43 @@ enum Operation {
 #[derive(Clone, Debug)]
 struct MessageSpec {
     producer_id: u64,
-    shift: i64,
+    position_offset: i64,
     /// Index of a previously used id, or `None` for a new id.
     reused_id: Option<usize>,
     ttl_steps: u64,
-    body: usize,
+    body_len: usize,
     age_steps: i64,
 }
 
 fn message_spec() -> impl Strategy<Value = MessageSpec> {
-    let shift = prop_oneof![12 => Just(0), 1 => Just(1), 1 => Just(-1)];
+    let position_offset = prop_oneof![12 => Just(0), 1 => Just(1), 1 => Just(-1)];
     let reused_id = prop_oneof![3 => Just(None), 1 => (0..40_usize).prop_map(Some)];
     let age_steps = prop_oneof![12 => 0..4_i64, 1 => 0..60_000_i64, 1 => -60..0_i64];
     (
         1..4_u64,
-        shift,
+        position_offset,
         reused_id,
         1..12_u64,
         0..30_usize,
         age_steps,
     )
         .prop_map(
-            |(producer_id, shift, reused_id, ttl_steps, body, age_steps)| MessageSpec {
-                producer_id,
-                shift,
-                reused_id,
-                ttl_steps,
-                body,
-                age_steps,
+            |(producer_id, position_offset, reused_id, ttl_steps, body_len, age_steps)| {
+                MessageSpec {
+                    producer_id,
+                    position_offset,
+                    reused_id,
+                    ttl_steps,
+                    body_len,
+                    age_steps,
+                }
             },
         )
 }
 
 /// Generates an operation for the first `users` users and the first `devices` devices of each.
 /// Smaller values make more operations touch the same messages.
-fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
+fn operation(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
     let user = 0..users;
     let device = 0..devices;
     let outbox_space = || prop::option::weighted(0.3, 0..3_u64);
@@ -109,27 +112,32 @@ fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
                 Operation::Ack { user, device, lag, incarnation, outbox_space }
             }),
         4 => (user.clone(), device.clone(), user.clone(), lag(), outbox_space())
-            .prop_map(|(user, device, from, lag, outbox_space)| Operation::Read { user, device, from, lag, outbox_space }),
-        3 => (user.clone(), device.clone()).prop_map(|(user, device)| Operation::ReceiptAck(user, device)),
+            .prop_map(|(user, device, from, lag, outbox_space)| {
+                Operation::Read { user, device, from, lag, outbox_space }
+            }),
+        3 => (user.clone(), device.clone())
+            .prop_map(|(user, device)| Operation::ReceiptAck(user, device)),
         3 => (user.clone(), device.clone()).prop_map(|(user, device)| Operation::Add(user, device)),
         2 => (user.clone(), device).prop_map(|(user, device)| Operation::Remove(user, device)),
         1 => user.prop_map(Operation::RemoveAccount),
         4 => Just(Operation::Expire),
         3 => Just(Operation::RelayOutbox),
         1 => Just(Operation::Trim),
-        5 => prop_oneof![9 => 1..8_u64, 1 => Just(6 * 60 * 24 * 2)].prop_map(Operation::AdvanceTime),
+        5 => prop_oneof![9 => 1..8_u64, 1 => Just(6 * 60 * 24 * 2)]
+            .prop_map(Operation::AdvanceTime),
         1 => Just(Operation::Sweep),
         1 => Just(Operation::Snapshot),
         1 => Just(Operation::Recover),
     ]
 }
 
-/// Granularity of time. It is large enough that rounding and postponing expiry have no effect.
+/// Size of one time step. It is large enough that rounded or postponed expiry times do not affect
+/// the outcome.
 const STEP_MS: u64 = 10_000;
 
-/// Maximum number of `Trim` commands per user before trimming must have finished or filled the
-/// outbox. The test's queues are far shorter than one trim step.
-const TRIMS_MAX: usize = 4;
+/// Maximum number of `Trim` commands per user, after which trimming must have finished or filled
+/// the outbox. The queues in this test are far shorter than one trim step.
+const TRIM_COMMANDS_MAX: usize = 4;
 
 /// A shard, its model, the command log, and the receipts that senders received.
 struct Fixture {
@@ -141,7 +149,7 @@ struct Fixture {
     receipts: ReceiptStates,
     /// State of the stale replica, if there is one.
     stale_replica: Option<StaleReplica>,
-    /// State at the start of the log, after a recovery.
+    /// Store contents at the start of the log, if the shard was recovered.
     recovered_store: Option<MemoryStore>,
     /// The message assigned to each ref, including lost messages.
     assigned_refs: BTreeMap<EntryRef, (String, u32, String)>,
@@ -211,7 +219,8 @@ impl Fixture {
         self.shard.apply_one(command)
     }
 
-    /// Applies a command and, like a client, retries it if `outbox_space` was too small.
+    /// Applies a command and, like a client, retries it if it was rejected because `outbox_space`
+    /// was too small.
     fn apply_with_retry(
         &mut self,
         command: Command,
@@ -234,14 +243,14 @@ impl Fixture {
 
     /// Forwards outbox rows and trims until no trims are pending.
     fn drain(&mut self) {
-        for _ in 0..TRIMS_MAX {
-            self.forward();
+        for _ in 0..TRIM_COMMANDS_MAX {
+            self.forward_outbox();
             self.trim();
             if self.is_trimmed() {
                 return;
             }
         }
-        panic!("trims are still pending although the outbox is empty");
+        panic!("trims are still pending even though the outbox is empty");
     }
 
     fn is_trimmed(&self) -> bool {
@@ -257,20 +266,20 @@ impl Fixture {
         for user in self.shard.reader().pending_trims(None, 9).unwrap() {
             let user = user.to_string();
             let trim = Command::Trim(Trim { user });
-            let mut steps = (0..TRIMS_MAX).map(|_| self.apply_one(trim.clone()));
-            let more = outcome::Outcome::Done(Done { more: true });
+            let mut steps = (0..TRIM_COMMANDS_MAX).map(|_| self.apply_one(trim.clone()));
+            let has_more_outcome = outcome::Outcome::Done(Done { more: true });
             assert!(
-                steps.any(|outcome| outcome != more),
-                "trimming does not terminate"
+                steps.any(|outcome| outcome != has_more_outcome),
+                "trimming did not terminate"
             );
         }
     }
 
     fn execute(&mut self, command: Command) -> Result<(), Code> {
-        self.execute_with_space(command, None)
+        self.execute_with_outbox_space(command, None)
     }
 
-    fn execute_with_space(
+    fn execute_with_outbox_space(
         &mut self,
         command: Command,
         outbox_space: Option<u64>,
@@ -321,7 +330,7 @@ impl Fixture {
                 outbox_space,
             } => self.read(USERS[*user], *device, USERS[*from], *lag, *outbox_space),
             Operation::ReceiptAck(user, device) => self.ack_receipts(USERS[*user], *device),
-            Operation::Add(user, device) => self.add(USERS[*user], DEVICES[*device]),
+            Operation::Add(user, device) => self.add_device(USERS[*user], DEVICES[*device]),
             Operation::Remove(user, device) => {
                 let (user, device) = (USERS[*user], DEVICES[*device]);
                 let expected = self.model.remove_device(user, device);
@@ -339,8 +348,8 @@ impl Fixture {
                 self.model.advance_to(self.shard.now_ms, &limits);
             }
             Operation::Sweep => {
-                let more = outcome::Outcome::Done(Done { more: true });
-                while self.apply_one(Command::SweepIds(SweepIds {})) == more {}
+                let has_more_outcome = outcome::Outcome::Done(Done { more: true });
+                while self.apply_one(Command::SweepIds(SweepIds {})) == has_more_outcome {}
             }
             Operation::Snapshot => {
                 self.stale_replica = Some(StaleReplica {
@@ -358,7 +367,7 @@ impl Fixture {
         let Some(stale_replica) = self.stale_replica.take() else {
             return;
         };
-        let before = self.shard.reader().applied().unwrap();
+        let applied_before = self.shard.reader().applied().unwrap();
         let heads = self.shard.reader().outbox_heads().unwrap();
         let lost = std::mem::replace(&mut self.model, stale_replica.model);
         let messages = lost.messages.keys();
@@ -371,16 +380,16 @@ impl Fixture {
         self.recovered_store = Some(self.shard.snapshot());
         self.log.clear();
 
-        assert!(self.shard.reader().applied().unwrap().next_job >= before.next_job);
+        assert!(self.shard.reader().applied().unwrap().next_job >= applied_before.next_job);
         for (outbox, head) in heads {
             let current_head = self.shard.reader().outbox_head(outbox).unwrap();
             assert!(
                 current_head.next_number >= head.next_number,
-                "outbox {outbox}"
+                "next row number of outbox {outbox} went backward"
             );
         }
-        for (name, lost) in lost.users.iter().filter(|(_, user)| !user.removed) {
-            let Some(user) = self.model.users.get(name).filter(|user| !user.removed) else {
+        for (user_id, lost) in lost.users.iter().filter(|(_, user)| !user.removed) {
+            let Some(user) = self.model.users.get(user_id).filter(|user| !user.removed) else {
                 continue;
             };
             assert!(user.next_device >= lost.next_device);
@@ -392,7 +401,7 @@ impl Fixture {
             };
             for device in lost.devices.iter().filter(is_survivor) {
                 if lost.incarnation == incarnation {
-                    self.ack_up_to(name, device.device, incarnation, device.cursor, None);
+                    self.ack_up_to(user_id, device.device, incarnation, device.cursor, None);
                 }
             }
         }
@@ -406,7 +415,7 @@ impl Fixture {
         incarnation: bool,
         outbox_space: Option<u64>,
     ) {
-        let (device, next_seq, current_incarnation) = self.cursor(user, device);
+        let (device, next_seq, current_incarnation) = self.lookup_device(user, device);
         let incarnation = current_incarnation + u64::from(incarnation);
         self.ack_up_to(
             user,
@@ -439,7 +448,7 @@ impl Fixture {
     }
 
     fn read(&mut self, user: &str, device: usize, from: &str, lag: u64, outbox_space: Option<u64>) {
-        let (device, next_seq, incarnation) = self.cursor(user, device);
+        let (device, next_seq, incarnation) = self.lookup_device(user, device);
         let seq = next_seq.saturating_sub(lag);
         let expected = self.model.read(user, device, from, incarnation, seq);
         let read = Read {
@@ -450,13 +459,13 @@ impl Fixture {
             ..Read::default()
         };
         assert_eq!(
-            self.execute_with_space(Command::Read(read), outbox_space),
+            self.execute_with_outbox_space(Command::Read(read), outbox_space),
             expected
         );
     }
 
     fn ack_receipts(&mut self, user: &str, device: usize) {
-        let (device, ..) = self.cursor(user, device);
+        let (device, ..) = self.lookup_device(user, device);
         let row = self.shard.reader().user(user).unwrap().unwrap_or_default();
         let device_exists = row
             .devices
@@ -467,7 +476,7 @@ impl Fixture {
         assert_eq!(result.is_ok(), device_exists);
     }
 
-    fn add(&mut self, user: &str, device: &str) {
+    fn add_device(&mut self, user: &str, device: &str) {
         let expected = self.model.add_device(&self.shard.limits, user, device);
         let actual = match self.apply_one(add(user, device)) {
             outcome::Outcome::Device(added) => Ok((added.device, added.incarnation)),
@@ -502,12 +511,12 @@ impl Fixture {
             let item = SendItem {
                 id,
                 producer_id: spec.producer_id,
-                position: position.saturating_add_signed(spec.shift).max(1),
+                position: position.saturating_add_signed(spec.position_offset).max(1),
                 kind: Kind::Data.into(),
-                body: Bytes::from(vec![7; spec.body]),
+                body: Bytes::from(vec![7; spec.body_len]),
                 sent_at_ms: self.shard.now_ms.saturating_add_signed(-age_ms),
                 ttl_ms: spec.ttl_steps * STEP_MS,
-                rejection: match spec.body {
+                rejection: match spec.body_len {
                     // The session sets this rejection, because it validates body sizes.
                     0 => Code::TooLarge.into(),
                     _ => Code::Unspecified.into(),
@@ -534,18 +543,18 @@ impl Fixture {
             if let Some(entry_ref) = response.message_ref {
                 let entry_ref = (to.to_owned(), entry_ref.incarnation, entry_ref.seq);
                 let message = (from.to_owned(), device, response.id);
-                let first = self
+                let first_message = self
                     .assigned_refs
                     .entry(entry_ref)
                     .or_insert(message.clone());
-                assert_eq!(*first, message, "message ref assigned twice");
+                assert_eq!(*first_message, message, "message ref assigned twice");
             }
         }
     }
 
-    /// Returns a device number of the user (99 if the device does not exist), the last seq, and the
-    /// incarnation.
-    fn cursor(&self, user: &str, device: usize) -> (u32, u64, u64) {
+    /// Returns the number of the user's device at index `device` (99 if the device does not exist),
+    /// the queue's last seq, and its incarnation.
+    fn lookup_device(&self, user: &str, device: usize) -> (u32, u64, u64) {
         let Some(user) = self.model.users.get(user) else {
             return (1, 0, 1);
         };
@@ -554,14 +563,14 @@ impl Fixture {
     }
 
     fn relay_and_check(&mut self) {
-        self.forward();
+        self.forward_outbox();
         if self.is_trimmed() && self.shard.outbox().is_empty() {
             self.check_receipts();
         }
     }
 
     /// Forwards the outbox rows and records the receipts as a client would.
-    fn forward(&mut self) {
+    fn forward_outbox(&mut self) {
         let items = self.shard.outbox();
         let Some(number) = items.last().map(|(number, _)| *number) else {
             return;
@@ -576,13 +585,13 @@ impl Fixture {
             let receipt = receipt(item.clone());
             record_receipt(&mut self.receipts, &item.to, &receipt);
             let is_covered = |(peer, incarnation, seq): &&EntryRef| {
-                let of_peer = (peer, *incarnation) == (&receipt.peer, receipt.incarnation);
-                of_peer && *seq <= receipt.up_to_seq
+                let is_same_queue = (peer, *incarnation) == (&receipt.peer, receipt.incarnation);
+                is_same_queue && *seq <= receipt.up_to_seq
             };
             for (.., seq) in self.lost_refs.iter().filter(is_covered) {
                 let mut lost = receipt.lost.iter();
                 let is_listed = lost.any(|range| (range.first..=range.last).contains(seq));
-                assert!(is_listed, "lost message {seq} is reported as delivered");
+                assert!(is_listed, "lost message {seq} was reported as delivered");
             }
         }
         let items = items.into_iter().map(|(number, item)| InboundItem {
@@ -621,8 +630,14 @@ impl Fixture {
                 delivered = !expired && is_covered;
             }
             let entry_ref = (to, incarnation, seq);
-            assert_eq!(expired, message.expired, "expired: {entry_ref:?}");
-            assert_eq!(delivered, message.acked, "delivered: {entry_ref:?}");
+            assert_eq!(
+                expired, message.expired,
+                "wrong expired status for {entry_ref:?}"
+            );
+            assert_eq!(
+                delivered, message.acked,
+                "wrong delivered status for {entry_ref:?}"
+            );
         }
     }
 
@@ -631,24 +646,28 @@ impl Fixture {
         if !self.is_trimmed() {
             return;
         }
-        for (name, expected) in &self.model.users {
+        for (user_id, expected) in &self.model.users {
             if expected.removed {
-                assert_eq!(self.shard.reader().user(name).unwrap(), None);
+                assert_eq!(self.shard.reader().user(user_id).unwrap(), None);
                 continue;
             }
-            let user = self.shard.user(name);
+            let user = self.shard.user(user_id);
             assert!(!user.removed);
             assert_eq!(user.incarnation, expected.incarnation);
             let queue: Vec<u64> = expected.queue.iter().copied().collect();
-            assert_eq!(self.shard.seqs(name), queue, "{name}");
+            assert_eq!(self.shard.seqs(user_id), queue, "{user_id}");
             assert_eq!(user.entries, queue.len() as u64);
-            assert_eq!(user.bytes, self.model.queued_bytes(name));
-            assert_eq!(user.done_seq, expected.done_seq, "{name}");
-            assert_eq!(user.trimmed_seq, expected.done_seq, "{name}");
+            assert_eq!(user.bytes, self.model.queued_bytes(user_id));
+            assert_eq!(user.done_seq, expected.done_seq, "{user_id}");
+            assert_eq!(user.trimmed_seq, expected.done_seq, "{user_id}");
             assert_eq!(user.reported_seq, user.delivered_seq);
             assert_eq!(user.next_seq, expected.next_seq);
             assert!(!user.trimming);
-            let slice = self.shard.reader().entries(name, 1, 99, u64::MAX).unwrap();
+            let slice = self
+                .shard
+                .reader()
+                .entries(user_id, 1, 99, u64::MAX)
+                .unwrap();
             let skipped = slice
                 .skipped
                 .iter()
@@ -662,12 +681,12 @@ impl Fixture {
             assert_eq!(
                 user.devices
                     .iter()
-                    .map(|d| cursors((d.device, d.cursor_seq)))
+                    .map(|device_row| cursors((device_row.device, device_row.cursor_seq)))
                     .collect::<Vec<_>>(),
                 expected
                     .devices
                     .iter()
-                    .map(|d| cursors((d.device, d.cursor)))
+                    .map(|device_row| cursors((device_row.device, device_row.cursor)))
                     .collect::<Vec<_>>(),
             );
         }
@@ -680,26 +699,30 @@ impl Fixture {
         let rows: BTreeMap<Bytes, Bytes> = self.shard.rows().into_iter().collect();
         let exists = |key: Key<'_>| rows.contains_key(&key.encode());
         for (key, row) in &rows {
-            let parsed = Key::decode(Column::State, key).unwrap();
-            match parsed {
-                Key::Entry(_, name, seq) => {
+            let decoded_key = Key::decode(Column::State, key).unwrap();
+            match decoded_key {
+                Key::Entry(_, user_id, seq) => {
                     let entry: Entry = value::decode("entry", key, row.clone()).unwrap();
-                    let user = self.shard.user(name);
+                    let user = self.shard.user(user_id);
                     assert!((user.trimmed_seq + 1..user.next_seq).contains(&seq));
-                    assert!(exists(Key::Expiry(STATE_PREFIX, user.expiry_due_ms, name)));
+                    assert!(exists(Key::Expiry(
+                        STATE_PREFIX,
+                        user.expiry_due_ms,
+                        user_id
+                    )));
                     assert!(
                         user.expiry_due_ms <= entry.expires_ms.max(self.shard.now_ms + STEP_MS)
                     );
                     entries += 1;
                     bytes += crate::shard::queue::entries::entry_bytes(&entry.envelope.unwrap());
                 }
-                Key::Expiry(_, due_ms, name) => {
-                    let user = self.shard.user(name);
+                Key::Expiry(_, due_ms, user_id) => {
+                    let user = self.shard.user(user_id);
                     assert_eq!(user.expiry_due_ms, due_ms);
                     assert!(user.entries > 0);
                 }
-                Key::User(_, name) => {
-                    let user = self.shard.user(name);
+                Key::User(_, user_id) => {
+                    let user = self.shard.user(user_id);
                     accounts += u64::from(!user.removed);
                     assert!(user.delivered_seq >= user.trimmed_seq);
                 }
@@ -716,29 +739,31 @@ impl Fixture {
                         number.number
                     )));
                 }
-                Key::ReceiptIndex(_, name, ..) => {
+                Key::ReceiptIndex(_, user_id, ..) => {
                     let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(exists(Key::Receipt(STATE_PREFIX, name, number.number)));
+                    assert!(exists(Key::Receipt(STATE_PREFIX, user_id, number.number)));
                 }
-                Key::Receipt(_, name, _) | Key::ReadMark(_, name, _) => {
-                    assert!(!self.shard.user(name).removed);
+                Key::Receipt(_, user_id, _) | Key::ReadMark(_, user_id, _) => {
+                    assert!(!self.shard.user(user_id).removed);
                 }
-                Key::Trim(..) => panic!("no trim should be pending at this size"),
-                Key::QueueShare(_, name, from) => {
+                Key::Trim(..) => panic!("queues this short should not have a pending trim"),
+                Key::QueueShare(_, user_id, from) => {
                     let share: QueueShare = value::decode("share", key, row.clone()).unwrap();
                     let secret = &self.shard.machine.secret;
                     let from = USERS.iter().find(|user| secret.user_hash(user) == from);
                     let from = from.unwrap();
-                    let expected_share = self.model.sender_share(name, from);
+                    let expected_share = self.model.sender_share(user_id, from);
                     assert_eq!((share.entries, share.bytes), expected_share);
                     shares += 1;
                 }
                 _ => {}
             }
         }
-        let pairs = USERS.iter().flat_map(|name| USERS.map(|from| (name, from)));
+        let pairs = USERS
+            .iter()
+            .flat_map(|user_id| USERS.map(|from| (user_id, from)));
         let expected_share =
-            pairs.filter(|(name, from)| self.model.sender_share(name, from) != (0, 0));
+            pairs.filter(|(user_id, from)| self.model.sender_share(user_id, from) != (0, 0));
         assert_eq!(shares, expected_share.count());
         let applied = self.shard.reader().applied().unwrap();
         assert_eq!(
@@ -788,7 +813,7 @@ fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, prefix: Sta
                 shard.machine.apply(&mut txn, &batch).unwrap();
             }
         }
-        store.write(Writes(txn.into_ops())).unwrap();
+        store.write(WriteBatch(txn.into_ops())).unwrap();
         store.sync().unwrap();
         store = store.crash(0);
     }
@@ -822,12 +847,12 @@ proptest! {
 
     /// After every command, the outcome and state match the model. Replicas that apply the same log
     /// in different batches and under different key prefixes end up with the same rows. A full
-    /// outbox loses nothing, and trimming terminates.
+    /// outbox does not cause data loss, and trimming terminates.
     #[test]
     fn shard_matches_model(
         ops in prop_oneof![
-            prop::collection::vec(op(USERS.len(), DEVICES.len()), 1..120),
-            prop::collection::vec(op(1, 2), 1..120),
+            prop::collection::vec(operation(USERS.len(), DEVICES.len()), 1..120),
+            prop::collection::vec(operation(1, 2), 1..120),
         ],
         sizes in prop::collection::vec(1..9_usize, 1..5),
     ) {
@@ -840,11 +865,11 @@ proptest! {
         fixture.relay_and_check();
         let digest = fixture.shard.reader().digest().unwrap();
         let prefix = StatePrefix { replica: ReplicaId(8), generation: 3 };
-        let (first, prefix) = match fixture.recovered_store {
-            Some(first) => (first, STATE_PREFIX),
+        let (initial_store, prefix) = match fixture.recovered_store {
+            Some(initial_store) => (initial_store, STATE_PREFIX),
             None => (MemoryStore::new(), prefix),
         };
-        prop_assert_eq!(replay(&fixture.log, &sizes, first, prefix), digest);
+        prop_assert_eq!(replay(&fixture.log, &sizes, initial_store, prefix), digest);
         prop_assert_eq!(fixture.shard.machine.shard, ShardId(0));
     }
 }

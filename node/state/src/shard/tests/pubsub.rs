@@ -57,7 +57,7 @@ fn topic_retains_newest_items() {
         .unwrap()
         .unwrap()
         .options;
-    assert_eq!(options, Some(keep_two), "the options are unchanged");
+    assert_eq!(options, Some(keep_two), "the options should be unchanged");
     assert_eq!(shard.reader().topics("bob").unwrap(), ["keys", "rooms"]);
     assert_eq!(items(&shard, "keys"), ["k"]);
 }
@@ -65,7 +65,7 @@ fn topic_retains_newest_items() {
 #[test]
 fn retracted_items_free_their_bytes() {
     let mut shard = Shard::new();
-    let empty = shard.reader().account("bob").unwrap();
+    let initial_account = shard.reader().account("bob").unwrap();
     for item in ["a", "b"] {
         let publish = Publish {
             options: Some(TopicOptions {
@@ -83,20 +83,20 @@ fn retracted_items_free_their_bytes() {
     }
     assert_eq!(shard.execute(retract("keys", "")), Ok(false));
     assert_eq!(shard.reader().topic("bob", "keys").unwrap(), None);
-    assert_eq!(shard.reader().account("bob").unwrap(), empty);
+    assert_eq!(shard.reader().account("bob").unwrap(), initial_account);
 }
 
 #[test]
 fn enforces_byte_and_topic_limits() {
     let mut shard = Shard::new();
-    let large = "x".repeat(600_000);
-    let fill = |topic| Command::Publish(publish(topic, "a", &large));
+    let large_payload = "x".repeat(600_000);
+    let fill = |topic| Command::Publish(publish(topic, "a", &large_payload));
     assert_eq!(shard.execute(fill("one")), Ok(false));
     assert_eq!(shard.execute(fill("two")), Err(Code::QueueFull));
     assert_eq!(
         shard.execute(fill("one")),
         Ok(false),
-        "replacing an item needs no extra space"
+        "replacing an item should not need extra space"
     );
     for number in 1..256 {
         let name = format!("topic-{number}");

@@ -23,10 +23,10 @@ fn set_push(service: PushService, token: &str) -> Command {
 }
 
 /// Returns a shard on which Bob's phone has a push token.
-fn shard() -> Shard {
+fn shard_with_push_token() -> Shard {
     let mut shard = Shard::new();
-    let set = set_push(PushService::Webhook, "token");
-    assert_eq!(shard.execute(set), Ok(false));
+    let command = set_push(PushService::Webhook, "token");
+    assert_eq!(shard.execute(command), Ok(false));
     shard
 }
 
@@ -57,7 +57,10 @@ fn schedule_pushes(shard: &mut Shard) {
 fn due_pushes(shard: &Shard) -> Vec<(JobId, Wake)> {
     let jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
     let jobs = jobs.into_iter().filter(|(id, job)| {
-        is_external(*id, job, shard.now_ms, |name| shard.reader().user(name)).unwrap()
+        is_external(*id, job, shard.now_ms, |user_id| {
+            shard.reader().user(user_id)
+        })
+        .unwrap()
     });
     let pushes = jobs.filter_map(|(id, job)| match job.job {
         Some(job::Job::Wake(wake)) => Some((id, wake)),
@@ -77,7 +80,7 @@ fn finish_job(shard: &mut Shard, job: JobId, retry_at_ms: u64, token_is_invalid:
 
 #[test]
 fn device_gets_one_push_until_it_reconnects() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     let bob = (UserId::parse("bob").unwrap(), DeviceId(1));
     assert_eq!(shard.effects.push_candidates, [bob]);
@@ -86,7 +89,11 @@ fn device_gets_one_push_until_it_reconnects() {
     assert_eq!(wake.target.unwrap().token, "token");
     finish_job(&mut shard, id, 0, false);
     send_to_bob(&mut shard, 2, false);
-    assert_eq!(shard.effects.push_candidates, [], "one push is enough");
+    assert_eq!(
+        shard.effects.push_candidates,
+        [],
+        "a second message should not trigger another push"
+    );
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
     send_to_bob(&mut shard, 3, false);
     schedule_pushes(&mut shard);
@@ -100,7 +107,7 @@ fn device_gets_one_push_until_it_reconnects() {
 /// an abandoned phone.
 #[test]
 fn lost_push_is_resent_with_exponential_backoff() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     for days in [1, 2, 4, 8] {
@@ -123,10 +130,10 @@ fn lost_push_is_resent_with_exponential_backoff() {
     assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
-/// No job refers to a user whose account was erased.
+/// After an account is erased, no job refers to its user.
 #[test]
 fn removing_account_cancels_its_pushes() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     assert_eq!(shard.execute(remove_account("bob")), Ok(false));
@@ -137,7 +144,7 @@ fn removing_account_cancels_its_pushes() {
 /// nothing to acknowledge.
 #[test]
 fn reconnecting_reenables_pushes() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     let touch = Command::TouchDevice(TouchDevice {
@@ -152,7 +159,7 @@ fn reconnecting_reenables_pushes() {
 
 #[test]
 fn urgent_message_triggers_new_push_with_rate_limit() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     send_to_bob(&mut shard, 2, true);
@@ -161,20 +168,24 @@ fn urgent_message_triggers_new_push_with_rate_limit() {
     assert_eq!(
         urgent_pushes.len(),
         1,
-        "the call replaces the message's push"
+        "the urgent push should replace the regular push"
     );
     assert!(urgent_pushes[0].1.urgent);
     assert_eq!(urgent_pushes[0].1.expires_ms, NOON_MS + MINUTE_MS);
     send_to_bob(&mut shard, 3, true);
     assert_eq!(shard.effects.push_candidates, []);
     shard.now_ms += MINUTE_MS;
-    assert_eq!(due_pushes(&shard), [], "the call has expired");
+    assert_eq!(
+        due_pushes(&shard),
+        [],
+        "the urgent push should have expired"
+    );
     let jobs = vec![urgent_pushes[0].0];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
     assert_eq!(
         shard.effects.push_candidates.len(),
         1,
-        "the first message is still pending"
+        "the first message is still pending and should trigger a push"
     );
     send_to_bob(&mut shard, 4, true);
     assert_eq!(shard.effects.push_candidates.len(), 1);
@@ -182,7 +193,7 @@ fn urgent_message_triggers_new_push_with_rate_limit() {
 
 #[test]
 fn invalid_token_is_removed() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     let (id, _) = due_pushes(&shard).remove(0);
@@ -220,7 +231,7 @@ fn invalid_token_is_removed() {
 /// After the push service has failed for a week, the next message triggers a new attempt.
 #[test]
 fn undeliverable_push_expires() {
-    let mut shard = shard();
+    let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     let (id, _) = due_pushes(&shard).remove(0);

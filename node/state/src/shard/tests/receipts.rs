@@ -27,10 +27,10 @@ fn new_incarnation_preserves_old_receipts() {
     );
     shard.relay_outbox();
     let receipts = shard.receipts("alice");
-    let marks = receipts
+    let watermarks = receipts
         .iter()
         .map(|receipt| (receipt.incarnation, receipt.up_to_seq));
-    assert_eq!(marks.collect::<Vec<_>>(), [(1, 2), (2, 1)]);
+    assert_eq!(watermarks.collect::<Vec<_>>(), [(1, 2), (2, 1)]);
     assert_eq!(shard.execute(receipt_ack("alice", 1, 2)), Ok(false));
     assert_eq!(shard.receipts("alice"), []);
 }
@@ -72,13 +72,13 @@ fn full_outbox_rejects_acks_without_side_effects() {
         shard.send_one("bob", "alice", item(1)),
         Ok(Status::Accepted)
     );
-    let before = shard.rows();
+    let rows_before = shard.rows();
     assert_eq!(shard.ack("alice", 1, 1), Err(Code::Overloaded));
     assert_eq!(
         shard.execute(read("bob", 1, "alice", 2)),
         Err(Code::Overloaded)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
     // Expiry is also blocked, and is rescheduled.
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
@@ -105,10 +105,10 @@ fn inbound_rows_are_applied_once() {
     };
     shard.apply_one(Command::Inbound(inbound.clone()));
     assert_eq!(shard.effects.receipts.len(), 1);
-    let before = shard.rows();
+    let rows_before = shard.rows();
     shard.apply_one(Command::Inbound(inbound));
     assert_eq!(shard.effects.receipts, []);
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
     let trim = OutboxTrim {
         destination: 0,
         number: 100,
@@ -128,9 +128,9 @@ fn rejects_read_mark_beyond_device_cursor() {
         Err(Code::NotDelivered)
     );
     assert_eq!(shard.execute(read("bob", 1, "alice", 1)), Ok(false));
-    let before = shard.rows();
+    let rows_before = shard.rows();
     assert_eq!(shard.execute(read("bob", 1, "alice", 1)), Ok(false));
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
 }
 
 /// Regression test: a message for a device that never reconnected delayed the receipts of all
@@ -143,13 +143,20 @@ fn abandoned_device_does_not_delay_receipts() {
     fill_queue(&mut shard, 3..=3);
     assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
     assert_eq!(shard.execute(read("bob", 2, "alice", 3)), Ok(false));
-    let read = ("alice".to_owned(), Status::Read, 3, vec![]);
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 3), read]);
-    assert_eq!(shard.seqs("bob"), [1, 2, 3], "retained for the phone");
+    let read_receipt = ("alice".to_owned(), Status::Read, 3, vec![]);
+    assert_eq!(
+        pending_receipts(&shard),
+        [delivered("alice", 3), read_receipt]
+    );
+    assert_eq!(
+        shard.seqs("bob"),
+        [1, 2, 3],
+        "the entries should be retained for the phone"
+    );
 }
 
-/// Regression test, found by the simulation (seed 219): an ack response skipped an expired message,
-/// and a read mark up to its cursor was rejected permanently.
+/// Regression test, found by the simulation (seed 219): the cursor in an ack response skipped an
+/// expired message, and a read mark up to that cursor was rejected permanently.
 #[test]
 fn cursor_from_ack_response_can_be_marked_read() {
     let mut shard = Shard::new();
@@ -196,19 +203,23 @@ fn receipts_are_limited_and_drops_are_reported() {
         shard.reader().applied().unwrap().receipt_bytes,
         alice.receipt_bytes
     );
-    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
-    let first = read.receipts.first().unwrap().revision;
-    assert_eq!(read.missed_up_to, first - 1, "nothing is lost silently");
-    let total_bytes: u64 = read.receipts.iter().map(receipt_bytes).sum();
+    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let first = page.receipts.first().unwrap().revision;
+    assert_eq!(
+        page.missed_up_to,
+        first - 1,
+        "every dropped receipt should be reported as missed"
+    );
+    let total_bytes: u64 = page.receipts.iter().map(receipt_bytes).sum();
     assert_eq!(total_bytes, alice.receipt_bytes);
-    let last = read.receipts.last().unwrap().revision;
+    let last = page.receipts.last().unwrap().revision;
     assert_eq!(last, 50);
-    // A reader that has all earlier receipts has missed nothing.
-    let read = shard
+    // A reader that has already seen the dropped receipts has not missed any.
+    let page = shard
         .reader()
         .receipts("alice", first - 1, 99, u64::MAX)
         .unwrap();
-    assert_eq!((read.missed_up_to, read.receipts.len()), (0, 4));
+    assert_eq!((page.missed_up_to, page.receipts.len()), (0, 4));
     assert_eq!(shard.execute(receipt_ack("alice", 1, last)), Ok(false));
     let alice = shard.user("alice");
     assert_eq!((alice.receipt_bytes, alice.receipts_since_ms), (0, 0));
@@ -224,13 +235,13 @@ fn new_receipt_evicts_receipts_past_age_limit() {
     send_now(&mut shard, 4);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     shard.relay_outbox();
-    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
-    let revisions: Vec<_> = read
+    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let revisions: Vec<_> = page
         .receipts
         .iter()
         .map(|receipt| receipt.revision)
         .collect();
-    assert_eq!((read.missed_up_to, revisions), (1, vec![2, 3, 4]));
+    assert_eq!((page.missed_up_to, revisions), (1, vec![2, 3, 4]));
 }
 
 fn send_now(shard: &mut Shard, position: u64) {
@@ -241,8 +252,8 @@ fn send_now(shard: &mut Shard, position: u64) {
     assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
 }
 
-/// A receipt that every device has acknowledged is deleted, so a watch that has not read it must be
-/// notified of the gap.
+/// A receipt that every device has acknowledged is deleted, so a watch that has not read it yet
+/// must be notified of the gap.
 #[test]
 fn trimmed_receipts_count_as_missed_for_later_watch() {
     let mut shard = Shard::new();
@@ -250,8 +261,8 @@ fn trimmed_receipts_count_as_missed_for_later_watch() {
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.relay_outbox();
     assert_eq!(shard.execute(receipt_ack("alice", 1, 1)), Ok(false));
-    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
-    assert_eq!((read.missed_up_to, read.receipts.len()), (1, 0));
-    let read = shard.reader().receipts("alice", 1, 99, u64::MAX).unwrap();
-    assert_eq!(read.missed_up_to, 0);
+    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    assert_eq!((page.missed_up_to, page.receipts.len()), (1, 0));
+    let page = shard.reader().receipts("alice", 1, 99, u64::MAX).unwrap();
+    assert_eq!(page.missed_up_to, 0);
 }

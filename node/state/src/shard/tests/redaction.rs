@@ -53,7 +53,7 @@ fn only_author_can_redact_message() {
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    let bytes = shard.user("bob").bytes;
+    let bytes_before = shard.user("bob").bytes;
     shard.add("carol", "phone");
     let attempts = [
         (
@@ -82,20 +82,20 @@ fn only_author_can_redact_message() {
     assert_eq!(queued_messages(&shard, "bob"), to_owned_messages(&texts));
     let applied = shard.reader().applied().unwrap();
     assert_eq!(applied.queued_bytes, shard.user("bob").bytes);
-    assert!(shard.user("bob").bytes > bytes);
+    assert!(shard.user("bob").bytes > bytes_before);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     assert_eq!(shard.user("bob").bytes, 0);
 }
 
 /// Regression test: the rejection of a forged deletion revealed whether a phone number had an
-/// account, and the probe went unnoticed.
+/// account, without the account's owner noticing.
 #[test]
 fn forged_deletion_does_not_reveal_account_existence() {
     let mut shard = Shard::new();
     let forged_deletion = || related_item(Relation::Deletion, "carol", 1, 1, "");
     for recipient in ["bob", "nobody"] {
         let response = shard.send_one("alice", recipient, forged_deletion());
-        assert_eq!(response, Err(Code::Forbidden), "to {recipient}");
+        assert_eq!(response, Err(Code::Forbidden), "recipient: {recipient}");
     }
 }
 
@@ -156,7 +156,7 @@ fn group_message_is_redacted_in_all_queues() {
     assert_eq!(
         redacted("carol"),
         [13, 15],
-        "each follows a message from Dave"
+        "each group message follows a direct message from Dave"
     );
     assert_eq!(queued_messages(&shard, "carol").last().unwrap().0, "eight");
 }
@@ -172,7 +172,10 @@ fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> u64 {
         ..Send::default()
     };
     let response = shard.send(send).remove(0);
-    response.message_ref.expect("accepted").seq
+    response
+        .message_ref
+        .expect("the message should be accepted")
+        .seq
 }
 
 /// Returns the non-empty texts that remain in a queue.
@@ -183,8 +186,8 @@ fn texts(shard: &Shard, user: &str) -> Vec<String> {
 }
 
 /// A deletion redacts every version of a message, including its edits and the copies for the
-/// sender's other devices. Covers direct and group messages, with so many other messages in between
-/// that a scan would not find the versions.
+/// sender's other devices. Covers direct and group messages. The versions are separated by enough
+/// other messages that a short scan of the queue would not find them.
 #[test]
 fn deletion_redacts_edits_and_copies() {
     let mut shard = shard_with_group();
@@ -192,13 +195,13 @@ fn deletion_redacts_edits_and_copies() {
     for (to, offset) in [("bob", 0), (GROUP, 80)] {
         let seq = send_with_copy(&mut shard, to, item(1));
         for position in 1..=80 {
-            let other = SendItem {
+            let filler_item = SendItem {
                 body: Bytes::new(),
                 ..item(offset + position)
             };
             for user in ["alice", "bob", "carol"] {
                 assert_eq!(
-                    shard.send_one("dave", user, other.clone()),
+                    shard.send_one("dave", user, filler_item.clone()),
                     Ok(Status::Accepted)
                 );
             }

@@ -1,5 +1,5 @@
-//! A simple reference model of a shard, built from maps and sets. It has no work limits, rows or
-//! watermarks.
+//! A simple reference model of a shard, built from maps and sets. It does not model per-command
+//! work limits, rows or watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,13 +39,13 @@ pub(crate) struct User {
     pub(crate) next_device: u32,
     pub(crate) devices: Vec<Device>,
     pub(crate) next_seq: u64,
-    /// Seqs of entries that some device still needs.
+    /// Seqs of entries that at least one device still needs.
     pub(crate) queue: BTreeSet<u64>,
     pub(crate) done_seq: u64,
     /// The highest seq that any device has acknowledged.
     acked_seq: u64,
     due_ms: Option<u64>,
-    read: BTreeMap<String, u64>,
+    read_seqs: BTreeMap<String, u64>,
 }
 
 #[derive(Clone)]
@@ -112,8 +112,8 @@ impl UsageModel {
         true
     }
 
-    /// Counts an id in the newest segment and removes it from segment `previous`. Returns the
-    /// newest segment's number.
+    /// Adds an id to the newest segment's count and subtracts it from the count of segment
+    /// `previous`. Returns the newest segment's number.
     fn record_id(
         &mut self,
         ids_max: u64,
@@ -156,7 +156,7 @@ pub(crate) struct Message {
     bytes: u64,
     /// Whether the message counts toward its sender's share, because the queue was more than one
     /// eighth full when it arrived.
-    counted: bool,
+    is_counted: bool,
     pub(crate) acked: bool,
     pub(crate) expired: bool,
 }
@@ -184,8 +184,8 @@ impl Model {
         }
     }
 
-    fn user(&mut self, name: &str) -> Option<&mut User> {
-        self.users.get_mut(name).filter(|user| !user.removed)
+    fn user(&mut self, user_id: &str) -> Option<&mut User> {
+        self.users.get_mut(user_id).filter(|user| !user.removed)
     }
 
     pub(crate) fn send(
@@ -269,11 +269,11 @@ impl Model {
         let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
         self.user(to).ok_or(Code::NotFound)?;
         let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
-        let counted = entries + 1 > limits.queue_entries_max / 8
+        let is_counted = entries + 1 > limits.queue_entries_max / 8
             || queued_bytes + bytes > limits.queue_bytes_max / 8;
         while let Some(code) = self
             .capacity_error(limits, from, to, bytes)
-            .filter(|_| counted)
+            .filter(|_| is_counted)
         {
             if !self.evict(to) {
                 return Err(code);
@@ -292,7 +292,7 @@ impl Model {
             sent_at_ms: item.sent_at_ms,
             expires_ms,
             bytes,
-            counted,
+            is_counted,
             acked: false,
             expired: false,
         };
@@ -300,28 +300,29 @@ impl Model {
         Ok(entry_ref)
     }
 
-    /// Returns the error if `bytes` more bytes from a sender do not fit in a queue, or `None` if
-    /// they fit.
+    /// Returns the error code if a sender's message of size `bytes` does not fit in a queue, or
+    /// `None` if it fits.
     fn capacity_error(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
-        let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
-        if entries + 1 > limits.queue_entries_max || all_bytes + bytes > limits.queue_bytes_max {
+        let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        if entries + 1 > limits.queue_entries_max || queued_bytes + bytes > limits.queue_bytes_max {
             return Some(Code::QueueFull);
         }
         let (own_entries, own_bytes) = self.sender_share(to, from);
-        let is_over = own_entries + 1 > limits.queue_entries_max - entries - 1
-            || own_bytes + bytes > limits.queue_bytes_max - all_bytes - bytes;
-        (own_entries > 0 && is_over).then_some(Code::SenderQuota)
+        let exceeds_share = own_entries + 1 > limits.queue_entries_max - entries - 1
+            || own_bytes + bytes > limits.queue_bytes_max - queued_bytes - bytes;
+        (own_entries > 0 && exceeds_share).then_some(Code::SenderQuota)
     }
 
-    /// Evicts the oldest entry that some device has acknowledged. Returns false if there is none.
-    fn evict(&mut self, name: &str) -> bool {
-        let first_unacked = self.first_unacked_seq(name);
-        let incarnation = self.users[name].incarnation;
-        let is_acked = |seq: &u64| self.messages[&(name.to_owned(), incarnation, *seq)].acked;
-        let Some(oldest) = self.users[name].queue.iter().copied().find(is_acked) else {
+    /// Evicts the oldest entry that at least one device has acknowledged. Returns false if there is
+    /// none.
+    fn evict(&mut self, user_id: &str) -> bool {
+        let first_unacked = self.first_unacked_seq(user_id);
+        let incarnation = self.users[user_id].incarnation;
+        let is_acked = |seq: &u64| self.messages[&(user_id.to_owned(), incarnation, *seq)].acked;
+        let Some(oldest) = self.users[user_id].queue.iter().copied().find(is_acked) else {
             return false;
         };
-        let user = self.users.get_mut(name).unwrap();
+        let user = self.users.get_mut(user_id).unwrap();
         user.queue.remove(&oldest);
         if oldest < first_unacked {
             user.done_seq = oldest;
@@ -333,26 +334,26 @@ impl Model {
     }
 
     /// Returns a sender's share of a queue as (entries, bytes).
-    pub(crate) fn sender_share(&self, name: &str, from: &str) -> (u64, u64) {
+    pub(crate) fn sender_share(&self, user_id: &str, from: &str) -> (u64, u64) {
         let messages = self
-            .queued_messages(name)
-            .filter(|message| message.counted && message.from == from);
+            .queued_messages(user_id)
+            .filter(|message| message.is_counted && message.from == from);
         messages.fold((0, 0), |(entries, bytes), message| {
             (entries + 1, bytes + message.bytes)
         })
     }
 
-    fn queued_messages(&self, name: &str) -> impl Iterator<Item = &Message> {
-        let entry_ref = |user: &User, seq: &u64| (name.to_owned(), user.incarnation, *seq);
-        let users = self.users.get(name).into_iter();
+    fn queued_messages(&self, user_id: &str) -> impl Iterator<Item = &Message> {
+        let entry_ref = |user: &User, seq: &u64| (user_id.to_owned(), user.incarnation, *seq);
+        let users = self.users.get(user_id).into_iter();
         users.flat_map(move |user| {
             let seqs = user.queue.iter();
             seqs.map(move |seq| &self.messages[&entry_ref(user, seq)])
         })
     }
 
-    pub(crate) fn queued_bytes(&self, name: &str) -> u64 {
-        self.queued_messages(name)
+    pub(crate) fn queued_bytes(&self, user_id: &str) -> u64 {
+        self.queued_messages(user_id)
             .map(|message| message.bytes)
             .sum()
     }
@@ -361,11 +362,11 @@ impl Model {
         let message = &self.messages[entry_ref];
         let user = &self.users[&entry_ref.0];
         // A read mark takes effect only up to the delivered entries.
-        let read = user.read.get(&message.from).copied().unwrap_or(0);
-        let read = read.min(self.first_unacked_seq(&entry_ref.0) - 1);
+        let read_seq = user.read_seqs.get(&message.from).copied().unwrap_or(0);
+        let read_seq = read_seq.min(self.first_unacked_seq(&entry_ref.0) - 1);
         if message.expired {
             Status::Expired
-        } else if entry_ref.1 == user.incarnation && entry_ref.2 <= read {
+        } else if entry_ref.1 == user.incarnation && entry_ref.2 <= read_seq {
             Status::Read
         } else if message.acked {
             Status::Delivered
@@ -376,12 +377,12 @@ impl Model {
 
     pub(crate) fn ack(
         &mut self,
-        name: &str,
+        user_id: &str,
         device: u32,
         incarnation: u64,
         seq: u64,
     ) -> Result<u64, Code> {
-        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let user = self.user(user_id).ok_or(Code::Unauthenticated)?;
         let done_seq = user.done_seq;
         let device_state = user
             .devices
@@ -391,28 +392,32 @@ impl Model {
         if incarnation != user.incarnation || seq >= user.next_seq {
             return Err(Code::BadCursor);
         }
-        let before = device_state.cursor;
-        device_state.cursor = before.max(seq);
-        let after = device_state.cursor;
-        user.acked_seq = user.acked_seq.max(after);
-        let acked: Vec<u64> = user.queue.range(before + 1..after + 1).copied().collect();
-        for seq in acked {
-            let entry_ref = (name.to_owned(), incarnation, seq);
+        let old_cursor = device_state.cursor;
+        device_state.cursor = old_cursor.max(seq);
+        let new_cursor = device_state.cursor;
+        user.acked_seq = user.acked_seq.max(new_cursor);
+        let acked_seqs: Vec<u64> = user
+            .queue
+            .range(old_cursor + 1..new_cursor + 1)
+            .copied()
+            .collect();
+        for seq in acked_seqs {
+            let entry_ref = (user_id.to_owned(), incarnation, seq);
             self.messages.get_mut(&entry_ref).unwrap().acked = true;
         }
-        self.trim(name);
-        Ok(after.max(done_seq).max(self.users[name].done_seq))
+        self.trim(user_id);
+        Ok(new_cursor.max(done_seq).max(self.users[user_id].done_seq))
     }
 
     pub(crate) fn read(
         &mut self,
-        name: &str,
+        user_id: &str,
         device: u32,
         from: &str,
         incarnation: u64,
         seq: u64,
     ) -> Result<(), Code> {
-        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let user = self.user(user_id).ok_or(Code::Unauthenticated)?;
         let device_state = user
             .devices
             .iter()
@@ -424,17 +429,18 @@ impl Model {
         if seq > device_state.cursor.max(user.done_seq) {
             return Err(Code::NotDelivered);
         }
-        let mark = user.read.entry(from.to_owned()).or_default();
+        let mark = user.read_seqs.entry(from.to_owned()).or_default();
         *mark = (*mark).max(seq);
         Ok(())
     }
 
     /// Returns the first queued seq that no device has acknowledged.
-    fn first_unacked_seq(&self, name: &str) -> u64 {
-        let Some(user) = self.users.get(name) else {
+    fn first_unacked_seq(&self, user_id: &str) -> u64 {
+        let Some(user) = self.users.get(user_id) else {
             return 1;
         };
-        let is_acked = |seq: &u64| self.messages[&(name.to_owned(), user.incarnation, *seq)].acked;
+        let is_acked =
+            |seq: &u64| self.messages[&(user_id.to_owned(), user.incarnation, *seq)].acked;
         let first = user.queue.iter().copied().find(|seq| !is_acked(seq));
         first.unwrap_or(user.next_seq)
     }
@@ -442,18 +448,18 @@ impl Model {
     pub(crate) fn add_device(
         &mut self,
         limits: &Limits,
-        name: &str,
+        user_id: &str,
         device: &str,
     ) -> Result<(u32, u64), Code> {
-        let user = self.users.entry(name.to_owned()).or_insert(User {
+        let user = self.users.entry(user_id.to_owned()).or_insert(User {
             removed: true,
             next_device: 1,
             ..User::default()
         });
         if user.removed {
-            let first = u64::from(self.recoveries) * LEAP_DISTANCE;
+            let base_incarnation = u64::from(self.recoveries) * LEAP_DISTANCE;
             *user = User {
-                incarnation: user.incarnation.max(first) + 1,
+                incarnation: user.incarnation.max(base_incarnation) + 1,
                 next_device: user.next_device.max(self.recoveries * DEVICE_LEAP_DISTANCE),
                 next_seq: 1,
                 ..User::default()
@@ -483,37 +489,37 @@ impl Model {
         Ok((user.next_device - 1, user.incarnation))
     }
 
-    pub(crate) fn remove_device(&mut self, name: &str, device: &str) -> Result<(), Code> {
-        let user = self.user(name).ok_or(Code::NotFound)?;
-        let before = user.devices.len();
+    pub(crate) fn remove_device(&mut self, user_id: &str, device: &str) -> Result<(), Code> {
+        let user = self.user(user_id).ok_or(Code::NotFound)?;
+        let old_len = user.devices.len();
         user.devices
             .retain(|device_state| device_state.name != device);
-        if user.devices.len() < before {
-            self.trim(name);
+        if user.devices.len() < old_len {
+            self.trim(user_id);
         }
         Ok(())
     }
 
-    pub(crate) fn remove_account(&mut self, name: &str) -> Result<(), Code> {
-        let user = self.users.get_mut(name).ok_or(Code::NotFound)?;
+    pub(crate) fn remove_account(&mut self, user_id: &str) -> Result<(), Code> {
+        let user = self.users.get_mut(user_id).ok_or(Code::NotFound)?;
         if user.removed {
             return Ok(());
         }
         user.removed = true;
         user.devices.clear();
-        user.read.clear();
+        user.read_seqs.clear();
         user.due_ms = None;
         let (incarnation, removed_seqs) = (user.incarnation, std::mem::take(&mut user.queue));
         user.done_seq = user.next_seq - 1;
         for seq in removed_seqs {
-            self.on_entry_removed((name.to_owned(), incarnation, seq));
+            self.on_entry_removed((user_id.to_owned(), incarnation, seq));
         }
         Ok(())
     }
 
-    pub(crate) fn expire(&mut self, name: &str) {
-        let (now_ms, first_unacked) = (self.now_ms, self.first_unacked_seq(name));
-        let Some(user) = self.users.get_mut(name).filter(|user| !user.removed) else {
+    pub(crate) fn expire(&mut self, user_id: &str) {
+        let (now_ms, first_unacked) = (self.now_ms, self.first_unacked_seq(user_id));
+        let Some(user) = self.users.get_mut(user_id).filter(|user| !user.removed) else {
             return;
         };
         if user.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
@@ -521,7 +527,7 @@ impl Model {
         }
         let (mut next_ms, mut removed_seqs) = (u64::MAX, Vec::new());
         for seq in user.queue.clone() {
-            let entry_ref = (name.to_owned(), user.incarnation, seq);
+            let entry_ref = (user_id.to_owned(), user.incarnation, seq);
             let message = &self.messages[&entry_ref];
             if message.expires_ms > now_ms {
                 next_ms = next_ms.min(message.expires_ms);
@@ -541,12 +547,13 @@ impl Model {
             for entry_ref in removed_seqs {
                 self.on_entry_removed(entry_ref);
             }
-            self.trim(name);
+            self.trim(user_id);
         }
     }
 
-    /// Handles a message leaving its queue. If no device acknowledged it, it is recorded as expired
-    /// for a new dedup window, unless its id has since been reused for another message.
+    /// Handles the removal of a message from its queue. If no device has acknowledged the message,
+    /// records it as expired and restarts its dedup window, unless its id has since been reused for
+    /// another message.
     fn on_entry_removed(&mut self, entry_ref: EntryRef) {
         let message = self.messages.get_mut(&entry_ref).unwrap();
         message.expired = !message.acked;
@@ -574,13 +581,13 @@ impl Model {
         ids.insert(message.id.clone(), (segment, Ok(entry_ref)));
     }
 
-    /// Deletes the entries that no device still needs.
-    fn trim(&mut self, name: &str) {
-        let Some(user) = self.users.get_mut(name) else {
+    /// Deletes the entries that are no longer needed by any device.
+    fn trim(&mut self, user_id: &str) {
+        let Some(user) = self.users.get_mut(user_id) else {
             return;
         };
-        if let Some(slowest) = user.devices.iter().map(|device| device.cursor).min() {
-            user.done_seq = user.done_seq.max(slowest);
+        if let Some(slowest_seq) = user.devices.iter().map(|device| device.cursor).min() {
+            user.done_seq = user.done_seq.max(slowest_seq);
         }
         let retained_seqs = user.queue.split_off(&(user.done_seq + 1));
         let (incarnation, removed_seqs) = (
@@ -591,7 +598,7 @@ impl Model {
             user.due_ms = None;
         }
         for seq in removed_seqs {
-            self.on_entry_removed((name.to_owned(), incarnation, seq));
+            self.on_entry_removed((user_id.to_owned(), incarnation, seq));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the row cache, with more users than it can hold.
+//! Tests for the row cache, with more users than it can hold.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -6,7 +6,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{self, Send};
 
 use crate::shard::{Machine as _, RowCache, Txn};
-use crate::storage::{Batch as Writes, Store as _};
+use crate::storage::{Batch as WriteBatch, Store as _};
 use crate::testing::shard_fixture::*;
 
 const USERS: usize = 3_000;
@@ -14,9 +14,11 @@ const SENDERS: usize = 5;
 const COMMANDS: usize = 9_000;
 
 /// Generates messages to random users and their acks.
-fn log() -> Vec<Command> {
+fn generate_log() -> Vec<Command> {
     let mut rng = SmallRng::seed_from_u64(1 + crate::testing::seed());
-    let mut log: Vec<Command> = (0..USERS).map(|user| add(&name(user), "phone")).collect();
+    let mut log: Vec<Command> = (0..USERS)
+        .map(|user| add(&user_name(user), "phone"))
+        .collect();
     let mut positions = vec![[0_u64; SENDERS]; USERS];
     for _ in 0..COMMANDS {
         let user = rng.random_range(0..USERS);
@@ -25,20 +27,20 @@ fn log() -> Vec<Command> {
             Some(position) => {
                 *position += 1;
                 Command::Send(Send {
-                    from: name(sender),
+                    from: user_name(sender),
                     device: 1,
-                    to: name(user),
+                    to: user_name(user),
                     items: vec![item(*position)],
                     ..Send::default()
                 })
             }
-            None => ack(&name(user), 1, 1, positions[user].iter().sum()),
+            None => ack(&user_name(user), 1, 1, positions[user].iter().sum()),
         });
     }
     log
 }
 
-fn name(user: usize) -> String {
+fn user_name(user: usize) -> String {
     format!("user{user}")
 }
 
@@ -46,7 +48,7 @@ fn name(user: usize) -> String {
 /// that applies each command separately.
 #[test]
 fn row_cache_does_not_affect_state() {
-    let log = log();
+    let log = generate_log();
     let (mut uncached, cached) = (Shard::empty(), Shard::empty());
     let mut cache = RowCache::default();
     let mut peak_bytes = 0;
@@ -66,11 +68,14 @@ fn row_cache_does_not_affect_state() {
             cached.machine.apply(&mut txn, &batch).unwrap();
         }
         let (ops, next_cache) = txn.finish();
-        cached.store.write(Writes(ops)).unwrap();
+        cached.store.write(WriteBatch(ops)).unwrap();
         peak_bytes = peak_bytes.max(next_cache.bytes());
         cache = next_cache;
     }
-    assert!(cache.bytes() < peak_bytes, "no table exceeded its limit");
+    assert!(
+        cache.bytes() < peak_bytes,
+        "the cache never evicted any rows, so the test needs more users"
+    );
     for command in log {
         uncached.apply_one(command);
     }

@@ -9,14 +9,14 @@ use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 
 use crate::shard::engine::outbox::COPIES_MAX;
 use crate::storage::keys::Key;
-use crate::storage::{Batch as Writes, Column, Store as _, value};
+use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
 use crate::testing::shard_fixture::*;
 
 const PHONE: DeviceId = DeviceId(1);
 const LAPTOP: DeviceId = DeviceId(2);
 
 /// Returns a shard on which Alice has a phone and a laptop, and Bob and Carol have one device each.
-fn shard() -> Shard {
+fn shard_with_laptop() -> Shard {
     let mut shard = Shard::new();
     shard.add("alice", "laptop");
     shard.add("carol", "phone");
@@ -47,7 +47,7 @@ fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
 
 /// Returns the seqs that one of Alice's devices receives, and the ranges reported as its own
 /// copies.
-fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
+fn visible_seqs(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
     let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
     let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
     slice.remove_own_copies(device, &mut own_seqs);
@@ -56,10 +56,10 @@ fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
 }
 
 /// A copy carries the recipient and the message ref that receipts use. It is deleted once the
-/// laptop acknowledges it, even though the phone has acknowledged nothing.
+/// laptop acknowledges it, even though the phone has not acknowledged anything.
 #[test]
 fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     assert_eq!(
         shard.send_one("bob", "alice", item(1)),
         Ok(Status::Accepted)
@@ -84,15 +84,19 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     assert_eq!((copy.message_ref, &copy.id[..]), (Some(message_ref), "m1"));
 
     let own_seqs = Range { first: 2, last: 3 };
-    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own_seqs]));
-    assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2, 3], vec![]));
+    assert_eq!(visible_seqs(&shard, PHONE), (vec![1], vec![own_seqs]));
+    assert_eq!(visible_seqs(&shard, LAPTOP), (vec![1, 2, 3], vec![]));
 
     assert_eq!(shard.ack("alice", LAPTOP.0, 3), Ok((3, false)));
-    assert_eq!(shard.seqs("alice"), [1], "the phone still needs it");
+    assert_eq!(
+        shard.seqs("alice"),
+        [1],
+        "the phone still needs Bob's message"
+    );
     assert_eq!(
         pending_receipts(&shard),
         [delivered("bob", 1)],
-        "no receipts for copies"
+        "copies should not generate receipts"
     );
     assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
     assert_eq!(shard.user("alice").entries, 0);
@@ -102,8 +106,8 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
 /// own copies, which the other devices had already acknowledged.
 #[test]
 fn expired_messages_are_gaps_but_deleted_copies_are_not() {
-    let mut shard = shard();
-    let short_lived = SendItem {
+    let mut shard = shard_with_laptop();
+    let short_lived_item = SendItem {
         ttl_ms: DAY_MS,
         ..item(2)
     };
@@ -112,7 +116,7 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
         Ok(Status::Accepted)
     );
     assert_eq!(
-        shard.send_one("bob", "alice", short_lived),
+        shard.send_one("bob", "alice", short_lived_item),
         Ok(Status::Accepted)
     );
     assert_eq!(
@@ -151,7 +155,7 @@ fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
 
 #[test]
 fn advancing_read_mark_notifies_other_devices_once() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     assert_eq!(
         shard.send_one("bob", "alice", item(1)),
         Ok(Status::Accepted)
@@ -162,8 +166,8 @@ fn advancing_read_mark_notifies_other_devices_once() {
         assert_eq!(read_on_phone(&mut shard, 1), Ok(false));
     }
     let own_seqs = Range { first: 2, last: 2 };
-    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own_seqs]));
-    assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2], vec![]));
+    assert_eq!(visible_seqs(&shard, PHONE), (vec![1], vec![own_seqs]));
+    assert_eq!(visible_seqs(&shard, LAPTOP), (vec![1, 2], vec![]));
     let slice = shard.reader().entries("alice", 2, 9, u64::MAX).unwrap();
     let body = slice.entries[0].1.envelope.clone().unwrap().body;
     let expected = notice::Notice::Read(ReadNotice {
@@ -176,13 +180,13 @@ fn advancing_read_mark_notifies_other_devices_once() {
     assert_eq!(
         shard.user("alice").entries,
         0,
-        "the phone does not need to ack"
+        "the phone should not need to ack its own read notice"
     );
 }
 
 #[test]
 fn read_notice_never_displaces_messages() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     for number in 1..=3 {
         assert_eq!(
             shard.send_one("bob", "alice", item(number)),
@@ -197,7 +201,7 @@ fn read_notice_never_displaces_messages() {
 
 #[test]
 fn copies_are_not_kept_for_removed_devices() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     assert_eq!(
         send_with_copy(&mut shard, "bob", item(1)),
         Ok(Status::Accepted)
@@ -213,14 +217,15 @@ fn copies_are_not_kept_for_removed_devices() {
     assert_eq!(
         shard.seqs("alice"),
         [0; 0],
-        "the copy in transit is dropped too"
+        "the copy in transit should be dropped too"
     );
 }
 
-/// A recreated account may belong to someone else.
+/// A recreated account may belong to someone else, so it must not receive the previous owner's
+/// copies.
 #[test]
-fn recreated_account_gets_no_copies_of_earlier_messages() {
-    let mut shard = shard();
+fn recreated_account_does_not_get_copies_of_earlier_messages() {
+    let mut shard = shard_with_laptop();
     assert_eq!(
         send_with_copy(&mut shard, "bob", item(1)),
         Ok(Status::Accepted)
@@ -232,26 +237,26 @@ fn recreated_account_gets_no_copies_of_earlier_messages() {
     assert_eq!(shard.seqs("alice"), [0; 0]);
 }
 
-/// A backlog of copies for a leaderless shard blocks neither acks nor senders with a single device.
+/// A backlog of copies for a leaderless shard does not block acks, or senders with a single device.
 /// The test overwrites the outbox head so that the outbox appears full.
 #[test]
 fn full_copy_outbox_rejects_message_without_side_effects() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
     let full_head = OutboxHead {
         next_number: COPIES_MAX + 1,
         rows: COPIES_MAX,
         ..OutboxHead::default()
     };
-    let mut writes = Writes::default();
+    let mut writes = WriteBatch::default();
     writes.put(Column::State, key.clone(), value::encode(&key, &full_head));
     shard.store.write(writes).unwrap();
-    let before = shard.rows();
+    let rows_before = shard.rows();
     assert_eq!(
         send_with_copy(&mut shard, "bob", item(1)),
         Err(Code::Overloaded)
     );
-    assert_eq!(shard.rows(), before);
+    assert_eq!(shard.rows(), rows_before);
 
     assert_eq!(
         shard.send_one("carol", "bob", item(1)),
@@ -261,10 +266,11 @@ fn full_copy_outbox_rejects_message_without_side_effects() {
     assert_eq!(pending_receipts(&shard), [delivered("carol", 1)]);
 }
 
-/// The phone has the messages, so their copies for an offline laptop may be evicted.
+/// The phone already has the messages that it sent, so the copies queued for an offline laptop may
+/// be evicted.
 #[test]
 fn copies_are_evicted_from_full_queue() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     shard.limits.queue_entries_max = 100;
     for position in 1..=300 {
         assert_eq!(
@@ -274,7 +280,11 @@ fn copies_are_evicted_from_full_queue() {
         assert_eq!(shard.ack("bob", 1, position), Ok((position, false)));
         shard.relay_outbox();
     }
-    assert_eq!(shard.user("alice").next_seq, 301, "none was dropped");
+    assert_eq!(
+        shard.user("alice").next_seq,
+        301,
+        "no copies should have been dropped"
+    );
     assert!((40..=100).contains(&shard.seqs("alice").len()));
     assert_eq!(
         shard.send_one("carol", "alice", item(1)),
@@ -284,7 +294,7 @@ fn copies_are_evicted_from_full_queue() {
 
 #[test]
 fn copy_that_does_not_fit_is_dropped_and_counted() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     shard.limits.queue_entries_max = 2;
     for from in ["bob", "carol"] {
         assert_eq!(shard.send_one(from, "alice", item(1)), Ok(Status::Accepted));
@@ -299,10 +309,11 @@ fn copy_that_does_not_fit_is_dropped_and_counted() {
     assert_eq!(shard.seqs("alice"), [1, 2]);
 }
 
-/// A copy expires with its message. The sender gets a receipt only for the message.
+/// A copy expires together with the original message. The sender gets a receipt only for the
+/// original.
 #[test]
 fn expired_copy_is_deleted_without_receipt() {
-    let mut shard = shard();
+    let mut shard = shard_with_laptop();
     assert_eq!(
         send_with_copy(&mut shard, "bob", item(1)),
         Ok(Status::Accepted)

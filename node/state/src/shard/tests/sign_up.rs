@@ -138,7 +138,7 @@ fn sms_requests_back_off_per_network_and_leave_quota_for_others() {
         assert_eq!(
             request_pin(&mut shard, number, 1),
             Ok(()),
-            "retry of the same request"
+            "retrying the same request should succeed"
         );
         assert_eq!(request_pin(&mut shard, 99, 1), Err(delay_ms));
         assert_eq!(shard.rows(), rows);
@@ -157,7 +157,7 @@ fn sms_requests_back_off_per_network_and_leave_quota_for_others() {
 }
 
 #[test]
-fn wrong_pin_counts_once_and_five_invalidate_request() {
+fn five_distinct_wrong_pin_attempts_invalidate_request() {
     let mut shard = Shard::empty();
     assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
     assert_eq!(request_pin(&mut shard, 2, 2), Ok(()));
@@ -171,18 +171,18 @@ fn wrong_pin_counts_once_and_five_invalidate_request() {
     assert_eq!(
         register(&mut shard, with_correct_pin(3, 1)),
         expired,
-        "never requested"
+        "this PIN was never requested"
     );
     assert_eq!(register(&mut shard, with_correct_pin(2, 1)), Ok(1));
     assert_eq!(
         register(&mut shard, with_correct_pin(2, 1)),
         Ok(1),
-        "retry after a lost response"
+        "a retry after a lost response should succeed"
     );
     assert_eq!(
         register(&mut shard, with_correct_pin(2, 2)),
         expired,
-        "a PIN is single-use"
+        "a PIN should be valid only once"
     );
     assert_eq!(shard.reader().applied().unwrap().accounts, 1);
 }
@@ -196,19 +196,19 @@ fn pin_expires_after_ten_minutes() {
     assert_eq!(response, Err((Code::PinExpired, 0)));
     assert_eq!(jobs(&shard).len(), 2);
     shard.run_jobs();
-    assert_eq!(jobs(&shard).len(), 1, "an expired PIN is not sent");
+    assert_eq!(jobs(&shard).len(), 1, "an expired PIN should not be sent");
 }
 
 #[test]
 fn new_phone_replaces_all_devices_and_inherits_queue() {
     let mut shard = registered_shard();
     shard.add(PHONE, "laptop");
-    let send = |position| SendItem {
+    let make_item = |position| SendItem {
         sent_at_ms: NOON_MS + DAY_MS,
         ..item(position)
     };
     for position in 1..=3 {
-        let result = shard.send_one("alice", PHONE, send(position));
+        let result = shard.send_one("alice", PHONE, make_item(position));
         assert_eq!(result, Ok(Status::Accepted));
     }
     assert_eq!(shard.ack(PHONE, 1, 2), Ok((2, false)));
@@ -268,7 +268,7 @@ fn lock_code_is_required_and_wrong_codes_back_off() {
         assert_eq!(
             register(&mut shard, with_lock_code(code)),
             locked(0),
-            "counted once"
+            "the same wrong code should count only once"
         );
     }
     assert_eq!(register(&mut shard, with_lock_code("right")), Ok(2));
@@ -282,23 +282,27 @@ fn lock_code_is_required_and_wrong_codes_back_off() {
 #[test]
 fn changing_lock_requires_current_code() {
     let mut shard = locked_shard();
-    let set = |new, current| set_lock(1, new, current);
-    assert_eq!(shard.execute(set("right", "")), Ok(false), "again");
+    let change_lock = |new, current| set_lock(1, new, current);
+    assert_eq!(
+        shard.execute(change_lock("right", "")),
+        Ok(false),
+        "a retry should succeed"
+    );
     // Both the new code and the current code count as guesses. After a wrong guess, even the
     // correct code is subject to the backoff.
     for (new, current) in [("guess", ""), ("right", ""), ("thief", "right")] {
-        assert_eq!(shard.execute(set(new, current)), Err(Code::Locked));
+        assert_eq!(shard.execute(change_lock(new, current)), Err(Code::Locked));
     }
     assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
-    let owner = Register {
+    let owner_registration = Register {
         lock_hash: Bytes::from_static(b"right"),
         ..with_correct_pin(1, 9)
     };
-    assert_eq!(register(&mut shard, owner), Ok(2));
+    assert_eq!(register(&mut shard, owner_registration), Ok(2));
 }
 
 #[test]
-fn lock_expires_after_week_without_connections() {
+fn lock_expires_after_one_week_of_inactivity() {
     for days in [7, 8] {
         let mut shard = locked_shard();
         // Removing the device must not release the lock immediately.
@@ -313,19 +317,24 @@ fn lock_expires_after_week_without_connections() {
     }
 }
 
-/// Regression test: someone with a minute of access to the phone linked a device, set the first
-/// lock and removed the phone, locking out the number's owner. Here a stranger sets the lock, and
-/// the owner registers again without the code, before and after the lock becomes active.
+/// Regression test: someone with brief access to the phone linked a device, set the account's first
+/// lock and removed the phone, locking out the number's owner. In this test, a stranger sets the
+/// lock, and the owner tries to register again without the code, both before and after the lock
+/// becomes active.
 #[test]
 fn first_lock_notifies_devices_and_activates_after_one_week() {
-    for (after_ms, response) in [
+    for (delay_ms, response) in [
         (LOCK_ACTIVATION_DELAY_MS - 1, Ok(3)),
         (LOCK_ACTIVATION_DELAY_MS, Err((Code::Locked, 0))),
     ] {
         let mut shard = registered_shard();
         shard.add(PHONE, "stranger");
         assert_eq!(shard.execute(set_lock(2, "theirs", "")), Ok(false));
-        assert_eq!(shard.execute(set_lock(2, "theirs", "")), Ok(false), "again");
+        assert_eq!(
+            shard.execute(set_lock(2, "theirs", "")),
+            Ok(false),
+            "a retry should succeed"
+        );
         let entries = shard.reader().entries(PHONE, 1, usize::MAX, u64::MAX);
         let entries = entries.unwrap().entries.into_iter();
         let notices = entries.filter_map(|(_, entry)| {
@@ -340,14 +349,14 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
             .collect();
         assert_eq!(lock_changes, [("stranger".to_owned(), true)]);
 
-        shard.now_ms += after_ms;
+        shard.now_ms += delay_ms;
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), response);
         if response.is_ok() {
             let account = shard.reader().account(PHONE).unwrap();
             assert!(
                 account.lock_hash.is_empty(),
-                "the stranger's lock is removed"
+                "the stranger's lock should be removed"
             );
         }
     }
@@ -357,7 +366,7 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
 /// groups, blocked users, profile and messages.
 #[test]
 fn registration_after_long_inactivity_resets_account() {
-    for (days, is_fresh) in [(45, false), (46, true)] {
+    for (days, is_reset) in [(45, false), (46, true)] {
         let mut shard = registered_shard();
         touch_device(&mut shard);
         let (user, by_device) = (PHONE.to_owned(), 1);
@@ -401,28 +410,28 @@ fn registration_after_long_inactivity_resets_account() {
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(2));
 
-        let read = shard.reader();
+        let reader = shard.reader();
         let is_retained = [
-            !read.contacts(PHONE).unwrap().is_empty(),
-            !read.blocked(PHONE).unwrap().is_empty(),
-            !read.profile(PHONE).unwrap().name.is_empty(),
-            !read.memberships(PHONE).unwrap().is_empty(),
+            !reader.contacts(PHONE).unwrap().is_empty(),
+            !reader.blocked(PHONE).unwrap().is_empty(),
+            !reader.profile(PHONE).unwrap().name.is_empty(),
+            !reader.memberships(PHONE).unwrap().is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
-        assert_eq!(is_retained, [!is_fresh; 5], "after {days} days");
+        assert_eq!(is_retained, [!is_reset; 5], "after {days} days");
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
-        assert_eq!(user.incarnation, 1 + u64::from(is_fresh));
+        assert_eq!(user.incarnation, 1 + u64::from(is_reset));
         let former_device = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
         assert_eq!(former_device.reason(), Code::RegisteredElsewhere);
         shard.relay_outbox();
         let members = shard.reader().group("group.friends").unwrap().1;
-        assert_eq!(members.len(), 2 - usize::from(is_fresh));
+        assert_eq!(members.len(), 2 - usize::from(is_reset));
     }
 }
 
-/// Regression test: after support removed a stolen phone and a lock whose code was forgotten, the
-/// next registration erased the account.
+/// Regression test: after an administrator removed a stolen phone and a lock whose code had been
+/// forgotten, the next registration erased the account.
 #[test]
 fn account_survives_removal_of_phone_and_lock() {
     let mut shard = locked_shard();
@@ -441,7 +450,11 @@ fn sign_up_state_is_deleted_one_day_after_last_request() {
     assert_eq!(request_pin(&mut shard, 2, 1), Ok(()));
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
-    assert_eq!(jobs(&shard).len(), 1, "the newer request still counts");
+    assert_eq!(
+        jobs(&shard).len(),
+        1,
+        "the newer request has not expired yet"
+    );
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
     let rows = shard.rows();
@@ -454,10 +467,10 @@ fn sign_up_state_is_deleted_one_day_after_last_request() {
 fn sms_is_retried_until_pin_expires() {
     let mut shard = Shard::empty();
     assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
-    let finish = |job, after_ms| {
+    let finish = |job, delay_ms| {
         Command::FinishJob(FinishJob {
             job: Some(job),
-            retry_at_ms: NOON_MS + after_ms,
+            retry_at_ms: NOON_MS + delay_ms,
             ..FinishJob::default()
         })
     };
@@ -469,7 +482,7 @@ fn sms_is_retried_until_pin_expires() {
     }
     let (retry, _) = jobs(&shard)[0];
     assert_eq!(shard.execute(finish(retry, PIN_TTL_MS)), Ok(false));
-    assert_eq!(jobs(&shard).len(), 1, "only the cleanup job remains");
+    assert_eq!(jobs(&shard).len(), 1, "only the cleanup job should remain");
     let (cleanup, _) = jobs(&shard)[0];
     assert_eq!(shard.execute(finish(cleanup, 0)), Err(Code::Invalid));
 }

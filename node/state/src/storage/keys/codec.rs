@@ -39,7 +39,7 @@ pub(super) mod ordinal {
     pub(in super::super) const TRIM: u8 = 16;
     pub(in super::super) const CLUSTER: u8 = 17;
     pub(in super::super) const QUEUE_SHARE: u8 = 18;
-    pub(in super::super) const ACCOUNT_ROW: u8 = 19;
+    pub(in super::super) const ACCOUNT_SETTINGS: u8 = 19;
     pub(in super::super) const BLOCK: u8 = 20;
     pub(in super::super) const FORMER_DEVICE: u8 = 21;
     pub(in super::super) const SIGN_UP: u8 = 22;
@@ -209,7 +209,9 @@ impl<'a> Key<'a> {
             Self::QueueShare(prefix, recipient, sender) => Writer::state(prefix, o::QUEUE_SHARE)
                 .text(recipient)
                 .hash(sender),
-            Self::AccountSettings(prefix, user) => Writer::state(prefix, o::ACCOUNT_ROW).text(user),
+            Self::AccountSettings(prefix, user) => {
+                Writer::state(prefix, o::ACCOUNT_SETTINGS).text(user)
+            }
             Self::Block(prefix, user, blocked) => {
                 Writer::state(prefix, o::BLOCK).text(user).text(blocked)
             }
@@ -365,7 +367,7 @@ impl<'a> Key<'a> {
             ordinal::TRIM => Self::Trim(prefix, reader.text()?),
             ordinal::CLUSTER => Self::Cluster(prefix),
             ordinal::QUEUE_SHARE => Self::QueueShare(prefix, reader.text()?, reader.hash()?),
-            ordinal::ACCOUNT_ROW => Self::AccountSettings(prefix, reader.text()?),
+            ordinal::ACCOUNT_SETTINGS => Self::AccountSettings(prefix, reader.text()?),
             ordinal::BLOCK => Self::Block(prefix, reader.text()?, reader.text()?),
             ordinal::FORMER_DEVICE => {
                 Self::FormerDevice(prefix, reader.text()?, DeviceId(reader.u32()?))
@@ -425,12 +427,13 @@ fn column_number(column: Column) -> u8 {
 
 fn unknown_layout_error(row_kind: &'static str) -> Error {
     Error::Corrupt {
-        what: row_kind,
+        row_kind,
         detail: "no known layout matches".to_owned(),
     }
 }
 
-/// An encoded key. Two user hashes, a device id and a UUID fit without allocating.
+/// An encoded key. The inline capacity is enough for a key with two user hashes, a device id and a
+/// UUID.
 pub type KeyBytes = SmallVec<[u8; 96]>;
 
 /// Builds a key component by component. `ranges` also uses it for range endpoints.
@@ -473,7 +476,7 @@ impl Writer {
     }
 
     /// Appends a NUL-terminated string. Identifiers are validated on input, because an identifier
-    /// with a NUL byte could produce another identifier's key.
+    /// that contains a NUL byte could collide with another identifier's key.
     pub(super) fn text(mut self, text: &str) -> Self {
         debug_assert!(!text.contains('\0'), "identifiers must not contain NUL");
         self.0.extend_from_slice(text.as_bytes());
@@ -487,7 +490,7 @@ impl Writer {
 
     /// Appends arbitrary bytes with a length prefix.
     fn length_prefixed(self, bytes: &[u8]) -> Self {
-        let length = u16::try_from(bytes.len()).expect("keys are short");
+        let length = u16::try_from(bytes.len()).expect("key length fits in a u16");
         let mut writer = self;
         writer.0.extend_from_slice(&length.to_be_bytes());
         writer.0.extend_from_slice(bytes);

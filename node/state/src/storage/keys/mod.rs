@@ -1,12 +1,12 @@
 //! All key layouts, in one enum.
 //!
 //! Numbers are big-endian, so byte order equals numeric order. Strings are terminated by a NUL
-//! byte, which no identifier may contain. As a result, `a` sorts before `ab`, and no key is a
-//! prefix of another key of its kind. The first byte after the replica id (and generation) is the
-//! kind's ordinal, which is **frozen** and never reused. State is keyed by replica id rather than
-//! by shard, because a replacement replica coexists with the corrupt replica that it replaces. It
-//! is also keyed by generation, because a snapshot is installed alongside the state that it
-//! replaces.
+//! byte, which is not allowed in identifiers. As a result, `a` sorts before `ab`, and a key is
+//! never a prefix of another key of the same kind. The first byte after the replica id (and
+//! generation) is the kind's ordinal, which is **frozen** and never reused. State is keyed by
+//! replica id rather than by shard, because a replacement replica coexists with the corrupt replica
+//! that it replaces. It is also keyed by generation, because a snapshot is installed alongside the
+//! state that it replaces.
 
 mod codec;
 mod ranges;
@@ -20,7 +20,7 @@ pub use self::codec::KeyBytes;
 pub use self::ranges::{
     all_entries, blocks_of, contacts_of, dedup_entries_before, dedup_entries_of_day,
     dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of, entries_of_user,
-    expiry_until, former_devices_of, generation_range, inbound_marks, is_user, is_write_once,
+    expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key, is_write_once,
     items_of, jobs_until, log_entries, media, media_of, memberships_of, outbox_heads,
     outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_state_range, replicas,
     rows_of_user, senders, senders_of, series_of, time_ordered_rows, topics_of, trims,
@@ -98,8 +98,8 @@ pub enum Key<'a> {
     /// watermark row. Deleted with that row.
     ReceiptIndex(StatePrefix, &'a str, UserHash, Status),
     /// State, `R G 12 destination(4) number(8)`: `storage.OutboxRow`. Kept until the destination
-    /// has committed it. Receipts and copies have separate destinations ([`ShardId::copy_outbox`]),
-    /// here and in the keys below.
+    /// has committed it. Receipts and copies use separate destination ids
+    /// ([`ShardId::copy_outbox`]), both in this key and in the outbox and inbound keys below.
     Outbox(StatePrefix, ShardId, u64),
     /// State, `R G 13 destination(4) #to #peer status(1)`: `storage.Number`, the number of the
     /// current watermark row. Deleted with that row.
@@ -109,15 +109,16 @@ pub enum Key<'a> {
     /// State, `R G 15 source(4)`: `storage.Number`, the number of the last applied row from the
     /// source. Never deleted.
     InboundMark(StatePrefix, ShardId),
-    /// State, `R G 16 user`: empty. Exists while entries that no device needs are pending deletion.
+    /// State, `R G 16 user`: empty. Exists while the user has entries that are no longer needed but
+    /// not yet deleted.
     Trim(StatePrefix, &'a str),
     /// State, `R G 17`: `storage.ClusterState`; meta shard only. Overwritten.
     Cluster(StatePrefix),
     /// State, `R G 18 recipient #holder`: `storage.QueueShare`. Exists while the queue has entries
     /// that count toward the holder's share.
     QueueShare(StatePrefix, &'a str, UserHash),
-    /// State, `R G 19 user`: `storage.AccountSettings`. Kept while the account exists and the row is not
-    /// empty.
+    /// State, `R G 19 user`: `storage.AccountSettings`. Kept while the account exists and the row
+    /// is not empty.
     AccountSettings(StatePrefix, &'a str),
     /// State, `R G 20 user blocked`: empty. Kept until the user unblocks the other user;
     /// `User.blocked` counts these rows.
@@ -133,7 +134,8 @@ pub enum Key<'a> {
     /// account is recreated.
     FormerAccount(StatePrefix, UserHash),
     /// State, `R G 25 user contact`: `v1.Contact`, without the user id. Kept until the user removes
-    /// the contact; `AccountSettings.contacts` and `AccountSettings.subscription_requests` count these rows.
+    /// the contact; `AccountSettings.contacts` and `AccountSettings.subscription_requests` count
+    /// these rows.
     Contact(StatePrefix, &'a str, &'a str),
     /// State, `R G 26 user`: `accounts.Profile`. Kept while the account exists and the profile is
     /// not empty.
@@ -157,9 +159,9 @@ pub enum Key<'a> {
     /// State, `R G 33 user id`: `storage.Media`. Kept until the file expires or its owner deletes
     /// it; `AccountSettings.media_bytes` counts these rows.
     Media(StatePrefix, &'a str, &'a str),
-    /// State, `R G 34 user #conversation seq(8) is_edit(1)`: `storage.Number`, the queue seq of the
-    /// entry that holds the message with this seq in the conversation, or its latest edit. Exists
-    /// while the entry is in the user's queue.
+    /// State, `R G 34 user #conversation seq(8) is_edit(1)`: `storage.Number`. Maps a message's seq
+    /// in the conversation to the seq of the queue entry that holds the message or, if `is_edit` is
+    /// set, its latest edit. Exists while the entry is in the user's queue.
     MessageIndex(StatePrefix, &'a str, UserHash, u64, bool),
     /// State, `R G 35 user #inviter`: `storage.Number`, the number of groups that this inviter has
     /// added the user to. Exists while that number is nonzero.

@@ -13,7 +13,7 @@ use super::{Key, StatePrefix};
 /// Length of the replica id and generation that precede the kind.
 const STATE_PREFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
 
-/// Node column family: every replica that is or was on this node.
+/// Node column family: every current or former replica on this node.
 #[must_use]
 pub fn replicas() -> Range<Bytes> {
     prefix_range(Writer::node(ordinal::REPLICA))
@@ -71,8 +71,8 @@ pub fn entries_of_user(prefix: StatePrefix, user: &str) -> Range<Bytes> {
     prefix_range(Writer::state(prefix, ordinal::ENTRY).text(user))
 }
 
-/// Whether this key's row is written once and deleted once: an entry, a receipt or an outbox row.
-/// Their numbers are never reused, and the state machine never overwrites them.
+/// Whether this key's row is written once and deleted once. This is true of entries, receipts and
+/// outbox rows: their numbers are never reused, and the state machine never overwrites them.
 #[must_use]
 pub fn is_write_once(key: &[u8]) -> bool {
     let kind = key.get(STATE_PREFIX_BYTES);
@@ -88,7 +88,7 @@ pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
 }
 
 /// Returns a range containing only this key if the row identifies a user in its key or value and
-/// may be deleted before that user's account is. This applies to blocks, contacts, topics,
+/// may be deleted while that user's account still exists. This applies to blocks, contacts, topics,
 /// published items, group members, memberships, files and jobs.
 #[must_use]
 pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
@@ -120,7 +120,7 @@ pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 24] {
         ordinal::RECEIPT_INDEX,
         ordinal::TRIM,
         ordinal::QUEUE_SHARE,
-        ordinal::ACCOUNT_ROW,
+        ordinal::ACCOUNT_SETTINGS,
         ordinal::BLOCK,
         ordinal::FORMER_DEVICE,
         ordinal::CONTACT,
@@ -143,7 +143,7 @@ pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 24] {
 
 /// Whether `key` belongs to a user row.
 #[must_use]
-pub fn is_user(key: &[u8]) -> bool {
+pub fn is_user_key(key: &[u8]) -> bool {
     key.get(STATE_PREFIX_BYTES) == Some(&ordinal::USER)
 }
 

@@ -35,157 +35,170 @@ fn layouts_are_frozen() {
         recipient: hash("r"),
         id: "i",
     };
-    let (r, h) = (STATE_PREFIX.replica, STATE_PREFIX);
+    let (replica, prefix) = (STATE_PREFIX.replica, STATE_PREFIX);
     let golden: [(Key<'_>, &str); 47] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
-        (Key::Replica(r), "03 0000000000000102"),
+        (Key::Replica(replica), "03 0000000000000102"),
         (Key::ClusterCache, "04"),
         (Key::SyncMark, "05"),
         (Key::DeletedRange(Column::State, b"k"), "06 02 0001 6b"),
-        (Key::Vote(r), "0000000000000102 01"),
-        (Key::Purged(r), "0000000000000102 02"),
-        (Key::LogEntry(r, 9), "0000000000000102 03 0000000000000009"),
-        (Key::Applied(h), "0000000000000102 00000003 01"),
-        (Key::RaftState(h), "0000000000000102 00000003 02"),
-        (Key::User(h, "u"), "0000000000000102 00000003 03 7500"),
+        (Key::Vote(replica), "0000000000000102 01"),
+        (Key::Purged(replica), "0000000000000102 02"),
         (
-            Key::Entry(h, "u", 9),
+            Key::LogEntry(replica, 9),
+            "0000000000000102 03 0000000000000009",
+        ),
+        (Key::Applied(prefix), "0000000000000102 00000003 01"),
+        (Key::RaftState(prefix), "0000000000000102 00000003 02"),
+        (Key::User(prefix, "u"), "0000000000000102 00000003 03 7500"),
+        (
+            Key::Entry(prefix, "u", 9),
             "0000000000000102 00000003 04 7500 0000000000000009",
         ),
         (
-            Key::Expiry(h, 9, "u"),
+            Key::Expiry(prefix, 9, "u"),
             "0000000000000102 00000003 05 0000000000000009 7500",
         ),
         (
-            Key::DedupEntry(h, dedup),
+            Key::DedupEntry(prefix, dedup),
             "0000000000000102 00000003 06 00000007 73000000000000000000000000000000 00000004 05 \
              72000000000000000000000000000000 6900",
         ),
         (
-            Key::Sender(h, hash("r"), hash("s"), DeviceId(4)),
+            Key::Sender(prefix, hash("r"), hash("s"), DeviceId(4)),
             "0000000000000102 00000003 07 72000000000000000000000000000000 \
              73000000000000000000000000000000 00000004",
         ),
         (
-            Key::DedupUsage(h, hash("s"), DeviceId(4)),
+            Key::DedupUsage(prefix, hash("s"), DeviceId(4)),
             "0000000000000102 00000003 08 73000000000000000000000000000000 00000004",
         ),
         (
-            Key::ReadMark(h, "r", hash("s")),
+            Key::ReadMark(prefix, "r", hash("s")),
             "0000000000000102 00000003 09 7200 73000000000000000000000000000000",
         ),
         (
-            Key::Receipt(h, "u", 9),
+            Key::Receipt(prefix, "u", 9),
             "0000000000000102 00000003 0a 7500 0000000000000009",
         ),
         (
-            Key::ReceiptIndex(h, "u", hash("p"), Status::Read),
+            Key::ReceiptIndex(prefix, "u", hash("p"), Status::Read),
             "0000000000000102 00000003 0b 7500 70000000000000000000000000000000 03",
         ),
         (
-            Key::Outbox(h, ShardId(5), 9),
+            Key::Outbox(prefix, ShardId(5), 9),
             "0000000000000102 00000003 0c 00000005 0000000000000009",
         ),
         (
-            Key::OutboxIndex(h, ShardId(5), hash("t"), hash("p"), Status::Expired),
+            Key::OutboxIndex(prefix, ShardId(5), hash("t"), hash("p"), Status::Expired),
             "0000000000000102 00000003 0d 00000005 74000000000000000000000000000000 \
              70000000000000000000000000000000 04",
         ),
         (
-            Key::OutboxHead(h, ShardId(5)),
+            Key::OutboxHead(prefix, ShardId(5)),
             "0000000000000102 00000003 0e 00000005",
         ),
         (
-            Key::InboundMark(h, ShardId::META),
+            Key::InboundMark(prefix, ShardId::META),
             "0000000000000102 00000003 0f ffffffff",
         ),
-        (Key::Trim(h, "u"), "0000000000000102 00000003 10 7500"),
-        (Key::Cluster(h), "0000000000000102 00000003 11"),
+        (Key::Trim(prefix, "u"), "0000000000000102 00000003 10 7500"),
+        (Key::Cluster(prefix), "0000000000000102 00000003 11"),
         (
-            Key::QueueShare(h, "r", hash("s")),
+            Key::QueueShare(prefix, "r", hash("s")),
             "0000000000000102 00000003 12 7200 73000000000000000000000000000000",
         ),
         (
-            Key::FormerAccount(h, hash("u")),
+            Key::FormerAccount(prefix, hash("u")),
             "0000000000000102 00000003 18 75000000000000000000000000000000",
         ),
         (
-            Key::AccountSettings(h, "u"),
+            Key::AccountSettings(prefix, "u"),
             "0000000000000102 00000003 13 7500",
         ),
         (
-            Key::Block(h, "u", "b"),
+            Key::Block(prefix, "u", "b"),
             "0000000000000102 00000003 14 7500 6200",
         ),
         (
-            Key::FormerDevice(h, "u", DeviceId(4)),
+            Key::FormerDevice(prefix, "u", DeviceId(4)),
             "0000000000000102 00000003 15 7500 00000004",
         ),
         (
-            Key::SignUp(h, hash("u")),
+            Key::SignUp(prefix, hash("u")),
             "0000000000000102 00000003 16 75000000000000000000000000000000",
         ),
         (
-            Key::Job(h, 9, 5),
+            Key::Job(prefix, 9, 5),
             "0000000000000102 00000003 17 0000000000000009 0000000000000005",
         ),
         (
-            Key::Contact(h, "u", "c"),
+            Key::Contact(prefix, "u", "c"),
             "0000000000000102 00000003 19 7500 6300",
         ),
-        (Key::Profile(h, "u"), "0000000000000102 00000003 1a 7500"),
         (
-            Key::Topic(h, "u", "t"),
+            Key::Profile(prefix, "u"),
+            "0000000000000102 00000003 1a 7500",
+        ),
+        (
+            Key::Topic(prefix, "u", "t"),
             "0000000000000102 00000003 1b 7500 7400",
         ),
         (
-            Key::Item(h, "u", "t", "i"),
+            Key::Item(prefix, "u", "t", "i"),
             "0000000000000102 00000003 1c 7500 7400 6900",
         ),
-        (Key::Group(h, "g"), "0000000000000102 00000003 1d 6700"),
+        (Key::Group(prefix, "g"), "0000000000000102 00000003 1d 6700"),
         (
-            Key::Member(h, "g", 2),
+            Key::Member(prefix, "g", 2),
             "0000000000000102 00000003 1e 6700 0000000000000002",
         ),
         (
-            Key::GroupReceipts(h, "g", 2),
+            Key::GroupReceipts(prefix, "g", 2),
             "0000000000000102 00000003 1f 6700 0000000000000002",
         ),
         (
-            Key::Membership(h, "u", "g"),
+            Key::Membership(prefix, "u", "g"),
             "0000000000000102 00000003 20 7500 6700",
         ),
         (
-            Key::Media(h, "u", "i"),
+            Key::Media(prefix, "u", "i"),
             "0000000000000102 00000003 21 7500 6900",
         ),
         (
-            Key::MessageIndex(h, "u", hash("c"), 9, true),
+            Key::MessageIndex(prefix, "u", hash("c"), 9, true),
             "0000000000000102 00000003 22 7500 63000000000000000000000000000000 0000000000000009 \
              01",
         ),
         (
-            Key::InviterShare(h, "u", hash("i")),
+            Key::InviterShare(prefix, "u", hash("i")),
             "0000000000000102 00000003 23 7500 69000000000000000000000000000000",
         ),
         (
-            Key::SentFile(h, "u", hash("c"), 9),
+            Key::SentFile(prefix, "u", hash("c"), 9),
             "0000000000000102 00000003 24 7500 63000000000000000000000000000000 0000000000000009",
         ),
         (
-            Key::MessageId(h, "u", 1, hash("c"), 9),
+            Key::MessageId(prefix, "u", 1, hash("c"), 9),
             "0000000000000102 00000003 26 7500 0000000000000001 63000000000000000000000000000000 \
              0000000000000009",
         ),
-        (Key::Lookups(h, "u"), "0000000000000102 00000003 25 7500"),
+        (
+            Key::Lookups(prefix, "u"),
+            "0000000000000102 00000003 25 7500",
+        ),
     ];
     for (key, hex) in &golden {
         assert_eq!(hex::encode(key.encode()), hex.replace(' ', ""), "{key:?}");
         assert_eq!(Key::decode(key.column(), &key.encode()).unwrap(), *key);
     }
     let kinds: BTreeSet<&str> = golden.iter().map(|(key, _)| key.kind_name()).collect();
-    assert_eq!(kinds.len(), golden.len(), "each kind has a unique name");
+    assert_eq!(
+        kinds.len(),
+        golden.len(),
+        "every kind should have a unique name"
+    );
 }
 
 #[test]
@@ -202,7 +215,7 @@ fn malformed_keys_are_rejected() {
 
 /// Owned components of a key. `kind` selects the variant, and the other fields supply its values.
 #[derive(Clone, Debug)]
-struct Parts {
+struct KeyParts {
     kind: u8,
     prefix: StatePrefix,
     texts: [String; 3],
@@ -212,29 +225,29 @@ struct Parts {
     status: Status,
 }
 
-const KINDS: u8 = 47;
+const KIND_COUNT: u8 = 47;
 
-impl Parts {
+impl KeyParts {
     fn key(&self) -> Key<'_> {
-        let (h, r) = (self.prefix, self.prefix.replica);
+        let (prefix, replica) = (self.prefix, self.prefix.replica);
         let [a, b, c] = self.texts.each_ref().map(String::as_str);
         let shard = ShardId(self.small);
         match self.kind {
             0 => Key::Identity,
             1 => Key::Plan,
-            2 => Key::Replica(r),
+            2 => Key::Replica(replica),
             3 => Key::ClusterCache,
             4 => Key::SyncMark,
-            5 => Key::Vote(r),
-            6 => Key::Purged(r),
-            7 => Key::LogEntry(r, self.number),
-            8 => Key::Applied(h),
-            9 => Key::RaftState(h),
-            10 => Key::User(h, a),
-            11 => Key::Entry(h, a, self.number),
-            12 => Key::Expiry(h, self.number, a),
+            5 => Key::Vote(replica),
+            6 => Key::Purged(replica),
+            7 => Key::LogEntry(replica, self.number),
+            8 => Key::Applied(prefix),
+            9 => Key::RaftState(prefix),
+            10 => Key::User(prefix, a),
+            11 => Key::Entry(prefix, a, self.number),
+            12 => Key::Expiry(prefix, self.number, a),
             13 => Key::DedupEntry(
-                h,
+                prefix,
                 DedupKey {
                     day: self.small,
                     sender: hash(b),
@@ -244,40 +257,40 @@ impl Parts {
                     id: c,
                 },
             ),
-            14 => Key::Sender(h, hash(a), hash(b), self.device),
-            15 => Key::DedupUsage(h, hash(a), self.device),
-            16 => Key::ReadMark(h, a, hash(b)),
-            17 => Key::Receipt(h, a, self.number),
-            18 => Key::ReceiptIndex(h, a, hash(b), self.status),
-            19 => Key::Outbox(h, shard, self.number),
-            20 => Key::OutboxIndex(h, shard, hash(a), hash(b), self.status),
-            21 => Key::OutboxHead(h, shard),
-            22 => Key::InboundMark(h, shard),
-            23 => Key::Trim(h, a),
-            24 => Key::Cluster(h),
+            14 => Key::Sender(prefix, hash(a), hash(b), self.device),
+            15 => Key::DedupUsage(prefix, hash(a), self.device),
+            16 => Key::ReadMark(prefix, a, hash(b)),
+            17 => Key::Receipt(prefix, a, self.number),
+            18 => Key::ReceiptIndex(prefix, a, hash(b), self.status),
+            19 => Key::Outbox(prefix, shard, self.number),
+            20 => Key::OutboxIndex(prefix, shard, hash(a), hash(b), self.status),
+            21 => Key::OutboxHead(prefix, shard),
+            22 => Key::InboundMark(prefix, shard),
+            23 => Key::Trim(prefix, a),
+            24 => Key::Cluster(prefix),
             25 => Key::DeletedRange(Column::Log, a.as_bytes()),
-            26 => Key::QueueShare(h, a, hash(b)),
-            27 => Key::AccountSettings(h, a),
-            28 => Key::Block(h, a, b),
-            29 => Key::FormerDevice(h, a, self.device),
-            30 => Key::SignUp(h, hash(a)),
-            31 => Key::Job(h, self.number, self.small.into()),
-            32 => Key::FormerAccount(h, hash(a)),
-            33 => Key::Contact(h, a, b),
-            34 => Key::Profile(h, a),
-            35 => Key::Topic(h, a, b),
-            36 => Key::Item(h, a, b, c),
-            37 => Key::Group(h, a),
-            38 => Key::Member(h, a, self.number),
-            39 => Key::GroupReceipts(h, a, self.number),
-            40 => Key::Membership(h, a, b),
-            41 => Key::Media(h, a, b),
-            42 => Key::MessageIndex(h, a, hash(b), self.number, self.small % 2 == 1),
-            43 => Key::InviterShare(h, a, hash(b)),
-            44 => Key::SentFile(h, a, hash(b), self.number),
-            45 => Key::Lookups(h, a),
-            46 => Key::MessageId(h, a, self.number, hash(b), self.number),
-            _ => unreachable!("`kind` is below KINDS"),
+            26 => Key::QueueShare(prefix, a, hash(b)),
+            27 => Key::AccountSettings(prefix, a),
+            28 => Key::Block(prefix, a, b),
+            29 => Key::FormerDevice(prefix, a, self.device),
+            30 => Key::SignUp(prefix, hash(a)),
+            31 => Key::Job(prefix, self.number, self.small.into()),
+            32 => Key::FormerAccount(prefix, hash(a)),
+            33 => Key::Contact(prefix, a, b),
+            34 => Key::Profile(prefix, a),
+            35 => Key::Topic(prefix, a, b),
+            36 => Key::Item(prefix, a, b, c),
+            37 => Key::Group(prefix, a),
+            38 => Key::Member(prefix, a, self.number),
+            39 => Key::GroupReceipts(prefix, a, self.number),
+            40 => Key::Membership(prefix, a, b),
+            41 => Key::Media(prefix, a, b),
+            42 => Key::MessageIndex(prefix, a, hash(b), self.number, self.small % 2 == 1),
+            43 => Key::InviterShare(prefix, a, hash(b)),
+            44 => Key::SentFile(prefix, a, hash(b), self.number),
+            45 => Key::Lookups(prefix, a),
+            46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
+            _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
 }
@@ -302,20 +315,20 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
     match *key {
         Key::Identity => vec![N(1)],
         Key::Plan => vec![N(2)],
-        Key::Replica(r) => vec![N(3), N(r.0)],
+        Key::Replica(replica) => vec![N(3), N(replica.0)],
         Key::ClusterCache => vec![N(4)],
         Key::SyncMark => vec![N(5)],
         Key::DeletedRange(_, start) => vec![N(6), N(1), N(start.len() as u64), B(start)],
-        Key::Vote(r) => vec![N(r.0), N(1)],
-        Key::Purged(r) => vec![N(r.0), N(2)],
-        Key::LogEntry(r, index) => vec![N(r.0), N(3), N(index)],
-        Key::Applied(h) => state(h, 1, vec![]),
-        Key::RaftState(h) => state(h, 2, vec![]),
-        Key::User(h, a) => state(h, 3, vec![T(a)]),
-        Key::Entry(h, a, n) => state(h, 4, vec![T(a), N(n)]),
-        Key::Expiry(h, n, a) => state(h, 5, vec![N(n), T(a)]),
-        Key::DedupEntry(h, s) => state(
-            h,
+        Key::Vote(replica) => vec![N(replica.0), N(1)],
+        Key::Purged(replica) => vec![N(replica.0), N(2)],
+        Key::LogEntry(replica, index) => vec![N(replica.0), N(3), N(index)],
+        Key::Applied(state_prefix) => state(state_prefix, 1, vec![]),
+        Key::RaftState(state_prefix) => state(state_prefix, 2, vec![]),
+        Key::User(state_prefix, a) => state(state_prefix, 3, vec![T(a)]),
+        Key::Entry(state_prefix, a, n) => state(state_prefix, 4, vec![T(a), N(n)]),
+        Key::Expiry(state_prefix, n, a) => state(state_prefix, 5, vec![N(n), T(a)]),
+        Key::DedupEntry(state_prefix, s) => state(
+            state_prefix,
             6,
             vec![
                 N(s.day.into()),
@@ -326,46 +339,63 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
                 T(s.id),
             ],
         ),
-        Key::Sender(h, a, b, d) => state(h, 7, vec![U(a), U(b), N(d.0.into())]),
-        Key::DedupUsage(h, a, d) => state(h, 8, vec![U(a), N(d.0.into())]),
-        Key::ReadMark(h, a, b) => state(h, 9, vec![T(a), U(b)]),
-        Key::Receipt(h, a, n) => state(h, 10, vec![T(a), N(n)]),
-        Key::ReceiptIndex(h, a, b, s) => state(h, 11, vec![T(a), U(b), status(s)]),
-        Key::Outbox(h, d, n) => state(h, 12, vec![N(d.0.into()), N(n)]),
-        Key::OutboxIndex(h, d, a, b, s) => state(h, 13, vec![N(d.0.into()), U(a), U(b), status(s)]),
-        Key::OutboxHead(h, d) => state(h, 14, vec![N(d.0.into())]),
-        Key::InboundMark(h, d) => state(h, 15, vec![N(d.0.into())]),
-        Key::Trim(h, a) => state(h, 16, vec![T(a)]),
-        Key::Cluster(h) => state(h, 17, vec![]),
-        Key::QueueShare(h, a, b) => state(h, 18, vec![T(a), U(b)]),
-        Key::AccountSettings(h, a) => state(h, 19, vec![T(a)]),
-        Key::Block(h, a, b) => state(h, 20, vec![T(a), T(b)]),
-        Key::FormerDevice(h, a, d) => state(h, 21, vec![T(a), N(d.0.into())]),
-        Key::SignUp(h, a) => state(h, 22, vec![U(a)]),
-        Key::Job(h, due, n) => state(h, 23, vec![N(due), N(n)]),
-        Key::FormerAccount(h, a) => state(h, 24, vec![U(a)]),
-        Key::Contact(h, a, b) => state(h, 25, vec![T(a), T(b)]),
-        Key::Profile(h, a) => state(h, 26, vec![T(a)]),
-        Key::Lookups(h, a) => state(h, 37, vec![T(a)]),
-        Key::Topic(h, a, b) => state(h, 27, vec![T(a), T(b)]),
-        Key::Item(h, a, b, c) => state(h, 28, vec![T(a), T(b), T(c)]),
-        Key::Group(h, a) => state(h, 29, vec![T(a)]),
-        Key::Member(h, a, n) => state(h, 30, vec![T(a), N(n)]),
-        Key::GroupReceipts(h, a, n) => state(h, 31, vec![T(a), N(n)]),
-        Key::Membership(h, a, b) => state(h, 32, vec![T(a), T(b)]),
-        Key::Media(h, a, b) => state(h, 33, vec![T(a), T(b)]),
-        Key::MessageIndex(h, a, b, n, edit) => state(h, 34, vec![T(a), U(b), N(n), N(edit.into())]),
-        Key::InviterShare(h, a, b) => state(h, 35, vec![T(a), U(b)]),
-        Key::MessageId(h, a, p, b, n) => state(h, 38, vec![T(a), N(p), U(b), N(n)]),
-        Key::SentFile(h, a, b, n) => state(h, 36, vec![T(a), U(b), N(n)]),
+        Key::Sender(state_prefix, a, b, d) => {
+            state(state_prefix, 7, vec![U(a), U(b), N(d.0.into())])
+        }
+        Key::DedupUsage(state_prefix, a, d) => state(state_prefix, 8, vec![U(a), N(d.0.into())]),
+        Key::ReadMark(state_prefix, a, b) => state(state_prefix, 9, vec![T(a), U(b)]),
+        Key::Receipt(state_prefix, a, n) => state(state_prefix, 10, vec![T(a), N(n)]),
+        Key::ReceiptIndex(state_prefix, a, b, s) => {
+            state(state_prefix, 11, vec![T(a), U(b), status(s)])
+        }
+        Key::Outbox(state_prefix, d, n) => state(state_prefix, 12, vec![N(d.0.into()), N(n)]),
+        Key::OutboxIndex(state_prefix, d, a, b, s) => {
+            state(state_prefix, 13, vec![N(d.0.into()), U(a), U(b), status(s)])
+        }
+        Key::OutboxHead(state_prefix, d) => state(state_prefix, 14, vec![N(d.0.into())]),
+        Key::InboundMark(state_prefix, d) => state(state_prefix, 15, vec![N(d.0.into())]),
+        Key::Trim(state_prefix, a) => state(state_prefix, 16, vec![T(a)]),
+        Key::Cluster(state_prefix) => state(state_prefix, 17, vec![]),
+        Key::QueueShare(state_prefix, a, b) => state(state_prefix, 18, vec![T(a), U(b)]),
+        Key::AccountSettings(state_prefix, a) => state(state_prefix, 19, vec![T(a)]),
+        Key::Block(state_prefix, a, b) => state(state_prefix, 20, vec![T(a), T(b)]),
+        Key::FormerDevice(state_prefix, a, d) => state(state_prefix, 21, vec![T(a), N(d.0.into())]),
+        Key::SignUp(state_prefix, a) => state(state_prefix, 22, vec![U(a)]),
+        Key::Job(state_prefix, due, n) => state(state_prefix, 23, vec![N(due), N(n)]),
+        Key::FormerAccount(state_prefix, a) => state(state_prefix, 24, vec![U(a)]),
+        Key::Contact(state_prefix, a, b) => state(state_prefix, 25, vec![T(a), T(b)]),
+        Key::Profile(state_prefix, a) => state(state_prefix, 26, vec![T(a)]),
+        Key::Lookups(state_prefix, a) => state(state_prefix, 37, vec![T(a)]),
+        Key::Topic(state_prefix, a, b) => state(state_prefix, 27, vec![T(a), T(b)]),
+        Key::Item(state_prefix, a, b, c) => state(state_prefix, 28, vec![T(a), T(b), T(c)]),
+        Key::Group(state_prefix, a) => state(state_prefix, 29, vec![T(a)]),
+        Key::Member(state_prefix, a, n) => state(state_prefix, 30, vec![T(a), N(n)]),
+        Key::GroupReceipts(state_prefix, a, n) => state(state_prefix, 31, vec![T(a), N(n)]),
+        Key::Membership(state_prefix, a, b) => state(state_prefix, 32, vec![T(a), T(b)]),
+        Key::Media(state_prefix, a, b) => state(state_prefix, 33, vec![T(a), T(b)]),
+        Key::MessageIndex(state_prefix, a, b, n, edit) => {
+            state(state_prefix, 34, vec![T(a), U(b), N(n), N(edit.into())])
+        }
+        Key::InviterShare(state_prefix, a, b) => state(state_prefix, 35, vec![T(a), U(b)]),
+        Key::MessageId(state_prefix, a, p, b, n) => {
+            state(state_prefix, 38, vec![T(a), N(p), U(b), N(n)])
+        }
+        Key::SentFile(state_prefix, a, b, n) => state(state_prefix, 36, vec![T(a), U(b), N(n)]),
     }
 }
 
 /// Generates key components, mostly from a small set of ordinary or extreme values, because
 /// ordering and range bugs appear between keys with a long common prefix.
-fn parts() -> impl Strategy<Value = Parts> {
+fn parts() -> impl Strategy<Value = KeyParts> {
     let text = || prop_oneof![3 => "[ab]{0,3}", 1 => "\\PC{0,8}", 1 => Just("\u{1}".to_owned())];
-    let number = || prop_oneof![3 => 0..3_u64, 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1), 1 => any::<u64>()];
+    let number = || {
+        prop_oneof![
+            3 => 0..3_u64,
+            1 => Just(u64::MAX),
+            1 => Just(u64::MAX - 1),
+            1 => any::<u64>(),
+        ]
+    };
     let small = || prop_oneof![3 => 0..3_u32, 1 => Just(u32::MAX), 1 => any::<u32>()];
     let prefix = (number(), small()).prop_map(|(replica, generation)| StatePrefix {
         replica: ReplicaId(replica),
@@ -380,7 +410,7 @@ fn parts() -> impl Strategy<Value = Parts> {
         Status::Rejected,
     ]);
     (
-        0..KINDS,
+        0..KIND_COUNT,
         prefix,
         [text(), text(), text()],
         number(),
@@ -389,7 +419,7 @@ fn parts() -> impl Strategy<Value = Parts> {
         status,
     )
         .prop_map(
-            |(kind, prefix, texts, number, small, device, status)| Parts {
+            |(kind, prefix, texts, number, small, device, status)| KeyParts {
                 kind,
                 prefix,
                 texts,
@@ -402,7 +432,7 @@ fn parts() -> impl Strategy<Value = Parts> {
 }
 
 /// Generates two keys, usually with the same kind and state prefix.
-fn pair() -> impl Strategy<Value = (Parts, Parts)> {
+fn pair() -> impl Strategy<Value = (KeyParts, KeyParts)> {
     (parts(), parts(), any::<[bool; 4]>()).prop_map(|(one, mut other, same)| {
         if same[0] || same[1] {
             other.kind = one.kind;
@@ -428,7 +458,10 @@ proptest! {
     fn byte_order_matches_logical_order((one, other) in pair()) {
         let (one, other) = (one.key(), other.key());
         if one.column() == other.column() {
-            prop_assert_eq!(one.encode().cmp(&other.encode()), logical_order(&one).cmp(&logical_order(&other)));
+            prop_assert_eq!(
+                one.encode().cmp(&other.encode()),
+                logical_order(&one).cmp(&logical_order(&other))
+            );
         }
     }
 
@@ -449,11 +482,11 @@ proptest! {
         }
     }
 
-    /// `one` supplies each range's arguments. `other` must be in a range if and only if the range's
-    /// documentation covers it.
+    /// `one` supplies the arguments of each range function. `other` must be in the range if and
+    /// only if the function's documentation includes it.
     #[test]
     fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
-        let (h, r) = (one.prefix, one.prefix.replica);
+        let (prefix, replica) = (one.prefix, one.prefix.replica);
         let [a, b, _] = one.texts.each_ref().map(String::as_str);
         let (n, small, device) = (one.number, one.small, one.device);
         let up_to = n.saturating_add(2);
@@ -464,63 +497,85 @@ proptest! {
             Key::Vote(x) | Key::Purged(x) | Key::LogEntry(x, _) => Some(x),
             _ => (column == Column::State).then_some(other.prefix.replica),
         };
-        let in_home = column == Column::State && other.prefix == h;
+        let in_prefix = column == Column::State && other.prefix == prefix;
         let checks = [
             (Column::Node, replicas(), matches!(key, Key::Replica(_))),
             (Column::Node, deleted_ranges(), matches!(key, Key::DeletedRange(..))),
-            (Column::Log, replica_log_range(r), replica_of == Some(r)),
-            (Column::Log, log_entries(r, n..up_to),
-                matches!(key, Key::LogEntry(x, i) if x == r && (n..up_to).contains(&i))),
-            (Column::State, replica_state_range(r), replica_of == Some(r)),
-            (Column::State, generation_range(h), in_home),
-            (Column::State, users(h, None), in_home && matches!(key, Key::User(..))),
-            (Column::State, users(h, Some(a)), in_home && matches!(key, Key::User(_, u) if u > a)),
-            (Column::State, entries_of(h, a, n..up_to),
-                in_home && matches!(key, Key::Entry(_, u, s) if u == a && (n..up_to).contains(&s))),
-            (Column::State, entries_of_user(h, a), in_home && matches!(key, Key::Entry(_, u, _) if u == a)),
-            (Column::State, all_entries(h), in_home && matches!(key, Key::Entry(..))),
-            (Column::State, expiry_until(h, n), in_home && matches!(key, Key::Expiry(_, due, _) if due <= n)),
-            (Column::State, dedup_entries_of_day(h, small), in_home && matches!(key, Key::DedupEntry(_, s) if s.day == small)),
-            (Column::State, dedup_entries_before(h, small), in_home && matches!(key, Key::DedupEntry(_, s) if s.day < small)),
-            (Column::State, dedup_entries_of_segment(h, small, hash(b), device, n as u8),
-                in_home && matches!(key, Key::DedupEntry(_, s)
-                    if s.day == small && s.sender == hash(b) && s.device == device && s.segment == n as u8)),
-            (Column::State, senders(h), in_home && matches!(key, Key::Sender(..))),
-            (Column::State, dedup_usages(h), in_home && matches!(key, Key::DedupUsage(..))),
-            (Column::State, receipts_of(h, a, n), in_home && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
-            (Column::State, outbox_of(h, ShardId(small), n),
-                in_home && matches!(key, Key::Outbox(_, d, number) if d.0 == small && number >= n)),
-            (Column::State, outbox_index_of(h, ShardId(small)),
-                in_home && matches!(key, Key::OutboxIndex(_, d, ..) if d.0 == small)),
-            (Column::State, outbox_heads(h), in_home && matches!(key, Key::OutboxHead(..))),
-            (Column::State, inbound_marks(h), in_home && matches!(key, Key::InboundMark(..))),
-            (Column::State, trims(h), in_home && matches!(key, Key::Trim(..))),
-            (Column::State, blocks_of(h, a), in_home && matches!(key, Key::Block(_, u, _) if u == a)),
-            (Column::State, contacts_of(h, a), in_home && matches!(key, Key::Contact(_, u, _) if u == a)),
-            (Column::State, topics_of(h, a), in_home && matches!(key, Key::Topic(_, u, _) if u == a)),
-            (Column::State, memberships_of(h, a), in_home && matches!(key, Key::Membership(_, u, _) if u == a)),
-            (Column::State, media(h, None), in_home && matches!(key, Key::Media(..))),
-            (Column::State, items_of(h, a, b), in_home && matches!(key, Key::Item(_, u, t, _) if u == a && t == b)),
-            (Column::State, former_devices_of(h, a), in_home && matches!(key, Key::FormerDevice(_, u, _) if u == a)),
-            (Column::State, jobs_until(h, n), in_home && matches!(key, Key::Job(_, due, _) if due <= n)),
+            (Column::Log, replica_log_range(replica), replica_of == Some(replica)),
+            (Column::Log, log_entries(replica, n..up_to),
+                matches!(key, Key::LogEntry(x, i) if x == replica && (n..up_to).contains(&i))),
+            (Column::State, replica_state_range(replica), replica_of == Some(replica)),
+            (Column::State, generation_range(prefix), in_prefix),
+            (Column::State, users(prefix, None), in_prefix && matches!(key, Key::User(..))),
+            (Column::State, users(prefix, Some(a)),
+                in_prefix && matches!(key, Key::User(_, u) if u > a)),
+            (Column::State, entries_of(prefix, a, n..up_to),
+                in_prefix && matches!(key, Key::Entry(_, u, s)
+                    if u == a && (n..up_to).contains(&s))),
+            (Column::State, entries_of_user(prefix, a),
+                in_prefix && matches!(key, Key::Entry(_, u, _) if u == a)),
+            (Column::State, all_entries(prefix), in_prefix && matches!(key, Key::Entry(..))),
+            (Column::State, expiry_until(prefix, n),
+                in_prefix && matches!(key, Key::Expiry(_, due, _) if due <= n)),
+            (Column::State, dedup_entries_of_day(prefix, small),
+                in_prefix && matches!(key, Key::DedupEntry(_, s) if s.day == small)),
+            (Column::State, dedup_entries_before(prefix, small),
+                in_prefix && matches!(key, Key::DedupEntry(_, s) if s.day < small)),
+            (Column::State, dedup_entries_of_segment(prefix, small, hash(b), device, n as u8),
+                in_prefix && matches!(key, Key::DedupEntry(_, s)
+                    if s.day == small && s.sender == hash(b) && s.device == device
+                        && s.segment == n as u8)),
+            (Column::State, senders(prefix), in_prefix && matches!(key, Key::Sender(..))),
+            (Column::State, dedup_usages(prefix), in_prefix && matches!(key, Key::DedupUsage(..))),
+            (Column::State, receipts_of(prefix, a, n),
+                in_prefix && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
+            (Column::State, outbox_of(prefix, ShardId(small), n),
+                in_prefix && matches!(key, Key::Outbox(_, d, number)
+                    if d.0 == small && number >= n)),
+            (Column::State, outbox_index_of(prefix, ShardId(small)),
+                in_prefix && matches!(key, Key::OutboxIndex(_, d, ..) if d.0 == small)),
+            (Column::State, outbox_heads(prefix), in_prefix && matches!(key, Key::OutboxHead(..))),
+            (Column::State, inbound_marks(prefix),
+                in_prefix && matches!(key, Key::InboundMark(..))),
+            (Column::State, trims(prefix), in_prefix && matches!(key, Key::Trim(..))),
+            (Column::State, blocks_of(prefix, a),
+                in_prefix && matches!(key, Key::Block(_, u, _) if u == a)),
+            (Column::State, contacts_of(prefix, a),
+                in_prefix && matches!(key, Key::Contact(_, u, _) if u == a)),
+            (Column::State, topics_of(prefix, a),
+                in_prefix && matches!(key, Key::Topic(_, u, _) if u == a)),
+            (Column::State, memberships_of(prefix, a),
+                in_prefix && matches!(key, Key::Membership(_, u, _) if u == a)),
+            (Column::State, media(prefix, None), in_prefix && matches!(key, Key::Media(..))),
+            (Column::State, items_of(prefix, a, b),
+                in_prefix && matches!(key, Key::Item(_, u, t, _) if u == a && t == b)),
+            (Column::State, former_devices_of(prefix, a),
+                in_prefix && matches!(key, Key::FormerDevice(_, u, _) if u == a)),
+            (Column::State, jobs_until(prefix, n),
+                in_prefix && matches!(key, Key::Job(_, due, _) if due <= n)),
         ];
         if column == Column::State {
             let is_write_once = matches!(key, Key::Entry(..) | Key::Receipt(..) | Key::Outbox(..));
-            prop_assert_eq!(series_of(&bytes).is_some_and(|series| series.contains(&bytes)), is_write_once);
+            prop_assert_eq!(
+                series_of(&bytes).is_some_and(|series| series.contains(&bytes)),
+                is_write_once
+            );
             let is_timed = time_ordered_rows(&bytes).iter().any(|rows| rows.contains(&bytes));
             prop_assert_eq!(is_timed, matches!(key, Key::Expiry(..) | Key::Job(..)));
-            let of_user = rows_of_user(h, a);
-            prop_assert!(of_user.is_sorted_by(|one, next| one.end <= next.start));
-            let is_of_user = in_home && match key {
-                Key::User(_, u) | Key::Entry(_, u, _) | Key::ReadMark(_, u, _) | Key::Receipt(_, u, _)
-                | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u) | Key::QueueShare(_, u, _) | Key::AccountSettings(_, u)
-                | Key::Block(_, u, _) | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
-                | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u) | Key::Member(_, u, _)
-                | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..)
-                | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..) => u == a,
+            let user_ranges = rows_of_user(prefix, a);
+            prop_assert!(user_ranges.is_sorted_by(|one, next| one.end <= next.start));
+            let is_user_row = in_prefix && match key {
+                Key::User(_, u) | Key::Entry(_, u, _) | Key::ReadMark(_, u, _)
+                | Key::Receipt(_, u, _) | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u)
+                | Key::QueueShare(_, u, _) | Key::AccountSettings(_, u) | Key::Block(_, u, _)
+                | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
+                | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u)
+                | Key::Member(_, u, _) | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _)
+                | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..) | Key::InviterShare(_, u, _)
+                | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..) => u == a,
                 _ => false,
             };
-            prop_assert_eq!(of_user.iter().any(|range| range.contains(&bytes)), is_of_user);
+            prop_assert_eq!(user_ranges.iter().any(|range| range.contains(&bytes)), is_user_row);
         }
         for (index, (range_column, range, expected)) in checks.into_iter().enumerate() {
             if range_column == column {

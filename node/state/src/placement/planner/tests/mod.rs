@@ -8,12 +8,12 @@ use super::*;
 
 mod simulation;
 
-fn id(number: u32) -> NodeId {
+fn node_id(number: u32) -> NodeId {
     NodeId::from_random(u128::from(number).to_be_bytes())
 }
 
 fn node(number: u32, zone: &str) -> Node {
-    Node::new(id(number), zone.to_owned())
+    Node::new(node_id(number), zone.to_owned())
 }
 
 /// A simulated cluster in which moves take time.
@@ -27,8 +27,8 @@ struct TestCluster {
     last_replica: u64,
 }
 
-/// Cost that every move must reduce, compared lexicographically. This guarantees that moves stop if
-/// the nodes do not change.
+/// A cost that every move must reduce, compared lexicographically. This guarantees that the planner
+/// converges as long as the nodes do not change.
 #[derive(Debug, PartialEq, PartialOrd)]
 struct Cost {
     /// Number of replicas that are missing, lost, or on a leaving node.
@@ -80,7 +80,11 @@ impl TestCluster {
     }
 
     fn set_state(&mut self, node: u32, state: AdminState) {
-        let node = self.nodes.iter_mut().find(|n| n.id == id(node)).unwrap();
+        let node = self
+            .nodes
+            .iter_mut()
+            .find(|n| n.id == node_id(node))
+            .unwrap();
         node.state = state;
     }
 
@@ -109,7 +113,7 @@ impl TestCluster {
         }
         let moves = next_moves(&self.input());
         for (planned_move, reason) in &moves {
-            self.check_move(planned_move, *reason);
+            self.assert_valid_move(planned_move, *reason);
             let before = self.cost();
             self.active_moves.push(*planned_move);
             assert!(self.cost() < before, "{planned_move:?} {reason:?} {self:?}");
@@ -137,7 +141,7 @@ impl TestCluster {
     }
 
     /// Counts how many of `nodes` share the given node's outer zone, and how many share its zone.
-    fn colocated<'a>(
+    fn count_colocated<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeId> + Clone,
         reference_node: NodeId,
@@ -175,7 +179,7 @@ impl TestCluster {
                 let state = self.node(*node).state;
                 misplaced += usize::from(matches!(state, AdminState::Lost | AdminState::Leaving));
                 // Summing this over all replicas gives the sum of squares.
-                let (in_outer, in_zone) = self.colocated(nodes.iter(), *node);
+                let (in_outer, in_zone) = self.count_colocated(nodes.iter(), *node);
                 outer_crowding += in_outer;
                 crowding += in_zone;
                 *loads.entry(*node).or_insert(0) += 1;
@@ -189,11 +193,15 @@ impl TestCluster {
         }
     }
 
-    /// Checks the invariants for a move that is about to start.
-    fn check_move(&self, planned_move: &Move, reason: Reason) {
+    /// Asserts the invariants for a move that is about to start.
+    fn assert_valid_move(&self, planned_move: &Move, reason: Reason) {
         let context = || format!("{planned_move:?} {reason:?} {self:?}");
-        let of_shard = |other: &Move| other.shard == planned_move.shard;
-        assert!(!self.active_moves.iter().any(of_shard), "{}", context());
+        let is_same_shard = |other: &Move| other.shard == planned_move.shard;
+        assert!(
+            !self.active_moves.iter().any(is_same_shard),
+            "{}",
+            context()
+        );
         let shard = self
             .shards
             .iter()
@@ -212,7 +220,7 @@ impl TestCluster {
             .iter()
             .filter(|entry| Some(entry.0) != planned_move.from);
         let others: Vec<NodeId> = others.map(|entry| entry.1).collect();
-        let crowding = self.colocated(others.iter(), planned_move.to);
+        let crowding = self.count_colocated(others.iter(), planned_move.to);
         let zones: BTreeSet<String> = self.targets().map(|node| self.zone(node.id).0).collect();
         assert!(
             crowding.0 == 0 || zones.len() < self.replication_factor,
@@ -221,7 +229,7 @@ impl TestCluster {
         );
         for node in self.targets().filter(|node| !has_replica(node.id)) {
             assert!(
-                crowding <= self.colocated(others.iter(), node.id),
+                crowding <= self.count_colocated(others.iter(), node.id),
                 "{}",
                 context()
             );
@@ -255,8 +263,8 @@ impl TestCluster {
         }
     }
 
-    /// Checks the placement of a converged cluster.
-    fn check_converged(&self) {
+    /// Asserts that the placement of a converged cluster is safe and balanced.
+    fn assert_converged(&self) {
         let mut loads: BTreeMap<NodeId, usize> = self.nodes.iter().map(|n| (n.id, 0)).collect();
         for (_, node) in self.shards.iter().flat_map(|shard| &shard.replicas) {
             *loads.get_mut(node).unwrap() += 1;
@@ -281,15 +289,16 @@ impl TestCluster {
                 nodes.len() >= self.replication_factor && !nodes.iter().any(is_departing);
             let has_target = self.targets().any(|node| !nodes.contains(&node.id));
             assert!(is_healthy || !has_target, "{shard:?} {self:?}");
-            // No remaining move may improve the balance without crowding a zone.
+            // There must not be any move left that would improve the balance without crowding a
+            // zone.
             for from in nodes
                 .iter()
                 .filter(|node| self.node(**node).state == AdminState::Serving)
             {
                 let others = nodes.iter().filter(|other| *other != from);
                 for to in self.targets().filter(|to| !nodes.contains(&to.id)) {
-                    let adds_crowding = self.colocated(others.clone(), to.id)
-                        > self.colocated(others.clone(), *from);
+                    let adds_crowding = self.count_colocated(others.clone(), to.id)
+                        > self.count_colocated(others.clone(), *from);
                     assert!(
                         adds_crowding || loads[from] < loads[&to.id] + 2,
                         "{from} {to:?} {self:?}"
@@ -312,8 +321,8 @@ impl TestCluster {
         replicas.all(|entry| entry.1 != node)
     }
 
-    /// Checks the preferred leaders of a converged cluster.
-    fn check_leaders(&self) {
+    /// Asserts that the preferred leaders of a converged cluster are balanced.
+    fn assert_leaders_balanced(&self) {
         let eligible = self
             .nodes
             .iter()
@@ -409,20 +418,22 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     ];
     let event = prop_oneof![
         2 => (0_u8..9).prop_map(|zone| Event::Join { zone }),
-        2 => (any::<usize>(), node_state).prop_map(|(node, node_state)| Event::SetState { node, state: node_state }),
+        2 => (any::<usize>(), node_state)
+            .prop_map(|(node, node_state)| Event::SetState { node, state: node_state }),
         1 => (any::<usize>(), 0..4_usize).prop_map(|(node, state)| Event::SetAvailability {
             node,
             accepts_replicas: state == 0,
             liveness: [Liveness::Alive, Liveness::Alive, Liveness::Suspect, Liveness::Down][state],
         }),
-        1 => any::<(usize, bool)>().prop_map(|(node, leads)| Event::SetCanLead { node, can_lead: leads }),
-        6 => any::<usize>().prop_map(|at| Event::FinishMove { index: at }),
+        1 => any::<(usize, bool)>()
+            .prop_map(|(node, can_lead)| Event::SetCanLead { node, can_lead }),
+        6 => any::<usize>().prop_map(|index| Event::FinishMove { index }),
         4 => Just(Event::Step),
     ];
     prop::collection::vec(event, 0..60)
 }
 
-/// Returns a zone name; 0 means no zone.
+/// Returns a zone name; 0 yields the empty zone.
 fn zone(number: u8) -> &'static str {
     ["", "a", "b", "c", "d", "a/1", "a/2", "b/1", "/1"][usize::from(number)]
 }
@@ -431,20 +442,28 @@ proptest! {
     /// Every shard has the right number of replicas, loads and leaders are balanced, and replica
     /// ids are sequential.
     #[test]
-    fn initial_placement_is_balanced(count in 1_u32..12, bits in 0_u32..8, copies in 1_usize..6) {
+    fn initial_placement_is_balanced(
+        count in 1_u32..12,
+        bits in 0_u32..8,
+        replication_factor in 1_usize..6,
+    ) {
         let nodes: Vec<Node> = (1..=count).map(|number| node(number, "")).collect();
-        let placements = initial_placement(&nodes, 1 << bits, copies as u32);
+        let placements = initial_placement(&nodes, 1 << bits, replication_factor as u32);
         prop_assert_eq!(placements.len(), (1 << bits) + 1);
         let replicas = placements.iter().flat_map(|shard| &shard.replicas);
-        prop_assert!(replicas.clone().map(|replica| replica.replica).eq(1..=replicas.clone().count() as u64));
+        prop_assert!(
+            replicas.clone().map(|replica| replica.replica).eq(1..=replicas.clone().count() as u64)
+        );
         for shard in &placements {
             let nodes: BTreeSet<&String> = shard.replicas.iter().map(|r| &r.node).collect();
             prop_assert_eq!(nodes.len(), shard.replicas.len());
-            prop_assert_eq!(nodes.len(), copies.min(count as usize));
+            prop_assert_eq!(nodes.len(), replication_factor.min(count as usize));
         }
         let leaders = placements.iter().map(|shard| &shard.replicas[0].node);
-        for of in [replicas.map(|r| &r.node).collect::<Vec<_>>(), leaders.collect()] {
-            let loads = nodes.iter().map(|node| of.iter().filter(|id| ***id == node.id.to_string()).count());
+        for node_ids in [replicas.map(|r| &r.node).collect::<Vec<_>>(), leaders.collect()] {
+            let loads = nodes
+                .iter()
+                .map(|node| node_ids.iter().filter(|id| ***id == node.id.to_string()).count());
             let (min_count, max_count) = (loads.clone().min(), loads.max());
             prop_assert!(max_count.unwrap() - min_count.unwrap() <= 1);
         }
@@ -456,13 +475,16 @@ proptest! {
         order in Just((1..12).collect::<Vec<u32>>()).prop_shuffle(),
         lost in 1_u32..12,
     ) {
-        let mut sorted = TestCluster::bootstrap((1..12).map(|n| node(n, zone((n % 5) as u8))).collect(), 32, 3);
+        let mut sorted =
+            TestCluster::bootstrap((1..12).map(|n| node(n, zone((n % 5) as u8))).collect(), 32, 3);
         sorted.set_state(lost, AdminState::Lost);
         sorted.nodes.push(node(12, ""));
         sorted.step();
         sorted.finish_move(0);
         let mut shuffled = sorted.clone();
-        shuffled.nodes.sort_by_key(|node| order.iter().position(|number| id(*number) == node.id));
+        shuffled
+            .nodes
+            .sort_by_key(|node| order.iter().position(|number| node_id(*number) == node.id));
         shuffled.shards.sort_by_key(|shard| order.get(shard.shard.0 as usize));
         shuffled.active_moves.reverse();
         prop_assert_eq!(next_moves(&sorted.input()), next_moves(&shuffled.input()));
@@ -475,16 +497,19 @@ proptest! {
     fn converges_after_arbitrary_events(
         initial_nodes in prop::collection::vec(0_u8..9, 1..6),
         shards in 0_u32..4,
-        copies in 1_usize..5,
+        replication_factor in 1_usize..5,
         moves_per_node in 1_usize..4,
         events in events(),
         leaving in any::<usize>(),
     ) {
         let initial_nodes = initial_nodes.into_iter().zip(1..);
         let nodes = initial_nodes.map(|(at, number)| node(number, zone(at))).collect();
-        let mut cluster = TestCluster::bootstrap(nodes, 1 << shards, copies);
+        let mut cluster = TestCluster::bootstrap(nodes, 1 << shards, replication_factor);
         cluster.moves_per_node = moves_per_node;
-        prop_assert!(!cluster.clone().step(), "a new cluster must already be converged: {cluster:?}");
+        prop_assert!(
+            !cluster.clone().step(),
+            "a new cluster must already be converged: {cluster:?}"
+        );
         for event in events {
             let nodes = cluster.nodes.len();
             match event {
@@ -495,11 +520,11 @@ proptest! {
                         node.state = state;
                     }
                 }
-                Event::SetAvailability { node, accepts_replicas, liveness: contact } => {
+                Event::SetAvailability { node, accepts_replicas, liveness: new_liveness } => {
                     let node = &mut cluster.nodes[node % nodes];
-                    (node.accepts_replicas, node.liveness) = (accepts_replicas, contact);
+                    (node.accepts_replicas, node.liveness) = (accepts_replicas, new_liveness);
                 }
-Event::SetCanLead { node, can_lead: leads } => cluster.nodes[node % nodes].can_lead = leads,
+Event::SetCanLead { node, can_lead } => cluster.nodes[node % nodes].can_lead = can_lead,
                 Event::FinishMove { index: at } if !cluster.active_moves.is_empty() => {
                     let at = at % cluster.active_moves.len();
                     cluster.finish_move(at);
@@ -514,8 +539,8 @@ Event::SetCanLead { node, can_lead: leads } => cluster.nodes[node % nodes].can_l
             node.liveness = Liveness::Alive;
         }
         cluster.run_until_stable();
-        cluster.check_converged();
-        cluster.check_leaders();
+        cluster.assert_converged();
+        cluster.assert_leaders_balanced();
         // A node without a removal blocker can leave.
         let leaving = cluster.nodes[leaving % cluster.nodes.len()].id;
         let blocker = removal_blocker(&cluster.input(), leaving);
@@ -578,7 +603,7 @@ fn single_node_grows_into_cluster() {
         let mut shards = cluster.shards.iter();
         assert!(shards.all(|shard| shard.replicas.len() == replica_count as usize));
     }
-    cluster.check_leaders();
+    cluster.assert_leaders_balanced();
     cluster.nodes.push(node(4, ""));
     assert_eq!(reasons(&cluster), [Reason::Balance; 2]);
 }
@@ -590,9 +615,9 @@ fn single_node_can_be_replaced() {
     let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
     cluster.nodes.push(node(2, ""));
     cluster.set_state(1, AdminState::Leaving);
-    assert_eq!(removal_blocker(&cluster.input(), id(1)), None);
+    assert_eq!(removal_blocker(&cluster.input(), node_id(1)), None);
     cluster.run_until_stable();
-    assert!(cluster.is_empty(id(1)));
+    assert!(cluster.is_empty(node_id(1)));
 }
 
 /// Lost replicas take priority over leaving replicas, and both take priority over rebalancing, even
@@ -633,16 +658,16 @@ fn drained_node_keeps_replicas_but_not_leadership() {
     let led_shards = cluster
         .shards
         .iter()
-        .filter(|shard| shard.replicas[0].1 == id(1));
+        .filter(|shard| shard.replicas[0].1 == node_id(1));
     assert_eq!(next_leaders(&cluster.input()).len(), led_shards.count());
     cluster.run_until_stable();
     assert!(
         cluster
             .shards
             .iter()
-            .all(|shard| shard.replicas[0].1 != id(1))
+            .all(|shard| shard.replicas[0].1 != node_id(1))
     );
-    cluster.check_leaders();
+    cluster.assert_leaders_balanced();
 }
 
 /// With two replicas, only the first is a voter, so the second never becomes the leader.
@@ -658,7 +683,7 @@ fn non_voter_never_leads() {
 #[test]
 fn reports_removal_blocker_to_operator() {
     let mut cluster = TestCluster::bootstrap((1..=3).map(|n| node(n, "")).collect(), 4, 3);
-    let current_blocker = |cluster: &TestCluster| removal_blocker(&cluster.input(), id(1));
+    let current_blocker = |cluster: &TestCluster| removal_blocker(&cluster.input(), node_id(1));
     let reason = current_blocker(&cluster).unwrap();
     assert!(
         reason.starts_with("5 of its replicas have nowhere to go"),
@@ -672,7 +697,7 @@ fn reports_removal_blocker_to_operator() {
     assert!(current_blocker(&cluster).is_some());
 }
 
-/// A node dies while replicas are moving to it, and is never marked as lost. The replicas move to
+/// If a node dies while replicas are moving to it and is never marked as lost, the replicas move to
 /// other nodes instead.
 #[test]
 fn cancels_moves_to_down_node() {
@@ -683,24 +708,24 @@ fn cancels_moves_to_down_node() {
         cluster
             .active_moves
             .iter()
-            .all(|planned_move| planned_move.to == id(6))
+            .all(|planned_move| planned_move.to == node_id(6))
     );
     (cluster.nodes[5].accepts_replicas, cluster.nodes[5].liveness) = (false, Liveness::Suspect);
     assert_eq!(
         next_cancellations(&cluster.input()),
         [],
-        "the node may be restarting"
+        "moves must not be canceled while the node may be restarting"
     );
     cluster.nodes[5].liveness = Liveness::Down;
     assert_eq!(next_cancellations(&cluster.input()), cluster.active_moves);
     cluster.set_state(1, AdminState::Leaving);
     cluster.run_until_stable();
-    assert!(cluster.is_empty(id(1)) && cluster.is_empty(id(6)));
+    assert!(cluster.is_empty(node_id(1)) && cluster.is_empty(node_id(6)));
 }
 
 /// Regression: one node was lost while another was down. Shards with replicas on both nodes could
-/// not move, but their moves used up the move slots of other shards, which stayed under-replicated
-/// until the second node returned.
+/// not move, but their moves counted toward the per-node move limit. Other shards therefore stayed
+/// under-replicated until the second node returned.
 #[test]
 fn unavailable_shard_does_not_block_others() {
     let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
@@ -729,20 +754,25 @@ fn unavailable_shard_does_not_block_others() {
     }
     assert!(finished_count > 0);
     for shard in &cluster.shards {
-        let is_on = |number| shard.replicas.iter().any(|entry| entry.1 == id(number));
+        let is_on = |number| {
+            shard
+                .replicas
+                .iter()
+                .any(|entry| entry.1 == node_id(number))
+        };
         assert!(!is_on(4) || is_on(5), "{shard:?}");
     }
 }
 
 /// A move to a node that has since been lost would block its shard forever. So would a move of a
-/// shard that has lost its majority, which would also use up a move slot.
+/// shard that has lost its majority, which would also count toward the per-node move limit.
 #[test]
 fn cancels_moves_that_cannot_finish() {
     let mut cluster = TestCluster::bootstrap((1..=6).map(|n| node(n, "")).collect(), 16, 3);
     cluster.set_state(1, AdminState::Lost);
     cluster.step();
     let target = cluster.active_moves[0].to;
-    let number = (1..=6).find(|number| id(*number) == target).unwrap();
+    let number = (1..=6).find(|number| node_id(*number) == target).unwrap();
     assert_eq!(next_cancellations(&cluster.input()), []);
     cluster.set_state(number, AdminState::Lost);
     let canceled_moves = next_cancellations(&cluster.input());

@@ -59,14 +59,14 @@ fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
         let zones: BTreeSet<&str> = shard
             .replicas
             .iter()
-            .map(|c| cluster.nodes[index(c.1)].zone.as_str())
+            .map(|c| cluster.nodes[node_index(c.1)].zone.as_str())
             .collect();
         assert_eq!(zones.len(), 3, "{shard:?}");
     }
     moves
 }
 
-fn index(node: NodeId) -> usize {
+fn node_index(node: NodeId) -> usize {
     let [.., a, b, c, d] = *node.as_bytes();
     u32::from_be_bytes([a, b, c, d]) as usize - 1
 }
@@ -79,7 +79,7 @@ fn load_range(cluster: &TestCluster, is_counted: impl Fn(usize) -> bool) -> (usi
         .iter()
         .flat_map(|shard| shard.replicas.iter().enumerate())
     {
-        loads[index(replica.1)] += usize::from(is_counted(position));
+        loads[node_index(replica.1)] += usize::from(is_counted(position));
     }
     let nodes = cluster.nodes.iter().zip(loads);
     let loads = nodes
@@ -91,12 +91,12 @@ fn load_range(cluster: &TestCluster, is_counted: impl Fn(usize) -> bool) -> (usi
 fn count_replicas(cluster: &TestCluster, is_removed: impl Fn(&Node) -> bool) -> usize {
     let replicas = cluster.shards.iter().flat_map(|shard| &shard.replicas);
     replicas
-        .filter(|replica| is_removed(&cluster.nodes[index(replica.1)]))
+        .filter(|replica| is_removed(&cluster.nodes[node_index(replica.1)]))
         .count()
 }
 
-/// Marks nodes as lost or leaving, and checks that the number of moves barely exceeds the number of
-/// replicas they hosted.
+/// Marks nodes as lost or leaving, and checks that the number of moves is only slightly higher than
+/// the number of replicas that those nodes hosted.
 fn remove_nodes(
     cluster: &mut TestCluster,
     label: &str,
@@ -111,7 +111,7 @@ fn remove_nodes(
     println!("  at least {min_moves} moves were necessary");
     assert!(
         moves * 100 <= min_moves * 105,
-        "{moves} moves instead of {min_moves}"
+        "too many moves: {moves}, but only {min_moves} were necessary"
     );
 }
 
@@ -129,7 +129,7 @@ fn thousand_nodes_rebalance_with_few_extra_moves() {
     println!("bootstrapped in {:?}", start.elapsed());
     converge_incrementally(&mut cluster, "1,000 nodes in 10 zones");
     remove_nodes(&mut cluster, "a node is lost", AdminState::Lost, |node| {
-        node.id == id(500)
+        node.id == node_id(500)
     });
     remove_nodes(&mut cluster, "a zone is lost", AdminState::Lost, |node| {
         node.zone == "zone-3" && node.state == AdminState::Serving
@@ -142,6 +142,6 @@ fn thousand_nodes_rebalance_with_few_extra_moves() {
         &mut cluster,
         "50 nodes leave",
         AdminState::Leaving,
-        |node| index(node.id) < 55 && node.state == AdminState::Serving,
+        |node| node_index(node.id) < 55 && node.state == AdminState::Serving,
     );
 }

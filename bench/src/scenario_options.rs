@@ -1,0 +1,138 @@
+//! The scenarios, and the command-line options that control how they are measured.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::flame_graph::{FlameGraph, ProfileKind};
+
+/// The benchmark scenarios.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub(crate) enum Scenario {
+    /// Accepting messages for offline users.
+    OfflineAccept,
+    /// Routing between nodes, with both sides online.
+    OnlineDelivery,
+    /// The cost of idle sessions.
+    IdleSessions,
+    /// Many users reconnect at the same time.
+    ReconnectStorm,
+    /// Deliveries during a node failure.
+    Failover,
+    /// Cost per message as queues, users, shards and bodies grow.
+    Scaling,
+    /// A restart with a large data set.
+    ColdRestart,
+    /// The cost of an idle cluster.
+    IdleCluster,
+    /// Message latency during a flood by another user.
+    Fairness,
+    /// Growing from three to six nodes with a large data set.
+    ScaleOut,
+    /// Groups of 10, 100 and 1,000 members.
+    Groups,
+    /// Uploads, downloads, and their effect on messages.
+    Files,
+}
+
+impl Scenario {
+    /// Returns the name used on the command line and in results.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::OfflineAccept => "offline-accept",
+            Self::OnlineDelivery => "online-delivery",
+            Self::IdleSessions => "idle-sessions",
+            Self::ReconnectStorm => "reconnect-storm",
+            Self::Failover => "failover",
+            Self::Scaling => "scaling",
+            Self::ColdRestart => "cold-restart",
+            Self::IdleCluster => "idle-cluster",
+            Self::Fairness => "fairness",
+            Self::ScaleOut => "scale-out",
+            Self::Groups => "groups",
+            Self::Files => "files",
+        }
+    }
+}
+
+/// Options shared by all scenarios.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ScenarioOptions {
+    /// Run each scenario once, shorter and smaller, for rough results.
+    #[arg(long)]
+    pub(crate) quick: bool,
+    /// Runs per scenario, each on an empty cluster; the result is the median. Defaults to 3, or 5
+    /// for fairness.
+    #[arg(long)]
+    runs: Option<usize>,
+    /// Number of generator processes.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) processes: u32,
+    /// Messages in flight per sender in closed loop.
+    #[arg(long, default_value_t = 50)]
+    pub(crate) window: usize,
+    /// Number of shards in the cluster.
+    #[arg(long, default_value_t = 16)]
+    pub(crate) shards: u32,
+    /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
+    #[arg(long, conflicts_with = "baselines")]
+    pub(crate) tls: bool,
+    /// Body size in bytes for offline-accept.
+    #[arg(long, default_value_t = 256, conflicts_with = "baselines")]
+    pub(crate) body_bytes: usize,
+    /// Write a flame graph (SVG) of the nodes for offline-accept or online-delivery. Profiling uses
+    /// CPU, so results are not saved.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "baselines"])]
+    flame: Option<PathBuf>,
+    /// The resource that the flame graph profiles.
+    #[arg(
+        long,
+        value_name = "RESOURCE",
+        requires = "flame",
+        default_value = "cpu"
+    )]
+    flame_of: ProfileKind,
+    /// GiB of bodies per node at each restart in cold-restart, in ascending order. Defaults to 1
+    /// and 5. All nodes share one disk.
+    #[arg(long, value_delimiter = ',')]
+    recover_gib: Vec<u64>,
+    /// Directory for cluster data and logs. Emptied before each run and after each successful run.
+    #[arg(long, default_value = "target/bench")]
+    pub(crate) data: PathBuf,
+}
+
+impl ScenarioOptions {
+    pub(crate) fn runs(&self, scenario: Scenario) -> usize {
+        let runs = match scenario {
+            _ if self.quick => 1,
+            Scenario::Fairness => 5,
+            _ => 3,
+        };
+        self.runs.unwrap_or(runs).max(1)
+    }
+
+    pub(crate) fn warm_up(&self) -> Duration {
+        Duration::from_secs(if self.quick { 2 } else { 5 })
+    }
+
+    pub(crate) fn measurement_duration(&self) -> Duration {
+        Duration::from_secs(if self.quick { 4 } else { 15 })
+    }
+
+    /// Returns the directory for Roost clusters.
+    pub(crate) fn cluster_dir(&self) -> PathBuf {
+        self.data.join("cluster")
+    }
+
+    pub(crate) fn flame(&self) -> Option<FlameGraph> {
+        let kind = self.flame_of;
+        self.flame.clone().map(|svg| FlameGraph { svg, kind })
+    }
+
+    pub(crate) fn recover_gib(&self) -> &[u64] {
+        match self.recover_gib.as_slice() {
+            [] if self.quick => &[1],
+            [] => &[1, 5],
+            sizes => sizes,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Lists all accounts, and exports a single account.
+
+use roost_base::audit_log;
+use roost_base::ids::{ShardId, UserId};
+use roost_cluster::router::{Router, client_errors};
+use roost_proto::admin::{Account, Device, ExportedRow};
+use roost_proto::peer::{ExportUser, ListUsers, UserSummary, shard_request, shard_response};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::{PAGE_SIZE, REQUEST_TIMEOUT, unexpected_response};
+use crate::edge::to_status;
+
+pub(super) async fn list_shard(
+    router: &Router,
+    shard: ShardId,
+    accounts: &mpsc::Sender<Result<Account, Status>>,
+) -> Result<(), Status> {
+    let mut after = String::new();
+    loop {
+        let request = shard_request::Request::ListUsers(ListUsers {
+            after: after.clone(),
+            limit: PAGE_SIZE,
+        });
+        let response = router
+            .request(shard, request, REQUEST_TIMEOUT)
+            .await
+            .map_err(|error| to_status(&client_errors::from_router(&error)))?;
+        let shard_response::Response::Users(page) = response else {
+            return Err(unexpected_response());
+        };
+        for user in page.users {
+            if accounts.send(Ok(to_account(router, user))).await.is_err() {
+                return Ok(());
+            }
+        }
+        if !page.more {
+            return Ok(());
+        }
+        after = page.last;
+    }
+}
+
+/// Streams all of a user's rows, one page at a time.
+pub(super) async fn export(
+    router: &Router,
+    user: &UserId,
+    rows: &mpsc::Sender<Result<ExportedRow, Status>>,
+) -> Result<(), Status> {
+    let mut start_key = bytes::Bytes::new();
+    loop {
+        let request = shard_request::Request::ExportUser(ExportUser {
+            user: user.to_string(),
+            from: start_key,
+        });
+        let response = router
+            .request(router.shard_of(user), request, REQUEST_TIMEOUT)
+            .await;
+        let response = response.map_err(|error| to_status(&client_errors::from_router(&error)))?;
+        let shard_response::Response::Export(page) = response else {
+            return Err(unexpected_response());
+        };
+        for row in page.rows {
+            if rows.send(Ok(row)).await.is_err() {
+                return Ok(());
+            }
+        }
+        if page.next.is_empty() {
+            return Ok(());
+        }
+        start_key = page.next;
+    }
+}
+
+fn to_account(router: &Router, user: UserSummary) -> Account {
+    Account {
+        audit_id: audit_log::audit_id(&router.placement().secret, &user.user),
+        user: user.user,
+        queued_entries: user.entries,
+        queued_bytes: user.bytes,
+        devices: user
+            .devices
+            .into_iter()
+            .map(|device| Device {
+                device: device.device,
+                name: device.name,
+                cursor: device.cursor,
+            })
+            .collect(),
+    }
+}

@@ -1,0 +1,191 @@
+//! Tracks the addresses of other nodes, even when they change.
+//!
+//! The meta shard records every node's addresses, and a node whose address changed updates its
+//! record (`controller`). To do that, the node must first be reachable, and all nodes may have
+//! moved at once. So on startup, before opening any replica, a node introduces itself at every
+//! candidate address: the recorded ones and those in `cluster.initial_nodes`. If both sides belong
+//! to this cluster, each records the other's address. The node repeats this until it has been in
+//! contact with every other node.
+//!
+//! An announced address is tried before the recorded one, but does not replace it. A peer link
+//! specifies which node it expects to reach, so a stale address costs only one failed attempt.
+//!
+//! # Nodes with stale state
+//!
+//! A node that was down or partitioned may only have records of nodes that have since left, and
+//! would reject the current members. A bootstrap host may restart with an empty disk, and would
+//! create a second cluster. To prevent both, a running node keeps introducing itself at every
+//! address where it cannot reach a member: the addresses of unresponsive nodes, and the bootstrap
+//! addresses. A node contacted by a peer with a newer state requests that state from the peer.
+//! State obtained this way is used only for discovery: before a node deletes a replica or changes a
+//! shard's membership, it reads the state from the meta shard.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use roost_base::ids::NodeId;
+use roost_base::logging::Throttle;
+use roost_cluster::peer::grpc::ConnectError;
+use roost_proto::peer::Introduction;
+use roost_proto::storage::Plan;
+use roost_state::storage;
+use tokio::sync::watch;
+
+use super::{Bootstrap, decision};
+
+/// Timeout for a response, which takes four round trips with TLS. A node that accepts connections
+/// but does not respond delays startup by the full timeout; a dead host causes a shorter delay.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between introductions to unresponsive nodes.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Average number of nodes that probe a vacant bootstrap address per round. In a large cluster, the
+/// nodes take turns.
+const PROBERS_PER_ROUND: usize = 3;
+
+impl Bootstrap {
+    /// Returns the candidate peer addresses of a node, most likely first.
+    pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<String> {
+        let placement = self.context.placement();
+        let recorded_address = placement.nodes().get(&node);
+        let recorded_address = recorded_address.map(|node| node.peer_address.clone());
+        let mut addresses: Vec<String> = self
+            .announced_address(node)
+            .into_iter()
+            .chain(recorded_address)
+            .collect();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Introduces this node at all known addresses, and records the nodes that respond.
+    ///
+    /// # Errors
+    /// Fails if another process runs on a copy of this node's data directory, if this node's store
+    /// was rolled back, or if this node has left the cluster.
+    pub(crate) async fn announce(&self) -> anyhow::Result<()> {
+        self.announce_to(self.all_addresses()).await
+    }
+
+    pub(super) async fn announce_to(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
+        let responses = self.send_introductions(addresses, RESPONSE_TIMEOUT).await;
+        for (address, response) in &responses {
+            match response {
+                Ok(response) => self.warn_if_foreign(address, Some(&response.cluster_id)),
+                Err(ConnectError::TokenMismatch { .. }) => self.warn_if_foreign(address, None),
+                Err(ConnectError::NoConnection { .. } | ConnectError::Rejected { .. }) => {}
+            }
+        }
+        let responses = responses.iter();
+        let responses =
+            responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+        for (address, response) in responses.clone() {
+            decision::check_not_cloned(&self.introduction(), address, response)?;
+            decision::check_not_removed(response)?;
+        }
+        for (address, response) in responses {
+            self.handle_response(address, response)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps introducing this node to all nodes that it cannot reach, until this node leaves the
+    /// cluster. `unreachable` holds the nodes that it cannot open a link to.
+    ///
+    /// # Errors
+    /// Fails if a previously unresponsive node reveals that this node's store was rolled back.
+    pub(crate) async fn discover_peers(
+        &self,
+        unreachable: watch::Receiver<BTreeSet<NodeId>>,
+    ) -> anyhow::Result<()> {
+        static REJECTION_LOG_THROTTLE: Throttle = Throttle::new();
+        while !self.context.placement().has_left(self.context.node_id) {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            self.update_foreign_warning();
+            let targets = self.addresses_to_probe(&unreachable.borrow());
+            match self.announce_to(targets).await {
+                Err(error) if error.is::<storage::Error>() => return Err(error),
+                Err(error) => {
+                    if REJECTION_LOG_THROTTLE.record().is_some() {
+                        tracing::warn!(%error, "rejected by a peer");
+                    }
+                }
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the peer address that a cluster member has announced.
+    fn announced_address(&self, node: NodeId) -> Option<String> {
+        self.announced_addresses.lock().get(&node).cloned()
+    }
+
+    /// Adopts the peer's cluster state and records its address, if it belongs to this cluster.
+    ///
+    /// # Errors
+    /// [`storage::Error::Corrupt`] if the response shows that this node's store was rolled back.
+    fn handle_response(&self, address: &str, response: &Introduction) -> anyhow::Result<()> {
+        let cluster = |plan: &Option<Plan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
+        if cluster(&response.plan) != cluster(&self.plan.borrow()) {
+            return Ok(());
+        }
+        if let Some(newer_state) = &response.cluster {
+            self.context.update_placement(newer_state);
+        }
+        let node = response.node.clone().unwrap_or_default();
+        let id = NodeId::parse(&node.id).ok();
+        let Some(id) = id.filter(|id| self.is_member(*id)) else {
+            return Ok(());
+        };
+        if let Err(reason) = decision::check_versions(response) {
+            tracing::warn!(
+                address,
+                reason,
+                "cluster member has an incompatible version"
+            );
+        }
+        self.context
+            .sync_counts
+            .check_own(response.known_sync_count.unwrap_or_default())?;
+        self.record_address(id, node.peer_address);
+        Ok(())
+    }
+
+    /// Returns all known addresses except this node's own. If this node's address changed, the
+    /// recorded one is included, because a clone of this node may be running there.
+    fn all_addresses(&self) -> BTreeSet<String> {
+        let placement = self.context.placement();
+        let recorded_addresses = placement
+            .nodes()
+            .values()
+            .map(|node| node.peer_address.clone());
+        let own_address = &self.context.record.peer_address;
+        let addresses = recorded_addresses.chain(self.initial_nodes());
+        addresses.filter(|address| address != own_address).collect()
+    }
+
+    /// Returns the addresses at which this node cannot reach a cluster member, plus the address of
+    /// a peer with a newer state, if any.
+    pub(super) fn addresses_to_probe(&self, unreachable: &BTreeSet<NodeId>) -> BTreeSet<String> {
+        let placement = self.context.placement();
+        let other_nodes = placement.nodes().keys().copied();
+        let other_nodes = other_nodes.filter(|node| *node != self.context.node_id);
+        let (reachable, unresponsive): (Vec<NodeId>, Vec<NodeId>) = other_nodes.partition(|node| {
+            self.announced_address(*node).is_some() && !unreachable.contains(node)
+        });
+        let addresses = |nodes: Vec<NodeId>| nodes.into_iter().flat_map(|id| self.addresses_of(id));
+        let mut targets: BTreeSet<String> = addresses(unresponsive).collect();
+        if rand::random_range(0..placement.nodes().len().max(1)) < PROBERS_PER_ROUND {
+            targets.extend(self.initial_nodes());
+            let plan = self.plan.borrow();
+            let plan_nodes = plan.iter().flat_map(|plan| &plan.nodes);
+            targets.extend(plan_nodes.map(|node| node.peer_address.clone()));
+        }
+        for address in addresses(reachable) {
+            targets.remove(&address);
+        }
+        targets.extend(self.newer_peer.lock().take());
+        targets.remove(&self.context.record.peer_address);
+        targets
+    }
+}

@@ -1,0 +1,95 @@
+//! The tombstone of an erased account: a hash of the user id, and the numbers that a later account
+//! with the same id must not reuse.
+//!
+//! Other users' rows that refer to this user (dedup entries, producers, read marks) hold the same
+//! hash and are deleted when they expire. The user id itself remains only in messages and receipts
+//! that other users have not fetched yet.
+
+use roost_proto::storage::{AccountSettings, FormerAccount, User};
+
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::storage::Error;
+use crate::storage::keys::{self, Key};
+
+/// Deletes everything stored under the user's id. Entries and receipts have already been deleted
+/// separately, because they are counted and their senders must be notified.
+pub(crate) fn erase(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &User,
+) -> Result<(), Error> {
+    let prefix = ctx.prefix();
+    let account: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(prefix, user_id))?;
+    ctx.txn.delete_hot::<User>(&Key::User(prefix, user_id));
+    // Use range deletes, because the store purges deleted ranges from its files within a guaranteed
+    // deadline.
+    for range in keys::rows_of_user(prefix, user_id) {
+        ctx.txn.delete_range(range);
+    }
+    let tombstone = FormerAccount {
+        incarnation: user.incarnation,
+        next_device: user.next_device,
+        next_revision: user.next_revision,
+        lookups_full_ms: account.map_or(0, |account| account.lookups_full_ms),
+    };
+    let key = Key::FormerAccount(prefix, ctx.user_hash(user_id));
+    ctx.txn.put_row(&key, &tombstone);
+    Ok(())
+}
+
+/// Whether an account with this user id was erased and has not been recreated.
+pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<bool, Error> {
+    Ok(load_tombstone(ctx, user_id)?.is_some())
+}
+
+/// Returns the row for a new account, continuing the numbering of any erased account with the same
+/// id. Call [`clear_tombstone`] when storing the row. Numbers skipped by recoveries are also
+/// avoided, because an account lost in a recovery may have used the numbers that follow those in
+/// the tombstone.
+pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<User, Error> {
+    let tombstone = load_tombstone(ctx, user_id)?.unwrap_or_default();
+    let skipped_numbers = ctx.applied.skipped_numbers;
+    Ok(User {
+        incarnation: tombstone.incarnation.max(skipped_numbers) + 1,
+        next_device: tombstone
+            .next_device
+            .max(ctx.applied.skipped_devices)
+            .max(1),
+        next_seq: 1,
+        // Revisions do not restart at 1, because receipt acks do not include the incarnation.
+        next_revision: tombstone.next_revision.max(skipped_numbers).max(1),
+        ..User::default()
+    })
+}
+
+/// Deletes the previous account's tombstone, now that the new account's row holds its numbers.
+pub(crate) fn clear_tombstone(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &User,
+) -> Result<(), Error> {
+    if user.incarnation == 1 {
+        return Ok(());
+    }
+    let lookups_full_ms =
+        load_tombstone(ctx, user_id)?.map_or(0, |tombstone| tombstone.lookups_full_ms);
+    if lookups_full_ms > ctx.now() {
+        let key = Key::AccountSettings(ctx.prefix(), user_id);
+        let account = AccountSettings {
+            lookups_full_ms,
+            ..ctx.txn.row(&key)?.unwrap_or_default()
+        };
+        ctx.txn.put_row(&key, &account);
+    }
+    let key = Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id));
+    ctx.txn.delete_row(&key);
+    Ok(())
+}
+
+fn load_tombstone(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+) -> Result<Option<FormerAccount>, Error> {
+    ctx.txn
+        .row(&Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id)))
+}

@@ -1,0 +1,217 @@
+//! Schedules push notifications for offline devices, and stores each device's push target.
+//!
+//! A push is a timer job: the leader's node keeps calling the push service until the device
+//! reconnects.
+
+use roost_base::ids::{DeviceId, UserId};
+use roost_proto::accounts::PushService;
+use roost_proto::storage::{
+    Device, Job, JobId, Outcome, PushTarget, SetPush, Wake, WakeDevices, job,
+};
+use roost_proto::v1::Code;
+
+use super::push_eligibility::{PushKind, has_pending_message, required_push, reset, target_device};
+use super::settings;
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::timers;
+use crate::storage::Error;
+
+/// How long a push is retried while the push service does not respond.
+const PUSH_TTL_MS: u64 = 7 * DAY_MS;
+/// Maximum number of times that the delay between pushes doubles while a device stays offline. This
+/// caps the delay at 16 days.
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+/// Minimum interval between urgent pushes to a device.
+const URGENT_INTERVAL_MS: u64 = 20 * 1000;
+/// Maximum length of a push token, in bytes.
+pub const TOKEN_BYTES_MAX: usize = 1024;
+
+/// Schedules pushes for offline devices.
+pub(crate) fn schedule(
+    ctx: &mut ApplyContext<'_, '_>,
+    wake: &WakeDevices,
+) -> Result<Outcome, Error> {
+    for candidate in &wake.devices {
+        if !ctx.owns(&candidate.user) {
+            continue;
+        }
+        let Some((mut user, index)) = ctx.device(&candidate.user, candidate.device)? else {
+            continue;
+        };
+        let now = ctx.now();
+        let Some(kind) = required_push(&user, &user.devices[index], now) else {
+            continue;
+        };
+        let mut targets = settings::load(ctx, &candidate.user)?
+            .push_targets
+            .into_iter();
+        let Some(target) = targets.find(|target| target.device == candidate.device) else {
+            continue;
+        };
+        let is_urgent = kind == PushKind::Urgent;
+        let wake = Wake {
+            user: candidate.user.clone(),
+            target: Some(target),
+            urgent: is_urgent,
+            planned_ms: now,
+            expires_ms: if is_urgent {
+                user.urgent_until_ms
+            } else {
+                now.saturating_add(PUSH_TTL_MS)
+            },
+            repeats: 0,
+        };
+        let job = timers::add(ctx, now, job::Job::Wake(wake));
+        let device = &mut user.devices[index];
+        if let Some(previous_job) = device.wake_job.replace(job) {
+            timers::remove(ctx, previous_job);
+        }
+        if is_urgent {
+            device.urgent_again_ms = now.saturating_add(URGENT_INTERVAL_MS);
+        }
+        ctx.txn.put_user(&candidate.user, user);
+    }
+    Ok(done(false))
+}
+
+/// Abandons a push that the push service did not accept in time, or that is no longer relevant. If
+/// another message is still pending, the device becomes a push candidate again.
+pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
+    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+        && user.devices[index].wake_job == Some(id)
+    {
+        reset(ctx, &mut user.devices[index]);
+        if required_push(&user, &user.devices[index], ctx.now()).is_some()
+            && let Ok(user_id) = UserId::parse(&wake.user)
+        {
+            ctx.effects
+                .push_candidates
+                .push((user_id, DeviceId(target_device(wake))));
+        }
+        ctx.txn.put_user(&wake.user, user);
+    }
+    Ok(())
+}
+
+/// Reschedules a push, unless the device has reconnected.
+pub(crate) fn reschedule(
+    ctx: &mut ApplyContext<'_, '_>,
+    id: JobId,
+    new_id: JobId,
+    wake: &Wake,
+    job: Job,
+) -> Result<(), Error> {
+    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+        && user.devices[index].wake_job == Some(id)
+    {
+        timers::put(ctx, new_id, &job);
+        user.devices[index].wake_job = Some(new_id);
+        ctx.txn.put_user(&wake.user, user);
+    }
+    Ok(())
+}
+
+/// Schedules a follow-up after a push service has accepted a push. The device may never receive
+/// that push, and must not miss its messages forever as a result. While a message is pending, the
+/// push is therefore repeated after a day, and then with increasing delays.
+pub(crate) fn schedule_repeat(
+    ctx: &mut ApplyContext<'_, '_>,
+    id: JobId,
+    wake: &Wake,
+) -> Result<(), Error> {
+    let Some((user, index)) = ctx.device(&wake.user, target_device(wake))? else {
+        return Ok(());
+    };
+    if !has_pending_message(&user, &user.devices[index]) {
+        return abandon(ctx, id, wake);
+    }
+    let delay_ms = DAY_MS << wake.repeats.min(BACKOFF_DOUBLINGS_MAX);
+    let due_ms = ctx.now().saturating_add(delay_ms);
+    let next_wake = Wake {
+        urgent: false,
+        planned_ms: due_ms,
+        expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
+        repeats: wake.repeats + 1,
+        ..wake.clone()
+    };
+    let job = Job {
+        failures: 0,
+        job: Some(job::Job::Wake(next_wake)),
+    };
+    reschedule(ctx, id, JobId { due_ms, ..id }, wake, job)
+}
+
+/// Removes a token that the push service has reported as invalid, unless the device has already
+/// replaced it.
+pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Result<(), Error> {
+    let row = settings::load(ctx, &wake.user)?;
+    let target = wake.target.as_ref();
+    if row
+        .push_targets
+        .iter()
+        .any(|stored_target| Some(stored_target) == target)
+    {
+        set_target(ctx, &wake.user, target_device(wake), None)
+    } else {
+        Ok(())
+    }
+}
+
+/// Sets a device's push target. Also allowed for devices that log in with a password.
+pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
+    if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
+        return Ok(rejection);
+    }
+    if set.token.len() > TOKEN_BYTES_MAX {
+        return Ok(rejected(Code::TooLarge, "the push token is too long"));
+    }
+    let target = (set.service() != PushService::Unspecified).then(|| PushTarget {
+        device: set.by_device,
+        service: set.service,
+        token: set.token.clone(),
+    });
+    set_target(ctx, &set.user, set.by_device, target)?;
+    Ok(done(false))
+}
+
+/// Deletes the push target of a removed device.
+pub(crate) fn remove_device(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    device: &Device,
+) -> Result<(), Error> {
+    if let Some(job) = device.wake_job {
+        timers::remove(ctx, job);
+    }
+    replace_target(ctx, user_id, device.device, None)
+}
+
+fn set_target(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    device_number: u32,
+    target: Option<PushTarget>,
+) -> Result<(), Error> {
+    if let Some((mut user, index)) = ctx.device(user_id, device_number)? {
+        let device = &mut user.devices[index];
+        device.has_push = target.is_some();
+        reset(ctx, device);
+        ctx.txn.put_user(user_id, user);
+    }
+    replace_target(ctx, user_id, device_number, target)
+}
+
+fn replace_target(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    device: u32,
+    target: Option<PushTarget>,
+) -> Result<(), Error> {
+    let mut row = settings::load(ctx, user_id)?;
+    row.push_targets
+        .retain(|stored_target| stored_target.device != device);
+    row.push_targets.extend(target);
+    settings::put(ctx, user_id, &row);
+    Ok(())
+}

@@ -1,0 +1,303 @@
+//! The groups that a user belongs to.
+//!
+//! Groups live in other shards and can only invite a user; the user's shard decides whether the
+//! user joins. Inviters who are not in the user's contact list can together use at most half of the
+//! user's group quota. No single inviter can use more of the quota than the amount that is still
+//! free.
+
+use bytes::Bytes;
+use roost_base::ids::UserHash;
+use roost_base::rate_limits::FairShare;
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::{
+    AccountSettings, GroupResponse, MembershipRow, Number, Recipient, User,
+};
+use roost_proto::v1::{Contact, Cursor, GroupNotice};
+
+use crate::shard::accounts::settings;
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::outbox;
+use crate::shard::recovery::seq_gaps;
+use crate::storage::keys::{self, Key};
+use crate::storage::{Column, Error, value};
+
+/// Maximum number of groups that a user can belong to. Further invitations are declined.
+const GROUPS_MAX: u32 = 1000;
+
+/// Maximum number of groups that strangers can add a user to.
+const STRANGER_GROUPS_MAX: u32 = GROUPS_MAX / 2;
+
+/// A member as identified by its group.
+pub(crate) struct Member<'a> {
+    pub(crate) user: &'a str,
+    pub(crate) number: u64,
+    pub(crate) group: &'a str,
+    /// Message ref of the group message that is being applied to this member.
+    pub(crate) message_ref: Cursor,
+}
+
+impl Member<'_> {
+    /// Returns the user's membership row, or `None` if the user is not a member or has rejoined
+    /// under a different member number.
+    fn row(&self, ctx: &mut ApplyContext<'_, '_>) -> Result<Option<MembershipRow>, Error> {
+        let user: Option<&User> = ctx.txn.hot_ref(&Key::User(ctx.prefix(), self.user))?;
+        if user.is_none_or(|user| user.removed) {
+            // The account is being erased.
+            return Ok(None);
+        }
+        let row: Option<MembershipRow> = ctx.txn.row(&self.key(ctx))?;
+        let is_same = |row: &MembershipRow| {
+            (row.number, row.incarnation) == (self.number, self.message_ref.incarnation)
+        };
+        Ok(row.filter(is_same))
+    }
+
+    fn key(&self, ctx: &ApplyContext<'_, '_>) -> Key<'_> {
+        Key::Membership(ctx.prefix(), self.user, self.group)
+    }
+}
+
+/// Adds a user to a group and returns the membership. Returns `None` if the account does not exist
+/// or the invitation is declined.
+pub(crate) fn join(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    notice: Option<&GroupNotice>,
+) -> Result<Option<MembershipRow>, Error> {
+    let (Some(notice), Some(user)) = (notice, ctx.account(member.user)?) else {
+        return Ok(None);
+    };
+    if let Some(row) = member.row(ctx)? {
+        return Ok(Some(row));
+    }
+    if settings::has_blocked(ctx, member.user, &user, &notice.by)? {
+        return Ok(None);
+    }
+    insert(ctx, member, &user, notice, member.message_ref.seq)
+}
+
+/// Returns whether the user is still a member, and updates the group's name from the notice, if
+/// any.
+pub(crate) fn refresh(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    notice: Option<&GroupNotice>,
+) -> Result<bool, Error> {
+    let Some(mut row) = member.row(ctx)? else {
+        return Ok(false);
+    };
+    if let Some(notice) = notice
+        && notice.name != row.name
+    {
+        row.name.clone_from(&notice.name);
+        ctx.txn.put_row(&member.key(ctx), &row);
+    }
+    Ok(true)
+}
+
+/// Recreates and returns a membership that was lost in a recovery of this shard.
+///
+/// Returns `None` if the join at `joined_at` was not lost. In that case the user has since left the
+/// group, and the mismatch exists because the group's shard lost the removal.
+pub(crate) fn rejoin(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    joined_at: Option<Cursor>,
+    notice: Option<&GroupNotice>,
+) -> Result<Option<MembershipRow>, Error> {
+    let (Some(joined_at), Some(user)) = (joined_at, ctx.account(member.user)?) else {
+        return Ok(None);
+    };
+    if joined_at.incarnation != user.incarnation || !seq_gaps::is_lost(&user, joined_at) {
+        return Ok(None);
+    }
+    // Record the join as the user's own, because they had already accepted the invitation. If there
+    // is no notice, reconciliation fills in the group's name later.
+    let notice = GroupNotice {
+        name: notice.map(|notice| notice.name.clone()).unwrap_or_default(),
+        by: member.user.to_owned(),
+        ..GroupNotice::default()
+    };
+    insert(
+        ctx,
+        member,
+        &user,
+        &notice,
+        member.message_ref.seq.saturating_sub(1),
+    )
+}
+
+/// Removes a user's membership. Returns false if the user was not a member.
+pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
+    let row = member.row(ctx)?;
+    if let Some(row) = &row {
+        remove(ctx, member, row)?;
+    }
+    Ok(row.is_some())
+}
+
+/// Notifies all of a user's groups that the account is being removed. The rows are deleted with the
+/// account.
+pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+    let responses = load_all(ctx, user_id)?.into_iter().map(|(group, row)| {
+        let response = GroupResponse {
+            incarnation: row.incarnation,
+            absent: vec![recipient(user_id, &row)],
+            ..GroupResponse::default()
+        };
+        (group, Content::GroupResponse(response))
+    });
+    let has_capacity = outbox::enqueue_receipts(ctx, responses.collect())?;
+    debug_assert!(
+        has_capacity,
+        "group responses are exempt from the outbox limit"
+    );
+    Ok(())
+}
+
+/// Returns all memberships of a user, each with the address of its group.
+pub(crate) fn load_all(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+) -> Result<Vec<(String, MembershipRow)>, Error> {
+    let mut memberships = Vec::new();
+    for row in ctx.txn.scan(keys::memberships_of(ctx.prefix(), user_id)) {
+        let (key, bytes) = row?;
+        if let Key::Membership(_, _, group) = Key::decode(Column::State, &key)? {
+            memberships.push((group.to_owned(), value::decode("membership", &key, bytes)?));
+        }
+    }
+    Ok(memberships)
+}
+
+/// Returns the `Recipient` that identifies a member in responses to its group.
+pub(crate) fn recipient(user_id: &str, row: &MembershipRow) -> Recipient {
+    Recipient {
+        user: user_id.to_owned(),
+        number: row.number,
+        joined_at: row.joined_at,
+    }
+}
+
+/// Stores and returns a new membership. Returns `None` if the user's group quota is exhausted.
+fn insert(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    user: &User,
+    notice: &GroupNotice,
+    read_seq: u64,
+) -> Result<Option<MembershipRow>, Error> {
+    // A row with a different member number is left over from a group that the cluster has lost.
+    if let Some(stale_row) = ctx.txn.row(&member.key(ctx))? {
+        remove(ctx, member, &stale_row)?;
+    }
+    let Some(row) = reserve_quota(ctx, member.user, &notice.by)? else {
+        return Ok(None);
+    };
+    let row = MembershipRow {
+        name: notice.name.clone(),
+        number: member.number,
+        incarnation: member.message_ref.incarnation,
+        read_seq,
+        joined_at: Some(Cursor {
+            incarnation: user.incarnation,
+            seq: user.next_seq,
+        }),
+        ..row
+    };
+    ctx.txn.put_row(&member.key(ctx), &row);
+    Ok(Some(row))
+}
+
+/// Charges the user's group quota for a group that `inviter_name` added them to. Returns `None` if
+/// the quota is exhausted.
+fn reserve_quota(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    inviter_name: &str,
+) -> Result<Option<MembershipRow>, Error> {
+    let mut account = settings::load(ctx, user_id)?;
+    let group_quota = fair_share(GROUPS_MAX, account.groups);
+    if inviter_name == user_id {
+        account.groups += 1;
+        let row = group_quota.has_capacity(1).then(MembershipRow::default);
+        if row.is_some() {
+            settings::put(ctx, user_id, &account);
+        }
+        return Ok(row);
+    }
+    let contact: Option<Contact> =
+        ctx.txn
+            .row(&Key::Contact(ctx.prefix(), user_id, inviter_name))?;
+    let is_by_stranger = !contact.is_some_and(|contact| contact.is_listed);
+    let inviter_hash = ctx.user_hash(inviter_name);
+    let key = Key::InviterShare(ctx.prefix(), user_id, inviter_hash);
+    let Number {
+        number: inviter_count,
+    } = ctx.txn.row(&key)?.unwrap_or_default();
+    let shared_quota = if is_by_stranger {
+        fair_share(STRANGER_GROUPS_MAX, account.groups_of_strangers)
+    } else {
+        group_quota
+    };
+    if !(group_quota.has_capacity(1)
+        && shared_quota.has_capacity(1)
+        && shared_quota.allows(inviter_count, 1))
+    {
+        return Ok(None);
+    }
+    account.groups += 1;
+    account.groups_of_strangers += u32::from(is_by_stranger);
+    settings::put(ctx, user_id, &account);
+    ctx.txn.put_row(
+        &key,
+        &Number {
+            number: inviter_count + 1,
+        },
+    );
+    Ok(Some(MembershipRow {
+        by: Bytes::copy_from_slice(&inviter_hash.0),
+        is_by_stranger,
+        ..MembershipRow::default()
+    }))
+}
+
+/// Deletes a user's membership row and releases its quota.
+fn remove(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    row: &MembershipRow,
+) -> Result<(), Error> {
+    let user_id = member.user;
+    ctx.txn.delete_row(&member.key(ctx));
+    let account = settings::load(ctx, user_id)?;
+    let account = AccountSettings {
+        groups: account.groups - 1,
+        groups_of_strangers: account.groups_of_strangers - u32::from(row.is_by_stranger),
+        ..account
+    };
+    settings::put(ctx, user_id, &account);
+    if let Ok(inviter_hash) = <[u8; 16]>::try_from(&row.by[..]) {
+        let key = Key::InviterShare(ctx.prefix(), user_id, UserHash(inviter_hash));
+        let Number {
+            number: inviter_count,
+        } = ctx.txn.row(&key)?.unwrap_or_default();
+        match inviter_count {
+            0 | 1 => ctx.txn.delete_row(&key),
+            _ => ctx.txn.put_row(
+                &key,
+                &Number {
+                    number: inviter_count - 1,
+                },
+            ),
+        }
+    }
+    Ok(())
+}
+
+fn fair_share(max: u32, used: u32) -> FairShare {
+    FairShare {
+        max: max.into(),
+        used: used.into(),
+    }
+}

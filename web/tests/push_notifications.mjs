@@ -1,0 +1,66 @@
+// Tests push notifications for a message that arrives while the app is closed.
+// Usage: push_notifications.mjs URL PHONE PHONE
+//
+// The push message is injected through DevTools instead of the browser vendor's push service.
+
+import assert from 'node:assert/strict'
+import { runTest, signUpAnnAndBob } from './app_driver.mjs'
+
+const [, , url] = process.argv
+const { origin, pathname } = new URL(url)
+
+/** Returns the notifications that a browser is showing. */
+const listNotifications = (page) =>
+  page.evaluate(async () => {
+    const registration = await navigator.serviceWorker.getRegistration('push/')
+    return (await registration.getNotifications()).map(({ title, body }) => `${title}: ${body}`)
+  })
+
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
+  await bob.startChat(ann.phone)
+  await bob.sendText('Are you there?')
+  await ann.accept('Are you there?')
+  await bob.waitForStatus('Are you there?', 'Read')
+
+  const context = ann.page.browserContext()
+  await context.overridePermissions(origin, ['notifications'])
+  await ann.press('Settings and account')
+  await ann.press('Notifications Off')
+  await ann.waitForText('On')
+
+  // All requests must stay under the app's base path, because a site's proxy forwards only those.
+  const requestedUrls = await ann.page.evaluate(() =>
+    performance.getEntriesByType('resource').map(({ name }) => name),
+  )
+  assert.deepEqual(
+    requestedUrls.filter((name) => !new URL(name).pathname.startsWith(pathname)),
+    [],
+  )
+  await ann.page.evaluate(() => navigator.serviceWorker.ready.then(() => {}))
+
+  // Observe the notifications from another page of the same browser.
+  const observer = await context.newPage()
+  const session = await observer.createCDPSession()
+  const registrationIds = new Map()
+  session.on('ServiceWorker.workerRegistrationUpdated', ({ registrations }) => {
+    for (const { scopeURL, registrationId } of registrations)
+      registrationIds.set(scopeURL, registrationId)
+  })
+  await session.send('ServiceWorker.enable')
+  await observer.goto(`${url}/icon.svg`)
+  await ann.page.close()
+
+  await bob.sendText('Then later')
+  await bob.waitForStatus('Then later', 'Sent')
+  const registrationId = registrationIds.get(`${url}/push/`)
+  assert.ok(registrationId, [...registrationIds.keys()].join())
+  await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
+  await bob.waitForStatus('Then later', 'Delivered')
+  const isNotified = async () => {
+    const registration = await navigator.serviceWorker.getRegistration('push/')
+    return (await registration.getNotifications()).length > 0
+  }
+  await observer.waitForFunction(isNotified, { polling: 100 })
+  assert.deepEqual(await listNotifications(observer), ['Bob: Then later'])
+})

@@ -1,0 +1,136 @@
+// biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
+
+// One user with two tabs and two devices. Usage: tabs_and_devices.mjs URL PHONE PHONE
+
+import { runTest, signUpAnnAndBob, TestUser } from './app_driver.mjs'
+
+const [, , url] = process.argv
+
+/** All messages that Ann and Bob have sent, in order. */
+const transcript = []
+
+/** Sends a text message and waits until the other user has read it. */
+async function sendAndAwaitRead(user, text) {
+  await user.sendText(text)
+  await user.waitForStatus(text, 'Read')
+  transcript.push(text)
+}
+
+async function backButton(bob) {
+  const waitForChatList = () => bob.page.waitForSelector('.chat-list', { visible: true })
+  await bob.page.goBack()
+  await waitForChatList()
+  await bob.checkAccessibility()
+  await bob.page.goForward()
+  // The app's back arrow and the browser's back button stay consistent.
+  await bob.press('Chat info')
+  await bob.press('Back')
+  await bob.page.waitForSelector('textarea', { visible: true })
+  await bob.page.goBack()
+  await waitForChatList()
+  await bob.page.goForward()
+}
+
+async function twoTabs(first, bob) {
+  const second = await first.openTab()
+  await sendAndAwaitRead(second, 'from the second tab')
+  await sendAndAwaitRead(bob, 'to both tabs')
+  await first.expectTranscript(transcript)
+
+  // The browser freezes the first tab, which is the leader, while Ann uses the second.
+  const session = await first.page.createCDPSession()
+  await session.send('Page.setWebLifecycleState', { state: 'frozen' })
+  await sendAndAwaitRead(second, 'while a tab is frozen')
+  await sendAndAwaitRead(bob, 'to the active tab')
+  await session.send('Page.setWebLifecycleState', { state: 'active' })
+  await first.page.bringToFront()
+  await sendAndAwaitRead(first, 'from the resumed tab')
+  for (const user of [first, second, bob]) await user.expectTranscript(transcript)
+  await second.page.close()
+}
+
+async function secondDevice(ann, bob) {
+  const laptop = await TestUser.launch('Ann', ann.phone, url)
+  await laptop.checkAccessibility()
+  await laptop.press('Yes, add this browser Your other devices stay signed in.')
+  await laptop.fill('Phone number', ann.phone)
+  await laptop.fill('Code', await ann.linkCode())
+  await laptop.checkAccessibility()
+  await laptop.press('Continue')
+  await laptop.page.waitForSelector('.search')
+  await ann.waitForText('was added')
+
+  // Both devices count the message as unread until one of them displays it.
+  const firstIndex = transcript.length
+  await bob.sendText('to both devices')
+  transcript.push('to both devices')
+  const isUnread = (expected) =>
+    [...document.querySelectorAll('.chat-item.unread')].some((chat) =>
+      chat.innerText.includes('to both devices'),
+    ) === expected
+  for (const device of [ann, laptop]) await device.until(isUnread, true)
+  await laptop.openChat('to both devices')
+  await bob.waitForStatus('to both devices', 'Read')
+  await ann.until(isUnread, false)
+  await sendAndAwaitRead(laptop, 'from the laptop')
+  await laptop.expectTranscript(transcript.slice(firstIndex))
+  return laptop
+}
+
+async function signOut(laptop, ann) {
+  await laptop.page.setOfflineMode(true)
+  await laptop.sendText('the last one')
+  transcript.push('the last one')
+  await laptop.press('Settings and account')
+  await laptop.checkAccessibility()
+  await laptop.press('Sign out')
+  await laptop.waitForText('1 message has not been sent yet')
+  await laptop.checkAccessibility()
+  await laptop.press('Stay signed in')
+  await laptop.page.setOfflineMode(false)
+  await ann.waitForText('the last one')
+
+  const otherTab = await laptop.openTab()
+  await otherTab.press('Sign out')
+  await otherTab.waitForText('the only copy')
+  await otherTab.press('Delete chats and sign out')
+  for (const tab of [otherTab, laptop]) await tab.waitForText('Do you use Roost on another device?')
+  await otherTab.until(isErased)
+  await ann.waitForText('was removed')
+}
+
+/** Whether this browser stores nothing but the node URLs. */
+async function isErased() {
+  const resultOf = (request) =>
+    new Promise((resolve) => (request.onsuccess = () => resolve(request.result)))
+  const database = await resultOf(indexedDB.open('roost'))
+  for (const table of database.objectStoreNames) {
+    const keys = await resultOf(database.transaction(table).objectStore(table).getAllKeys())
+    if (keys.some((key) => key !== 'nodes')) return false
+  }
+  return true
+}
+
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
+  await ann.startChat(bob.phone)
+  // Type faster than the browser can store the messages.
+  await ann.page.locator('textarea').click()
+  await ann.page.keyboard.type('1\n2\n3\nfour\n')
+  transcript.push('1', '2', '3', 'four')
+  await bob.accept('four')
+  await bob.expectTranscript(transcript)
+
+  await backButton(bob)
+  await twoTabs(ann, bob)
+  await signOut(await secondDevice(ann, bob), ann)
+  await ann.openChat('the last one')
+  for (const user of [ann, bob]) await user.expectTranscript(transcript)
+
+  await bob.press('Back to chats')
+  for (const label of ['Settings and account', 'Delete account', 'Continue', 'Delete permanently'])
+    await bob.press(label)
+  await bob.waitForText('Do you use Roost on another device?')
+  await ann.sendText('Are you there?')
+  await ann.waitForText('Not sent: this number is not registered')
+})
