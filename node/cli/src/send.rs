@@ -434,10 +434,12 @@ fn timed_out(client: &Client, output: SendOutput) -> Outcome {
 }
 
 fn message_id(args: &Args, line_number: u64) -> String {
-    match (&args.id, &args.text) {
-        (None, _) => Uuid::new_v4().to_string(),
-        (Some(id), Some(_)) => id.clone(),
-        (Some(id), None) => format!("{id}-{line_number}"),
+    let is_single_message =
+        args.text.is_some() || args.file.is_some() || args.relation.delete.is_some();
+    match &args.id {
+        None => Uuid::new_v4().to_string(),
+        Some(id) if is_single_message => id.clone(),
+        Some(id) => format!("{id}-{line_number}"),
     }
 }
 
@@ -525,6 +527,24 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+
+    #[test]
+    fn only_lines_from_standard_input_get_an_id_suffix() {
+        let cases = [
+            ("hello", "x"),
+            ("--file photo.jpg", "x"),
+            ("--delete 7", "x"),
+            ("", "x-1"),
+        ];
+        for (options, expected) in cases {
+            let line = format!("roost send --as billing --to news --id x {options}");
+            let cli = crate::parse(line.split_whitespace().map(Into::into)).expect(&line);
+            let crate::Command::Send(args) = cli.command else {
+                panic!("{line}")
+            };
+            assert_eq!(message_id(&args, 1), expected, "{line}");
+        }
+    }
 
     /// Regression test: a rate-limited pipeline reported hundreds of messages as not accepted,
     /// although nearly all had arrived. Here, three messages get responses 8 s apart, and a fourth
