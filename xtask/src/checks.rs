@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use crate::system_packages::{
-    ensure_browser, ensure_openssl, ensure_prometheus, ensure_proxies, ensure_python,
+    ensure_browsers, ensure_openssl, ensure_prometheus, ensure_proxies, ensure_python,
     ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
@@ -34,6 +34,9 @@ const SIMULATION: &str = "simulation::";
 const MUTATION_TESTS: &str = "mutation_tests::";
 /// The simulation test that runs one random fault schedule per seed.
 const SEEDED_SIMULATION: &str = "simulation::every_seed_upholds_all_guarantees";
+
+/// Name prefix of the process tests that need browsers.
+const BROWSER_TESTS: &str = "web_app::";
 
 /// Scenarios that together cover every fault. A test next to the scenario definitions enforces
 /// this.
@@ -509,7 +512,7 @@ fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     let mut suites = integration_tests(&workspace.root.join(PROCESS_TESTS_PACKAGE))?;
     suites.retain(|name| can_run(name, seed.is_some(), is_root()));
     ensure_python()?;
-    ensure_browser()?;
+    let has_browsers = ensure_browsers()?;
     ensure_xmpp_clients()?;
     ensure_openssl()?;
     ensure_prometheus()?;
@@ -526,7 +529,12 @@ fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
     tests.env("PATH", path_with_node(&workspace.target)?);
-    run(select_suites(&mut tests, &suites))
+    select_suites(&mut tests, &suites);
+    if !has_browsers {
+        println!("skipped: the browser tests; install `chromium` and `firefox-esr` to run them");
+        tests.args(["--", "--skip", BROWSER_TESTS]);
+    }
+    run(&mut tests)
 }
 
 /// Injects every fault with a fixed seed. A full run repeats the faults for longer with another

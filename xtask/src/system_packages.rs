@@ -115,20 +115,29 @@ fn has_node(min_version: [u32; 2]) -> bool {
     numbers.ge(min_version)
 }
 
-/// Ensures that Chromium, Firefox and WebKit are installed for the web app tests.
+/// Ensures that Chromium, Firefox and WebKit are installed for the web app tests. Returns whether
+/// they are available.
+///
+/// Ubuntu has no deb packages for Chromium and Firefox ESR, so there this returns `false` unless
+/// the user has installed both.
 ///
 /// # Errors
 ///
 /// See [`ensure`].
-pub(crate) fn ensure_browser() -> Result<()> {
-    ensure_command("chromium", &["--version"], "chromium")?;
-    ensure_command("firefox-esr", &["--version"], "firefox-esr")?;
+pub(crate) fn ensure_browsers() -> Result<bool> {
+    for browser in ["chromium", "firefox-esr"] {
+        if is_ubuntu() && output(Command::new(browser).arg("--version")).is_err() {
+            return Ok(false);
+        }
+        ensure_command(browser, &["--version"], browser)?;
+    }
     let webkit = [
         ("webkit2gtk-driver", "/usr/bin/WebKitWebDriver"),
         ("xvfb", "/usr/bin/Xvfb"),
     ];
     let missing = webkit.iter().filter(|(_, file)| !Path::new(file).exists());
-    install(&missing.map(|(package, _)| *package).collect::<Vec<_>>())
+    install(&missing.map(|(package, _)| *package).collect::<Vec<_>>())?;
+    Ok(true)
 }
 
 /// Ensures that small third-party XMPP clients are installed, along with `script`, which provides a
@@ -342,6 +351,10 @@ pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
         .filter_map(Result::ok)
         .map(|entry| entry.path())
         .collect()
+}
+
+fn is_ubuntu() -> bool {
+    fs::read_to_string("/etc/os-release").is_ok_and(|text| text.contains("ubuntu"))
 }
 
 fn is_debian() -> bool {
