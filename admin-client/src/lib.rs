@@ -94,6 +94,11 @@ impl From<RpcError> for AdminError {
 /// - [`AdminError::Unavailable`] if no server can complete the call right now.
 /// - [`AdminError::Internal`] if the server fails.
 /// - [`AdminError::Invalid`] if the trusted certificates cannot be loaded.
+///
+/// # Examples
+/// ```
+#[doc = include_str!("../doc-examples/list_ready_nodes.rs")]
+/// ```
 #[derive(Clone, Debug)]
 pub struct Admin {
     rpc: RpcClient,

@@ -42,17 +42,8 @@ type Stub = AccountsClient<Channel>;
 /// - [`Error::Invalid`] if the trusted certificates cannot be loaded.
 ///
 /// # Examples
-/// ```no_run
-/// use roost_client::{Accounts, NewDevice};
-///
-/// # async fn example(pin: &str) -> Result<(), Box<dyn std::error::Error>> {
-/// let accounts = Accounts::new(vec!["http://127.0.0.1:7401".to_owned()])?;
-/// let sent = accounts.request_pin("+49 151 0000 0001").await?;
-/// let device = NewDevice::begin("credentials".as_ref(), &sent.user, "laptop")?;
-/// let registration = accounts.verify_pin(&sent, pin, "", &device).await?;
-/// let (credentials, _path) = device.finish(registration.device)?;
-/// # Ok(())
-/// # }
+/// ```
+#[doc = include_str!("../doc-examples/sign_up.rs")]
 /// ```
 #[derive(Clone, Debug)]
 pub struct Accounts {
@@ -202,15 +193,8 @@ fn basic_auth_header(credentials: &Credentials) -> String {
 /// - [`Error::Invalid`] if the trusted certificates cannot be loaded.
 ///
 /// # Examples
-/// ```no_run
-/// # use roost_client::{Accounts, Credentials};
-/// # async fn example(accounts: Accounts, credentials: Credentials)
-/// # -> Result<(), Box<dyn std::error::Error>> {
-/// let account = accounts.login(&credentials)?;
-/// let group = account.create_group("Friends", vec!["+4915100000002".to_owned()]).await?;
-/// println!("send messages to {}", group.group);
-/// # Ok(())
-/// # }
+/// ```
+#[doc = include_str!("../doc-examples/create_group.rs")]
 /// ```
 #[derive(Clone, Debug)]
 pub struct AccountClient {

@@ -68,28 +68,8 @@ const ACK_WAITERS_MAX: usize = 1024;
 /// - [`Error::Closed`] if the client was closed.
 ///
 /// # Examples
-/// ```no_run
-/// use futures::StreamExt as _;
-/// use roost_client::{AttachOptions, Client, Credentials, Incoming, Options, SendOptions};
-///
-/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let credentials = Credentials::load("credentials".as_ref(), "+4915100000001", None)?;
-/// let options = Options::new(vec!["http://127.0.0.1:7401".to_owned()], credentials);
-/// let client = Client::connect(options.attach(AttachOptions::default()))?;
-/// // The handle resolves once the message is fsynced on a majority of replicas.
-/// let handle = client.send("+4915100000002", "Good morning", SendOptions::default()).await?;
-/// assert!(handle.await?.is_accepted());
-///
-/// let mut entries = client.entries();
-/// while let Some(entry) = entries.next().await {
-///     if let Incoming::Delivery(delivery) = &entry {
-///         println!("{:?}", roost_client::message_text(&delivery.envelope));
-///     }
-///     // Acknowledge an entry only after storing it: the server then deletes it.
-///     client.ack(entry.cursor());
-/// }
-/// # Ok(())
-/// # }
+/// ```
+#[doc = include_str!("../doc-examples/send_and_receive.rs")]
 /// ```
 #[derive(Debug)]
 pub struct Client {

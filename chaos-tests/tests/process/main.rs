@@ -37,6 +37,7 @@ mod purge_on_delivery;
 mod push;
 mod queue_limits;
 mod rolling_restart;
+mod rust_sdk_examples;
 mod service_accounts;
 mod settings_reload;
 mod sign_up;
