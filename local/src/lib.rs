@@ -36,4 +36,4 @@ pub use error::Error;
 pub use fake_sms_and_push::{PushNotification, SinkEvent, SmsMessage, SmsSink};
 pub use http::{HttpResponse, get};
 pub use node::Node;
-pub use ports::{NODES_MAX, free_base_port};
+pub use ports::{NODES_MAX, PortReservation, free_base_port, reserve_ports};

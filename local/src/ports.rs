@@ -29,7 +29,7 @@ const OFFSETS: [u16; 7] = [
 /// Minimum distance between base ports for two clusters to be guaranteed not to share a port.
 pub(crate) const BASE_PORT_STRIDE: u16 = 500;
 
-/// Range of base ports that [`free_base_port`] tries. It lies below 32768, where the kernel's
+/// Range of base ports that [`reserve_ports`] tries. It lies below 32768, where the kernel's
 /// ephemeral port range starts, so that a test's outgoing connection cannot take the port of a node
 /// that is briefly down.
 const FIRST_BASE_PORT: u16 = 20_000;
@@ -37,8 +37,8 @@ const LAST_BASE_PORT: u16 = 32_400;
 
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
-/// File locks on base ports, held until this process exits.
-static RESERVATIONS: Mutex<Vec<File>> = Mutex::new(Vec::new());
+/// Reservations that are held until this process exits.
+static RESERVATIONS: Mutex<Vec<PortReservation>> = Mutex::new(Vec::new());
 
 /// Listen addresses of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,15 +112,42 @@ fn is_in_use(address: SocketAddr) -> bool {
     }
 }
 
-/// Returns a base port such that all ports of `nodes` nodes are free on the loopback address.
-///
-/// The base port is reserved with a file lock until this process exits, so that two test processes
-/// never get the same one.
+/// A reserved range of ports. It is held with file locks, so that two tests never get the same
+/// range, and is released on drop.
+#[derive(Debug)]
+pub struct PortReservation {
+    base_port: u16,
+    _lock_files: Vec<File>,
+}
+
+impl PortReservation {
+    /// Returns the base port of the range.
+    #[must_use]
+    pub fn base_port(&self) -> u16 {
+        self.base_port
+    }
+}
+
+/// Reserves ports until this process exits, and returns their base port. There are only 125 ranges,
+/// so code that runs many times in one process must use [`reserve_ports`] instead.
 ///
 /// # Errors
 ///
 /// [`Error::NoFreePorts`] if every range is taken.
 pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
+    let reservation = reserve_ports(nodes)?;
+    let base_port = reservation.base_port;
+    let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+    reservations.push(reservation);
+    Ok(base_port)
+}
+
+/// Reserves a range in which all ports of `nodes` nodes are free on the loopback address.
+///
+/// # Errors
+///
+/// [`Error::NoFreePorts`] if every range is taken.
+pub fn reserve_ports(nodes: u16) -> Result<PortReservation, Error> {
     let range_size = nodes.clamp(10, NODES_MAX);
     let base_ports = (FIRST_BASE_PORT..=LAST_BASE_PORT)
         .step_by(usize::from(BASE_PORT_STRIDE))
@@ -132,9 +159,10 @@ pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
             continue;
         };
         if are_ports_free(base_port, nodes) {
-            let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
-            reservations.extend(lock_files);
-            return Ok(base_port);
+            return Ok(PortReservation {
+                base_port,
+                _lock_files: lock_files,
+            });
         }
     }
     Err(Error::NoFreePorts {
@@ -227,5 +255,11 @@ mod tests {
         let (a, b) = (free_base_port(3)?, free_base_port(3)?);
         assert!(a.abs_diff(b) >= 10, "base ports {a} and {b} overlap");
         Ok(())
+    }
+
+    /// Regression: `cargo test` runs all tests in one process, which ran out of port ranges.
+    #[test]
+    fn dropped_reservations_can_be_reused() -> Result<(), Error> {
+        (0..200).try_for_each(|_| reserve_ports(1).map(drop))
     }
 }

@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use roost_admin_client::Admin;
 use roost_client::{Credentials, Options, Trust};
 pub use roost_local::Certificate;
-use roost_local::{Cluster, Config};
+use roost_local::{Cluster, Config, PortReservation, reserve_ports};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -54,6 +54,7 @@ pub struct TestCluster {
     secrets: Secrets,
     trust: Trust,
     directory: Option<TempDir>,
+    _ports: PortReservation,
     _exclusive_lock: Option<File>,
 }
 
@@ -79,10 +80,11 @@ impl TestCluster {
             .prefix("roost-test-")
             .tempdir()
             .context("failed to create a temporary directory")?;
+        let ports = reserve_ports(setup.nodes)?;
         let mut config = Config::new(binary()?, directory.path().join("cluster"))
             .nodes(setup.nodes)
             .shards(setup.shards)
-            .base_port(roost_local::free_base_port(setup.nodes)?)
+            .base_port(ports.base_port())
             .toml(setup.toml);
         let mut trust = Trust::System;
         if setup.tls {
@@ -110,6 +112,7 @@ impl TestCluster {
             secrets: Secrets::default(),
             trust,
             directory: Some(directory),
+            _ports: ports,
             _exclusive_lock: lock,
         })
     }
