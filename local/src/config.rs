@@ -22,6 +22,10 @@ const DEFAULT_CLUSTER_TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0
 /// Value of `sms.per_day_max`, high enough that no test reaches it.
 const SMS_PER_DAY_MAX: i64 = 1_000_000_000;
 
+/// Value of `storage.disk_reserve_percent`. A local cluster shares its disk with everything else on
+/// the machine. With the production default, it would reject uploads once that disk is 80% full.
+const DISK_RESERVE_PERCENT: i64 = 1;
+
 /// Cluster configuration: the binary, the data directory, the number of nodes, and non-default
 /// settings.
 #[derive(Clone, Debug)]
@@ -304,6 +308,8 @@ impl Config {
                 ("replication_factor", replicas.into()),
             ]),
         );
+        let storage = section([("disk_reserve_percent", DISK_RESERVE_PERCENT.into())]);
+        table.insert("storage".into(), storage);
         table
     }
 
@@ -373,6 +379,8 @@ mod tests {
             tokens = ["only-for-tests-only-for-tests-only-for-tes0"]
             shards = 16
             replication_factor = 3
+            [storage]
+            disk_reserve_percent = 1
         "#
         .parse()
         .unwrap_or_else(|error| panic!("{error}"));
