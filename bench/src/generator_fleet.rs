@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::mpsc;
 
-use crate::load::{Event, Job, Load, Outcome, WorkerCommand};
+use crate::load::{Event, GeneratorCommand, Job, Load, Outcome};
 use crate::target::Target;
 
 /// Timeout for opening all sessions of a job.
@@ -70,7 +70,7 @@ impl Fleet {
         on_progress: impl FnMut(Duration, u64),
     ) -> Result<()> {
         let mut fleet = Self::start(target, load, 1).await?;
-        fleet.broadcast(WorkerCommand::Go).await?;
+        fleet.broadcast(GeneratorCommand::Go).await?;
         fleet.wait_finished(timeout, on_progress).await?;
         fleet.stop().await.map(drop)
     }
@@ -87,7 +87,7 @@ impl Fleet {
     ///
     /// # Errors
     /// Fails if a generator has exited.
-    pub(crate) async fn broadcast(&mut self, command: WorkerCommand) -> Result<()> {
+    pub(crate) async fn broadcast(&mut self, command: GeneratorCommand) -> Result<()> {
         let line = serde_json::to_string(&command)? + "\n";
         for generator in &mut self.generators {
             generator.stdin.write_all(line.as_bytes()).await?;
@@ -152,7 +152,7 @@ impl Fleet {
     /// # Errors
     /// Fails if a generator fails.
     pub(crate) async fn stop(mut self) -> Result<Outcome> {
-        self.broadcast(WorkerCommand::Stop).await?;
+        self.broadcast(GeneratorCommand::Stop).await?;
         let outcomes = self.collect_from_each(|event| match event {
             Event::Outcome(outcome) => Some(outcome),
             _ => None,

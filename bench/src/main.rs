@@ -85,7 +85,7 @@ struct RunArgs {
     )]
     table: Option<PathBuf>,
     #[command(flatten)]
-    plan: ScenarioOptions,
+    options: ScenarioOptions,
 }
 
 fn main() -> ExitCode {
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
             coordinator_runtime().and_then(|runtime| runtime.block_on(run_until_signal(run(&args))))
         }
         Command::Worker => {
-            generator_runtime().and_then(|runtime| runtime.block_on(load::run_worker()))
+            generator_runtime().and_then(|runtime| runtime.block_on(load::run_generator()))
         }
     };
     match result {
@@ -163,10 +163,10 @@ async fn run(args: &RunArgs) -> Result<()> {
 /// Interleaves the runs of all systems, so that slow drift in machine performance affects them
 /// equally. Saves results after each run, so that they survive an early exit.
 async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
-    let (plan, runs) = (&args.plan, args.plan.runs(scenario));
+    let (options, runs) = (&args.options, args.options.runs(scenario));
     let baselines = Baseline::ALL.into_iter();
     let baselines = baselines.filter(|baseline| args.baselines && baseline.supports(scenario));
-    let roost = if plan.tls { ROOST_TLS } else { ROOST };
+    let roost = if options.tls { ROOST_TLS } else { ROOST };
     let mut systems = vec![(roost, None)];
     systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));
     let is_selected =
@@ -176,8 +176,8 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     for round in 1..=runs {
         for ((name, baseline), runs_so_far) in systems.iter().zip(&mut measured) {
             runs_so_far.push(match baseline {
-                Some(baseline) => baseline.run(scenario, plan).await?,
-                None => scenarios::run(scenario, plan).await?,
+                Some(baseline) => baseline.run(scenario, options).await?,
+                None => scenarios::run(scenario, options).await?,
             });
             let measured = measurements::summarize(scenario.name(), name, runs_so_far);
             if round == runs {

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::generator_fleet::Fleet;
 use crate::latency::Latencies;
-use crate::load::{Load, Outcome, WorkerCommand};
+use crate::load::{GeneratorCommand, Load, Outcome};
 use crate::measurements::Run;
 use crate::procfs::{self, Usage};
 use crate::progress;
@@ -17,7 +17,7 @@ use crate::target::Target;
 pub(crate) struct MeasurementWindow<'a> {
     scenario: &'a str,
     target: &'a Target,
-    plan: &'a ScenarioOptions,
+    options: &'a ScenarioOptions,
     fleet: Fleet,
 }
 
@@ -41,15 +41,15 @@ impl<'a> MeasurementWindow<'a> {
         scenario: &'a str,
         target: &'a Target,
         load: Load,
-        plan: &'a ScenarioOptions,
+        options: &'a ScenarioOptions,
     ) -> Result<Self> {
-        let mut fleet = Fleet::start(target, load, plan.processes).await?;
-        fleet.broadcast(WorkerCommand::Go).await?;
-        fleet.run_for(plan.warm_up(), |_, _| ()).await?;
+        let mut fleet = Fleet::start(target, load, options.processes).await?;
+        fleet.broadcast(GeneratorCommand::Go).await?;
+        fleet.run_for(options.warm_up(), |_, _| ()).await?;
         Ok(Self {
             scenario,
             target,
-            plan,
+            options,
             fleet,
         })
     }
@@ -64,13 +64,13 @@ impl<'a> MeasurementWindow<'a> {
             (procfs::usage(pids)?, benchmark_cpu_time(&self.fleet)?);
         let network_bytes_before = procfs::loopback_bytes()?;
         let start = Instant::now();
-        self.fleet.broadcast(WorkerCommand::Measure).await?;
-        let flame = self.plan.flame().map(|flame| flame.record(pids));
+        self.fleet.broadcast(GeneratorCommand::Measure).await?;
+        let flame = self.options.flame().map(|flame| flame.record(pids));
         let flame = flame.transpose()?;
         let on_progress =
             |time, done| log_progress(self.scenario, self.target, &before, time, done);
         self.fleet
-            .run_for(self.plan.measurement_duration(), on_progress)
+            .run_for(self.options.measurement_duration(), on_progress)
             .await?;
         let after = procfs::usage(pids)?;
         let network_bytes = procfs::loopback_bytes()? - network_bytes_before;

@@ -41,8 +41,8 @@ impl Roost {
     ///
     /// # Errors
     /// Fails if no binary is specified or the cluster does not become ready.
-    pub(crate) async fn start(plan: &ScenarioOptions, shards: u32) -> Result<Self> {
-        Self::start_with(plan, shards, NO_RATE_LIMITS).await
+    pub(crate) async fn start(options: &ScenarioOptions, shards: u32) -> Result<Self> {
+        Self::start_with(options, shards, NO_RATE_LIMITS).await
     }
 
     /// Like [`Roost::start`], but with the given TOML settings.
@@ -50,11 +50,11 @@ impl Roost {
     /// # Errors
     /// Same as [`Roost::start`].
     pub(crate) async fn start_with(
-        plan: &ScenarioOptions,
+        options: &ScenarioOptions,
         shards: u32,
         toml: &str,
     ) -> Result<Self> {
-        Self::start_initial_nodes(plan, shards, toml, NODES).await
+        Self::start_initial_nodes(options, shards, toml, NODES).await
     }
 
     /// Like [`Roost::start`], but also prepares spare nodes, up to `nodes` in total, without
@@ -63,20 +63,20 @@ impl Roost {
     /// # Errors
     /// Same as [`Roost::start`].
     pub(crate) async fn start_with_spare_nodes(
-        plan: &ScenarioOptions,
+        options: &ScenarioOptions,
         shards: u32,
         nodes: u16,
     ) -> Result<Self> {
-        Self::start_initial_nodes(plan, shards, NO_RATE_LIMITS, nodes).await
+        Self::start_initial_nodes(options, shards, NO_RATE_LIMITS, nodes).await
     }
 
     async fn start_initial_nodes(
-        plan: &ScenarioOptions,
+        options: &ScenarioOptions,
         shards: u32,
         toml: &str,
         nodes: u16,
     ) -> Result<Self> {
-        let directory = plan.cluster_dir();
+        let directory = options.cluster_dir();
         let binary = std::env::var_os(BINARY_ENV)
             .with_context(|| format!("{BINARY_ENV} must be set to the roost binary to measure"))?;
         if directory.exists() {
@@ -90,7 +90,7 @@ impl Roost {
             .base_port(free_base_port(nodes)?)
             .toml(toml);
         let mut certificate = None;
-        if plan.tls {
+        if options.tls {
             fs::create_dir_all(&directory)?;
             let generated = Certificate::generate(&directory, CERTIFICATE_DAYS)?;
             config = config.tls(&generated.certificate, generated.key);

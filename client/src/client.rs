@@ -13,7 +13,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
 use crate::acks::AckTarget;
-use crate::clock::Moment;
 use crate::connection::Connection;
 use crate::driver::{CallerChannels, Command, ConnectMode, Driver, SessionState};
 use crate::error::{ConnectionState, Error};
@@ -22,6 +21,7 @@ use crate::options::{Options, SendOptions};
 use crate::pending_limits::PendingLimiter;
 use crate::server_list::ServerList;
 use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
+use crate::suspend_aware_clock::Moment;
 
 /// Maximum number of commands queued for the background task.
 const COMMANDS_MAX: usize = 256;

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::acks::{self, AckTarget};
 use crate::backoff::Backoff;
-use crate::clock::SuspendTimer;
 use crate::connection::{Connection, Failure, failure_from_goodbye, failure_from_status};
 use crate::error::{ConnectionState, Error};
 use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
@@ -21,8 +20,9 @@ use crate::options::Options;
 use crate::pending_limits::Permit;
 use crate::server_list::ServerList;
 use crate::state_machine::{Effect, State};
+use crate::suspend_aware_clock::SuspendTimer;
 use crate::tls::TlsVerifier;
-use crate::{conversation, read_marks, receipts};
+use crate::{read_marks, receipts, send_queue};
 
 /// Timeout for flushing the last frames when the client closes.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// corresponding limiter.
 #[derive(Debug)]
 pub(crate) enum Command {
-    Send(Outgoing, conversation::Reply, Permit),
+    Send(Outgoing, send_queue::Reply, Permit),
     MarkRead(MessageSource, Cursor, read_marks::Reply, Permit),
     WaitStatus(SendResult, Status, receipts::Reply, Permit),
     WaitAcked(Cursor, acks::Reply, OwnedSemaphorePermit),

@@ -27,9 +27,8 @@ mod accounts;
 mod acks;
 mod backoff;
 mod client;
-mod clock;
 mod connection;
-mod conversation;
+mod conversation_scheduler;
 mod credentials;
 mod display_names;
 mod driver;
@@ -43,14 +42,15 @@ mod pending_limits;
 mod pipeline;
 mod read_marks;
 mod receipts;
-mod round_robin;
 #[doc(hidden)]
 pub mod rpc;
+mod send_queue;
 mod send_window;
 mod server_list;
 mod state_machine;
 mod status_queries;
 mod streams;
+mod suspend_aware_clock;
 #[cfg(test)]
 mod tests;
 mod thumbnail;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use roost_api::v1::{self, Kind, Status};
 
-use crate::clock::Moment;
 use crate::error::ServerError;
+use crate::suspend_aware_clock::Moment;
 
 /// A position in a user's queue, ordered by incarnation, then by `seq`.
 #[derive(

@@ -10,15 +10,15 @@ use roost_api::v1;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::clock::ServerClock;
-use crate::conversation::{
-    Conversation, Reply, ResponseOutcome, generate_producer_id, too_large_response,
-};
+use crate::conversation_scheduler::RoundRobin;
 use crate::error::Error;
 use crate::message::Outgoing;
 use crate::pending_limits::Permit;
-use crate::round_robin::RoundRobin;
+use crate::send_queue::{
+    Conversation, Reply, ResponseOutcome, generate_producer_id, too_large_response,
+};
 use crate::send_window::Window;
+use crate::suspend_aware_clock::ServerClock;
 
 /// Number of tracked conversations at which idle ones are evicted, along with their producer state.
 const IDLE_CONVERSATIONS_MAX: usize = 4096;

@@ -7,8 +7,6 @@ use tokio::time::Instant;
 
 use crate::acks::{AckTarget, Acks};
 use crate::backoff::Backoff;
-use crate::clock::{Moment, ServerClock};
-use crate::conversation::ResponseOutcome;
 use crate::ephemeral::EphemeralQueue;
 use crate::error::{Error, ServerError};
 use crate::inbox::{Inbox, Rewind};
@@ -17,7 +15,9 @@ use crate::options::Options;
 use crate::pipeline::Pipeline;
 use crate::read_marks::ReadMarks;
 use crate::receipts::ReceiptTracker;
+use crate::send_queue::ResponseOutcome;
 use crate::send_window::Window;
+use crate::suspend_aware_clock::{Moment, ServerClock};
 
 /// Action that the driver must take after a frame.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
+use crate::conversation_scheduler::RoundRobin;
 use crate::error::ServerError;
-use crate::round_robin::RoundRobin;
 use crate::send_window::Window;
 
 #[derive(Debug)]

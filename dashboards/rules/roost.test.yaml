@@ -37,17 +37,17 @@ tests:
     values: '0+12x90'
   alert_rule_test:
   - eval_time: 5m
-    alertname: RoostCanaryOff
+    alertname: RoostCanaryInactive
   - eval_time: 30m
-    alertname: RoostCanaryOff
+    alertname: RoostCanaryInactive
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "No canary messages are being delivered."
-        description: "Without the canary, message loss goes undetected: RoostMessageLost and RoostMessagesLate cannot fire."
-        runbook: "docs/RUNBOOK.md#roostcanaryoff"
+        description: "Without the canary, message loss goes undetected: RoostMessageLost and RoostDeliveryStalled cannot fire."
+        runbook: "docs/RUNBOOK.md#roostcanaryinactive"
   - eval_time: 50m
-    alertname: RoostCanaryOff
+    alertname: RoostCanaryInactive
 # Shard 3 delivers no messages from 1 min to 4 min; shard 4 is unaffected.
 - interval: 15s
   input_series:
@@ -57,17 +57,17 @@ tests:
     values: '0x40'
   alert_rule_test:
   - eval_time: 1m
-    alertname: RoostMessagesLate
+    alertname: RoostDeliveryStalled
   - eval_time: 3m
-    alertname: RoostMessagesLate
+    alertname: RoostDeliveryStalled
     exp_alerts:
     - exp_labels: {job: roost, shard: "3", severity: critical}
       exp_annotations:
         summary: "Message delivery is stalled in shard 3."
         description: "A canary message has been pending for 2m 0s."
-        runbook: "docs/RUNBOOK.md#roostmessageslate"
+        runbook: "docs/RUNBOOK.md#roostdeliverystalled"
   - eval_time: 5m
-    alertname: RoostMessagesLate
+    alertname: RoostDeliveryStalled
 # Node 0 leads shard 3 until 1 min, and node 1 takes over at 4 min.
 - interval: 15s
   input_series:
@@ -97,17 +97,17 @@ tests:
     values: '2150000+300x59 0x30'
   alert_rule_test:
   - eval_time: 2h
-    alertname: RoostMessagesExpireSoon
+    alertname: RoostMessagesExpiringSoon
   - eval_time: 4h30m
-    alertname: RoostMessagesExpireSoon
+    alertname: RoostMessagesExpiringSoon
     exp_alerts:
     - exp_labels: {job: roost, shard: "3", severity: warning}
       exp_annotations:
         summary: "Messages in shard 3 are about to expire."
         description: "The oldest message has been queued for 25d 1h 43m 20s. By default, messages expire after 30 days."
-        runbook: "docs/RUNBOOK.md#roostmessagesexpiresoon"
+        runbook: "docs/RUNBOOK.md#roostmessagesexpiringsoon"
   - eval_time: 6h
-    alertname: RoostMessagesExpireSoon
+    alertname: RoostMessagesExpiringSoon
 # All pods in one cluster disappear at 5 min and return at 30 min. Another cluster loses one pod.
 - interval: 1m
   input_series:
@@ -121,17 +121,17 @@ tests:
     values: '1x4 stale'
   alert_rule_test:
   - eval_time: 4m
-    alertname: RoostNodesGone
+    alertname: RoostTargetsMissing
   - eval_time: 20m
-    alertname: RoostNodesGone
+    alertname: RoostTargetsMissing
     exp_alerts:
     - exp_labels: {job: roost, severity: critical}
       exp_annotations:
         summary: "Prometheus has no targets for job roost."
         description: "The job had targets within the last day. No other alert can fire until they return."
-        runbook: "docs/RUNBOOK.md#roostnodesgone"
+        runbook: "docs/RUNBOOK.md#roosttargetsmissing"
   - eval_time: 35m
-    alertname: RoostNodesGone
+    alertname: RoostTargetsMissing
 # Node 0 is down from 2 min to 7 min, and node 1 for 30 s.
 - interval: 15s
   input_series:
@@ -183,17 +183,17 @@ tests:
     values: '100x2 200x200'
   alert_rule_test:
   - eval_time: 5m
-    alertname: RoostNodeRestarts
+    alertname: RoostNodeCrashLooping
   - eval_time: 20m
-    alertname: RoostNodeRestarts
+    alertname: RoostNodeCrashLooping
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "Node roost-0:7600 has restarted 4 times in the last hour."
         description: "Check the last log lines before each restart for the cause."
-        runbook: "docs/RUNBOOK.md#roostnoderestarts"
+        runbook: "docs/RUNBOOK.md#roostnodecrashlooping"
   - eval_time: 90m
-    alertname: RoostNodeRestarts
+    alertname: RoostNodeCrashLooping
 # Node 0's clock is 20 s behind from 2 min to 20 min.
 - interval: 1m
   input_series:
@@ -203,17 +203,17 @@ tests:
     values: '0.01x60'
   alert_rule_test:
   - eval_time: 5m
-    alertname: RoostClockWrong
+    alertname: RoostClockSkew
   - eval_time: 15m
-    alertname: RoostClockWrong
+    alertname: RoostClockSkew
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The clock on node roost-0:7600 is off by 20s."
         description: "If the skew exceeds 30 s, the node gives up leadership."
-        runbook: "docs/RUNBOOK.md#roostclockwrong"
+        runbook: "docs/RUNBOOK.md#roostclockskew"
   - eval_time: 30m
-    alertname: RoostClockWrong
+    alertname: RoostClockSkew
 # Node 0's certificate expires after 14 days and 1 hour, and node 1's after 60 days.
 - interval: 4m
   input_series:
@@ -223,15 +223,15 @@ tests:
     values: '5184000x60'
   alert_rule_test:
   - eval_time: 56m
-    alertname: RoostCertificateExpires
+    alertname: RoostCertificateExpiring
   - eval_time: 3h
-    alertname: RoostCertificateExpires
+    alertname: RoostCertificateExpiring
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The certificate on node roost-0:7600 expires in 13d 22h 0m 0s."
         description: "After that, clients cannot connect. Certificates are usually renewed 30 days before they expire."
-        runbook: "docs/RUNBOOK.md#roostcertificateexpires"
+        runbook: "docs/RUNBOOK.md#roostcertificateexpiring"
 # Node 0's certificate expires after 2 hours.
 - interval: 4m
   input_series:
@@ -239,13 +239,13 @@ tests:
     values: '7200x60'
   alert_rule_test:
   - eval_time: 2h4m
-    alertname: RoostCertificateExpires
+    alertname: RoostCertificateExpiring
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
         summary: "The certificate on node roost-0:7600 has expired."
         description: "Clients cannot connect to the node."
-        runbook: "docs/RUNBOOK.md#roostcertificateexpires"
+        runbook: "docs/RUNBOOK.md#roostcertificateexpiring"
 # Node 1, which has a replica of shard 3, is down from 5 min to 30 min. Shard 4 briefly has a fourth
 # replica during a move.
 - interval: 1m
@@ -292,17 +292,17 @@ tests:
     values: '20x60'
   alert_rule_test:
   - eval_time: 5m
-    alertname: RoostReplicaBehind
+    alertname: RoostReplicaLagging
   - eval_time: 12m
-    alertname: RoostReplicaBehind
+    alertname: RoostReplicaLagging
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, shard: "3", severity: warning}
       exp_annotations:
         summary: "Shard 3 on node roost-0:7600 is 5000 entries behind."
         description: "The node's disk or network is too slow, or it is catching up after an outage."
-        runbook: "docs/RUNBOOK.md#roostreplicabehind"
+        runbook: "docs/RUNBOOK.md#roostreplicalagging"
   - eval_time: 20m
-    alertname: RoostReplicaBehind
+    alertname: RoostReplicaLagging
 # Two replica moves start at 2 min. One completes at 50 min.
 - interval: 1m
   input_series:
@@ -312,17 +312,17 @@ tests:
     values: '5x49 6x30'
   alert_rule_test:
   - eval_time: 20m
-    alertname: RoostMovesStuck
+    alertname: RoostReplicaMovesStuck
   - eval_time: 45m
-    alertname: RoostMovesStuck
+    alertname: RoostReplicaMovesStuck
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "2 replica moves are in progress, but none has completed in 30 minutes."
         description: "Adding, removing or replacing nodes cannot finish until these moves complete."
-        runbook: "docs/RUNBOOK.md#roostmovesstuck"
+        runbook: "docs/RUNBOOK.md#roostreplicamovesstuck"
   - eval_time: 55m
-    alertname: RoostMovesStuck
+    alertname: RoostReplicaMovesStuck
 # A replica on node 0 is corrupted at 2 min and replaced at 8 min.
 - interval: 1m
   input_series:
@@ -332,17 +332,17 @@ tests:
     values: '0x40'
   alert_rule_test:
   - eval_time: 2m
-    alertname: RoostDamageFound
+    alertname: RoostCorruptionDetected
   - eval_time: 5m
-    alertname: RoostDamageFound
+    alertname: RoostCorruptionDetected
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
         summary: "Node roost-0:7600 has 1 corrupt or lost replicas."
         description: "The replicas are being rebuilt from the other nodes, which continue to serve clients. Do not stop any other node."
-        runbook: "docs/RUNBOOK.md#roostdamagefound"
+        runbook: "docs/RUNBOOK.md#roostcorruptiondetected"
   - eval_time: 15m
-    alertname: RoostDamageFound
+    alertname: RoostCorruptionDetected
 # Syncs on node 0 take 0.2 s to 0.5 s from 10 min to 40 min, and 1 ms to 2 ms otherwise.
 - interval: 1m
   input_series:
@@ -356,17 +356,17 @@ tests:
     values: '0+60x100'
   alert_rule_test:
   - eval_time: 15m
-    alertname: RoostSyncsSlow
+    alertname: RoostHighDiskSyncLatency
   - eval_time: 35m
-    alertname: RoostSyncsSlow
+    alertname: RoostHighDiskSyncLatency
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "Disk syncs on node roost-0:7600 are slow."
         description: "The p99 sync latency is 497ms. Messages are accepted only after they are synced."
-        runbook: "docs/RUNBOOK.md#roostsyncsslow"
+        runbook: "docs/RUNBOOK.md#roosthighdisksynclatency"
   - eval_time: 60m
-    alertname: RoostSyncsSlow
+    alertname: RoostHighDiskSyncLatency
 # A sync stalls at 5 min.
 - interval: 1m
   input_series:
@@ -374,17 +374,17 @@ tests:
     values: '0x4 1x60'
   alert_rule_test:
   - eval_time: 3m
-    alertname: RoostDiskHangs
+    alertname: RoostDiskStalled
   - eval_time: 8m
-    alertname: RoostDiskHangs
+    alertname: RoostDiskStalled
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The disk on node roost-0:7600 has stalled."
         description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over leadership."
-        runbook: "docs/RUNBOOK.md#roostdiskhangs"
+        runbook: "docs/RUNBOOK.md#roostdiskstalled"
   - eval_time: 20m
-    alertname: RoostDiskHangs
+    alertname: RoostDiskStalled
 # Free space is 5% from 2 min to 10 min, and the reserve is 10%.
 - interval: 1m
   input_series:
@@ -394,17 +394,17 @@ tests:
     values: '10x60'
   alert_rule_test:
   - eval_time: 2m
-    alertname: RoostDiskFull
+    alertname: RoostDiskSpaceLow
   - eval_time: 8m
-    alertname: RoostDiskFull
+    alertname: RoostDiskSpaceLow
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
         summary: "Free disk space on node roost-0:7600 is below the reserve."
         description: "Only 5% is free. The node is rejecting new messages with DISK_LOW."
-        runbook: "docs/RUNBOOK.md#roostdiskfull"
+        runbook: "docs/RUNBOOK.md#roostdiskspacelow"
   - eval_time: 15m
-    alertname: RoostDiskFull
+    alertname: RoostDiskSpaceLow
 # A 100 GB disk fills at 8 GB per hour until space is freed at 9 h.
 - interval: 5m
   input_series:
@@ -414,17 +414,17 @@ tests:
     values: '95000000000-667000000x107 95000000000x30'
   alert_rule_test:
   - eval_time: 6h
-    alertname: RoostDiskFilling
+    alertname: RoostDiskFillingUp
   - eval_time: 8h
-    alertname: RoostDiskFilling
+    alertname: RoostDiskFillingUp
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The disk on node roost-0:7600 will be full within a day."
         description: "This prediction is based on the last 6 hours of disk usage."
-        runbook: "docs/RUNBOOK.md#roostdiskfilling"
+        runbook: "docs/RUNBOOK.md#roostdiskfillingup"
   - eval_time: 10h
-    alertname: RoostDiskFilling
+    alertname: RoostDiskFillingUp
 # A consistency check finds a mismatch at 10 min.
 - interval: 1m
   input_series:
@@ -432,17 +432,17 @@ tests:
     values: '0x9 1x200'
   alert_rule_test:
   - eval_time: 5m
-    alertname: RoostReplicasDiffer
+    alertname: RoostReplicasDiverged
   - eval_time: 90m
-    alertname: RoostReplicasDiffer
+    alertname: RoostReplicasDiverged
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, result: mismatch, severity: critical}
       exp_annotations:
         summary: "A replica on node roost-0:7600 has diverged from another replica of the same shard."
         description: "The cause is a bug or silent corruption. The node's log identifies the shard."
-        runbook: "docs/RUNBOOK.md#roostreplicasdiffer"
+        runbook: "docs/RUNBOOK.md#roostreplicasdiverged"
   - eval_time: 150m
-    alertname: RoostReplicasDiffer
+    alertname: RoostReplicasDiverged
 # The backup starts out 25 hours old, and a new one is taken after 2 hours. One node is partitioned
 # and does not see it.
 - interval: 1m
@@ -453,17 +453,17 @@ tests:
     values: '90000+60x180'
   alert_rule_test:
   - eval_time: 30m
-    alertname: RoostBackupOld
+    alertname: RoostBackupStale
   - eval_time: 90m
-    alertname: RoostBackupOld
+    alertname: RoostBackupStale
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "The latest complete backup is more than 26 hours old."
         description: "A restore would lose all changes made since then."
-        runbook: "docs/RUNBOOK.md#roostbackupold"
+        runbook: "docs/RUNBOOK.md#roostbackupstale"
   - eval_time: 130m
-    alertname: RoostBackupOld
+    alertname: RoostBackupStale
 # The bucket drops one request at 5 min, and is down from 30 min to 60 min.
 - interval: 1m
   input_series:
@@ -471,17 +471,17 @@ tests:
     values: '0x4 1x24 2+1x29 31x120'
   alert_rule_test:
   - eval_time: 20m
-    alertname: RoostBucketFails
+    alertname: RoostMediaBucketErrors
   - eval_time: 45m
-    alertname: RoostBucketFails
+    alertname: RoostMediaBucketErrors
     exp_alerts:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "Node roost-0:7600 cannot move user files to the S3 bucket."
         description: "Files remain on the nodes' disks, and some downloads may fail. Check the log for the bucket's responses."
-        runbook: "docs/RUNBOOK.md#roostbucketfails"
+        runbook: "docs/RUNBOOK.md#roostmediabucketerrors"
   - eval_time: 100m
-    alertname: RoostBucketFails
+    alertname: RoostMediaBucketErrors
 # A user mistypes a phone number at 5 min. The provider is down from 30 min to 60 min.
 - interval: 1m
   input_series:
@@ -493,17 +493,17 @@ tests:
     values: '0x4 1x120'
   alert_rule_test:
   - eval_time: 20m
-    alertname: RoostSmsFail
+    alertname: RoostSmsFailing
   - eval_time: 50m
-    alertname: RoostSmsFail
+    alertname: RoostSmsFailing
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "PINs cannot be sent by SMS."
         description: "Most attempts are failing, so users cannot sign up. Check the log for the provider's responses."
-        runbook: "docs/RUNBOOK.md#roostsmsfail"
+        runbook: "docs/RUNBOOK.md#roostsmsfailing"
   - eval_time: 80m
-    alertname: RoostSmsFail
+    alertname: RoostSmsFailing
 # App uninstalls cause a steady rate of invalid tokens, which must not trigger the alert.
 # A push service is down from 30 min to 60 min.
 - interval: 1m
@@ -516,14 +516,14 @@ tests:
     values: '0+9x120'
   alert_rule_test:
   - eval_time: 20m
-    alertname: RoostPushFail
+    alertname: RoostPushFailing
   - eval_time: 50m
-    alertname: RoostPushFail
+    alertname: RoostPushFailing
     exp_alerts:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "Push notifications are failing."
         description: "Most attempts are failing, so messages to idle phones are delayed. Check the log for the push services' responses."
-        runbook: "docs/RUNBOOK.md#roostpushfail"
+        runbook: "docs/RUNBOOK.md#roostpushfailing"
   - eval_time: 80m
-    alertname: RoostPushFail
+    alertname: RoostPushFailing

@@ -26,7 +26,7 @@ groups:
         {{ $value | humanize }} accepted canary messages were skipped in the last hour. User
         messages may also have been lost.
       runbook: docs/RUNBOOK.md#roostmessagelost
-  - alert: RoostCanaryOff
+  - alert: RoostCanaryInactive
     expr: >-
       count by (job) (up{job=~".*roost.*"} == 1)
       unless on (job) sum by (job) (increase(roost_canary_delay_seconds_count[10m])) > 0
@@ -35,17 +35,17 @@ groups:
     annotations:
       summary: No canary messages are being delivered.
       description: >-
-        Without the canary, message loss goes undetected: RoostMessageLost and RoostMessagesLate
+        Without the canary, message loss goes undetected: RoostMessageLost and RoostDeliveryStalled
         cannot fire.
-      runbook: docs/RUNBOOK.md#roostcanaryoff
-  - alert: RoostMessagesLate
+      runbook: docs/RUNBOOK.md#roostcanaryinactive
+  - alert: RoostDeliveryStalled
     expr: max by (job, shard) (roost_canary_oldest_wait_seconds) > 30
     for: 30s
     labels: {severity: critical}
     annotations:
       summary: Message delivery is stalled in shard {{ $labels.shard }}.
       description: A canary message has been pending for {{ $value | humanizeDuration }}.
-      runbook: docs/RUNBOOK.md#roostmessageslate
+      runbook: docs/RUNBOOK.md#roostdeliverystalled
   - alert: RoostShardWithoutLeader
     expr: max by (job, shard) (roost_raft_role) < 4
     for: 30s
@@ -54,7 +54,7 @@ groups:
       summary: Shard {{ $labels.shard }} has no leader.
       description: Its users cannot send or receive messages. It has probably lost quorum.
       runbook: docs/RUNBOOK.md#roostshardwithoutleader
-  - alert: RoostMessagesExpireSoon
+  - alert: RoostMessagesExpiringSoon
     expr: max by (job, shard) (roost_shard_oldest_entry_age_seconds) > 25 * 86400
     for: 1h
     labels: {severity: warning}
@@ -63,11 +63,11 @@ groups:
       description: >-
         The oldest message has been queued for {{ $value | humanizeDuration }}. By default, messages
         expire after 30 days.
-      runbook: docs/RUNBOOK.md#roostmessagesexpiresoon
+      runbook: docs/RUNBOOK.md#roostmessagesexpiringsoon
 
 - name: roost-nodes
   rules:
-  - alert: RoostNodesGone
+  - alert: RoostTargetsMissing
     expr: >-
       count by (job) (last_over_time(up{job=~".*roost.*"}[1d]))
       unless on (job) up{job=~".*roost.*"}
@@ -77,7 +77,7 @@ groups:
       summary: Prometheus has no targets for job {{ $labels.job }}.
       description: >-
         The job had targets within the last day. No other alert can fire until they return.
-      runbook: docs/RUNBOOK.md#roostnodesgone
+      runbook: docs/RUNBOOK.md#roosttargetsmissing
   - alert: RoostNodeDown
     expr: up{job=~".*roost.*"} == 0
     for: 1m
@@ -95,22 +95,22 @@ groups:
       summary: Node {{ $labels.instance }} is running but not ready.
       description: Check its /readyz endpoint for the reason.
       runbook: docs/RUNBOOK.md#roostnodenotready
-  - alert: RoostNodeRestarts
+  - alert: RoostNodeCrashLooping
     expr: changes(process_start_time_seconds{job=~".*roost.*"}[1h]) > 3
     labels: {severity: warning}
     annotations:
       summary: Node {{ $labels.instance }} has restarted {{ $value }} times in the last hour.
       description: Check the last log lines before each restart for the cause.
-      runbook: docs/RUNBOOK.md#roostnoderestarts
-  - alert: RoostClockWrong
+      runbook: docs/RUNBOOK.md#roostnodecrashlooping
+  - alert: RoostClockSkew
     expr: abs(roost_node_clock_offset_seconds) > 5
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: The clock on node {{ $labels.instance }} is off by {{ $value | humanizeDuration }}.
       description: If the skew exceeds 30 s, the node gives up leadership.
-      runbook: docs/RUNBOOK.md#roostclockwrong
-  - alert: RoostCertificateExpires
+      runbook: docs/RUNBOOK.md#roostclockskew
+  - alert: RoostCertificateExpiring
     expr: roost_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400 > 0
     for: 1h
     labels: {severity: warning}
@@ -120,14 +120,14 @@ groups:
       description: >-
         After that, clients cannot connect. Certificates are usually renewed 30 days before they
         expire.
-      runbook: docs/RUNBOOK.md#roostcertificateexpires
-  - alert: RoostCertificateExpires
+      runbook: docs/RUNBOOK.md#roostcertificateexpiring
+  - alert: RoostCertificateExpiring
     expr: roost_node_certificate_expiry_timestamp_seconds - time() <= 0
     labels: {severity: critical}
     annotations:
       summary: The certificate on node {{ $labels.instance }} has expired.
       description: Clients cannot connect to the node.
-      runbook: docs/RUNBOOK.md#roostcertificateexpires
+      runbook: docs/RUNBOOK.md#roostcertificateexpiring
 
 - name: roost-replicas
   rules:
@@ -141,7 +141,7 @@ groups:
       summary: Shard {{ $labels.shard }} has only {{ $value }} live replicas.
       description: The shard is under-replicated. Another failure may cause it to lose quorum.
       runbook: docs/RUNBOOK.md#roostreplicamissing
-  - alert: RoostReplicaBehind
+  - alert: RoostReplicaLagging
     expr: roost_raft_lag_entries > 1000
     for: 5m
     labels: {severity: warning}
@@ -149,8 +149,8 @@ groups:
       summary: >-
         Shard {{ $labels.shard }} on node {{ $labels.instance }} is {{ $value }} entries behind.
       description: The node's disk or network is too slow, or it is catching up after an outage.
-      runbook: docs/RUNBOOK.md#roostreplicabehind
-  - alert: RoostMovesStuck
+      runbook: docs/RUNBOOK.md#roostreplicalagging
+  - alert: RoostReplicaMovesStuck
     expr: >-
       max by (job) (roost_replica_moving_replicas) > 0
       unless on (job) sum by (job) (increase(roost_replica_moves_total[30m])) > 0
@@ -159,8 +159,8 @@ groups:
     annotations:
       summary: "{{ $value }} replica moves are in progress, but none has completed in 30 minutes."
       description: Adding, removing or replacing nodes cannot finish until these moves complete.
-      runbook: docs/RUNBOOK.md#roostmovesstuck
-  - alert: RoostDamageFound
+      runbook: docs/RUNBOOK.md#roostreplicamovesstuck
+  - alert: RoostCorruptionDetected
     expr: roost_replica_corrupt_replicas + roost_replica_lost_replicas > 0
     for: 1m
     labels: {severity: critical}
@@ -169,8 +169,8 @@ groups:
       description: >-
         The replicas are being rebuilt from the other nodes, which continue to serve clients. Do not
         stop any other node.
-      runbook: docs/RUNBOOK.md#roostdamagefound
-  - alert: RoostReplicasDiffer
+      runbook: docs/RUNBOOK.md#roostcorruptiondetected
+  - alert: RoostReplicasDiverged
     # The window exceeds raft.consistency_check_interval_ms, so a persistent mismatch keeps the
     # alert firing.
     expr: increase(roost_replica_consistency_checks_total{result="mismatch"}[2h]) > 0
@@ -180,19 +180,19 @@ groups:
         A replica on node {{ $labels.instance }} has diverged from another replica of the same
         shard.
       description: The cause is a bug or silent corruption. The node's log identifies the shard.
-      runbook: docs/RUNBOOK.md#roostreplicasdiffer
-  - alert: RoostBackupOld
+      runbook: docs/RUNBOOK.md#roostreplicasdiverged
+  - alert: RoostBackupStale
     expr: min by (job) (roost_node_backup_age_seconds) > 26 * 3600
     for: 5m
     labels: {severity: warning}
     annotations:
       summary: The latest complete backup is more than 26 hours old.
       description: A restore would lose all changes made since then.
-      runbook: docs/RUNBOOK.md#roostbackupold
+      runbook: docs/RUNBOOK.md#roostbackupstale
 
 - name: roost-disks
   rules:
-  - alert: RoostSyncsSlow
+  - alert: RoostHighDiskSyncLatency
     expr: instance:roost_sync_latency_seconds:p99_5m > 0.1
     for: 10m
     labels: {severity: warning}
@@ -201,8 +201,8 @@ groups:
       description: >-
         The p99 sync latency is {{ $value | humanizeDuration }}. Messages are accepted only after
         they are synced.
-      runbook: docs/RUNBOOK.md#roostsyncsslow
-  - alert: RoostDiskHangs
+      runbook: docs/RUNBOOK.md#roosthighdisksynclatency
+  - alert: RoostDiskStalled
     expr: increase(roost_storage_sync_stalls_total[10m]) > 0
     labels: {severity: warning}
     annotations:
@@ -210,8 +210,8 @@ groups:
       description: >-
         A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over
         leadership.
-      runbook: docs/RUNBOOK.md#roostdiskhangs
-  - alert: RoostDiskFull
+      runbook: docs/RUNBOOK.md#roostdiskstalled
+  - alert: RoostDiskSpaceLow
     expr: >-
       100 * roost_storage_disk_free_ratio
       < on (job, instance) group_left () roost_config_limit{setting="storage.disk_reserve_percent"}
@@ -221,8 +221,8 @@ groups:
       summary: Free disk space on node {{ $labels.instance }} is below the reserve.
       description: >-
         Only {{ $value | humanize }}% is free. The node is rejecting new messages with DISK_LOW.
-      runbook: docs/RUNBOOK.md#roostdiskfull
-  - alert: RoostDiskFilling
+      runbook: docs/RUNBOOK.md#roostdiskspacelow
+  - alert: RoostDiskFillingUp
     # Requires 6 hours of history; otherwise, installing software on a new host would look like a
     # trend.
     expr: >-
@@ -233,11 +233,11 @@ groups:
     annotations:
       summary: The disk on node {{ $labels.instance }} will be full within a day.
       description: This prediction is based on the last 6 hours of disk usage.
-      runbook: docs/RUNBOOK.md#roostdiskfilling
+      runbook: docs/RUNBOOK.md#roostdiskfillingup
 
 - name: roost-accounts
   rules:
-  - alert: RoostBucketFails
+  - alert: RoostMediaBucketErrors
     # A leader retries a minute after a failure. If the bucket hangs, an attempt takes about 3
     # minutes to fail.
     expr: increase(roost_media_tiering_failures_total[30m]) > 5
@@ -247,8 +247,8 @@ groups:
       description: >-
         Files remain on the nodes' disks, and some downloads may fail. Check the log for the
         bucket's responses.
-      runbook: docs/RUNBOOK.md#roostbucketfails
-  - alert: RoostSmsFail
+      runbook: docs/RUNBOOK.md#roostmediabucketerrors
+  - alert: RoostSmsFailing
     expr: >-
       sum by (job) (rate(roost_sms_messages_total{result!="sent"}[5m]))
       > sum by (job) (rate(roost_sms_messages_total{result="sent"}[5m]))
@@ -260,8 +260,8 @@ groups:
       description: >-
         Most attempts are failing, so users cannot sign up. Check the log for the provider's
         responses.
-      runbook: docs/RUNBOOK.md#roostsmsfail
-  - alert: RoostPushFail
+      runbook: docs/RUNBOOK.md#roostsmsfailing
+  - alert: RoostPushFailing
     expr: >-
       sum by (job) (rate(roost_push_notifications_total{result="retried"}[5m]))
       > sum by (job) (rate(roost_push_notifications_total{result="sent"}[5m]))
@@ -272,4 +272,4 @@ groups:
       description: >-
         Most attempts are failing, so messages to idle phones are delayed. Check the log for the
         push services' responses.
-      runbook: docs/RUNBOOK.md#roostpushfail
+      runbook: docs/RUNBOOK.md#roostpushfailing

@@ -8,10 +8,10 @@
 //! When an input exposes a bug, add it as a regression test next to the decoder, or as a seed here.
 
 mod client_input;
-mod connection;
+mod connection_preface;
 mod file_formats;
 #[cfg(test)]
-mod mutator;
+mod mutation_runner;
 mod peer_frames;
 mod state_machines;
 mod store_rows;
@@ -47,7 +47,7 @@ macro_rules! targets {
                 $(#[$doc])*
                 #[test]
                 fn $name() {
-                    mutator::run_target(stringify!($name), $run, &$seeds(), $inputs);
+                    mutation_runner::run_target(stringify!($name), $run, &$seeds(), $inputs);
                 }
             )*
         }
@@ -58,7 +58,7 @@ targets! {
     // From clients.
 
     /// The first bytes of a connection, on a TLS port and a plaintext port.
-    connection: connection::run, connection::seeds, 1_000;
+    connection: connection_preface::run, connection_preface::seeds, 1_000;
     /// Session frames: gRPC framing with its size limit, and protobuf.
     client_frames: client_input::frames, client_input::frames_seeds, 20_000;
     /// Requests of the accounts and admin APIs.
@@ -104,7 +104,7 @@ thread_local! {
 }
 
 /// Runs a future on this thread's runtime. Spawned tasks run on this thread too, so that
-/// [`mutator`] detects their panics.
+/// [`mutation_runner`] detects their panics.
 fn block_on<F: Future>(future: F) -> F::Output {
     let runtime = || {
         let mut builder = Builder::new_current_thread();

@@ -10,8 +10,8 @@ use roost_base::ids::NodeId;
 use roost_cluster::peer::{LinkId, LinkPushes, Service};
 use roost_proto::peer::message::Message as Kind;
 use roost_proto::peer::{
-    AttachRequest, Call, Detach, Frame, Grant, Introduction, Message, Push, RaftRequest, Reply,
-    Request, Response, push, raft_request, request,
+    AttachRequest, Call, Detach, Frame, GrantCredits, Introduction, Message, Push, RaftRequest,
+    Reply, Request, Response, push, raft_request, request,
 };
 use roost_proto::storage::SyncCount;
 
@@ -33,11 +33,11 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     let raft = RaftRequest {
         replica: 3,
         body: Some(raft_request::Body::Append(Bytes::from_static(b"x"))),
-        needed_from: 4,
+        min_retained_index: 4,
     };
     let call = |request| Call {
         id: 1,
-        deadline_ms: 100,
+        timeout_ms: 100,
         request: Some(Request {
             request: Some(request),
         }),
@@ -48,22 +48,22 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     };
     let push = Push {
         attachment: 1,
-        push: Some(push::Push::Ended(Default::default())),
+        push: Some(push::Push::AttachmentEnded(Default::default())),
     };
     let reply = Reply {
         id: 1,
         response: Some(Response::default()),
     };
-    let grant = Grant {
+    let grant = GrantCredits {
         attachment: 1,
-        ..Grant::default()
+        ..GrantCredits::default()
     };
     let messages = [
         Kind::Call(call(request::Request::Raft(raft))),
         Kind::Call(call(request::Request::Attach(attach))),
         Kind::Push(push),
         Kind::Reply(reply),
-        Kind::Grant(grant),
+        Kind::GrantCredits(grant),
         Kind::Detach(Detach { attachment: 1 }),
     ];
     let messages = messages.map(|message| Message {
@@ -99,7 +99,7 @@ impl Service for NoopService {
         async { Response::default() }.boxed()
     }
 
-    fn grant(&self, _: LinkId, _: Grant) {}
+    fn grant(&self, _: LinkId, _: GrantCredits) {}
 
     fn detach(&self, _: LinkId, _: Detach) {}
 

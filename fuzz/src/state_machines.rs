@@ -107,7 +107,7 @@ fn apply_one(
     match outcomes.next().and_then(|outcome| outcome.outcome) {
         Some(outcome::Outcome::Done(done)) => {
             let is_repeatable = match &command.command {
-                Some(Kind::SweepIds(_)) => true,
+                Some(Kind::SweepDedupEntries(_)) => true,
                 Some(Kind::Subscribe(subscribe)) => subscribe.action() == Subscription::Subscribe,
                 _ => false,
             };

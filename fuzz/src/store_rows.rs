@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::storage::{
-    Applied, ClusterState, Device, Entry, LocalReplica, NodeIdentity, OutboxRow, Plan, ReceiptRow,
-    Sender, User,
+    AppliedState, BootstrapPlan, ClusterState, Device, Entry, LocalReplica, NodeIdentity,
+    OutboxRow, ReceiptRow, Sender, User,
 };
 use roost_proto::v1::{Envelope, Status};
 use roost_state::storage::keys::{DedupKey, Key, StatePrefix};
@@ -82,13 +82,13 @@ pub(crate) fn values(input: &[u8]) {
     let result = value::decode_raw("value", key, corrupt.into());
     assert!(result.is_err(), "a corrupt value was accepted");
 
-    assert_round_trip::<Applied>(payload);
+    assert_round_trip::<AppliedState>(payload);
     assert_round_trip::<ClusterState>(payload);
     assert_round_trip::<Entry>(payload);
     assert_round_trip::<LocalReplica>(payload);
     assert_round_trip::<NodeIdentity>(payload);
     assert_round_trip::<OutboxRow>(payload);
-    assert_round_trip::<Plan>(payload);
+    assert_round_trip::<BootstrapPlan>(payload);
     assert_round_trip::<ReceiptRow>(payload);
     assert_round_trip::<Sender>(payload);
     assert_round_trip::<User>(payload);

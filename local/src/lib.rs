@@ -23,7 +23,7 @@ mod config;
 mod error;
 mod fake_sms_and_push;
 mod http;
-mod log;
+mod log_files;
 mod node;
 mod ports;
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::config::node_name;
 use crate::http::{self, HttpResponse};
 use crate::ports::Addresses;
-use crate::{Config, Error, Overrides, log};
+use crate::{Config, Error, Overrides, log_files};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a request to the HTTP port.
@@ -202,7 +202,7 @@ impl Node {
 
     fn spawn(&self) -> Result<Process, Error> {
         let log_file = self.log_file();
-        let stdout = log::open(&log_file)?;
+        let stdout = log_files::open(&log_file)?;
         let stderr = stdout.try_clone().map_err(Error::file(&log_file))?;
         let binary = self
             .overrides
@@ -279,7 +279,7 @@ impl Node {
 
     fn diagnostics(&self) -> (String, PathBuf, String) {
         let log_file = self.log_file();
-        let tail = log::tail(&log_file);
+        let tail = log_files::tail(&log_file);
         (self.name.clone(), log_file, tail)
     }
 

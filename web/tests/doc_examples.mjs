@@ -1,6 +1,6 @@
 // biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
 
-// Runs the examples in docs/WEB.md verbatim. Usage: doc_examples.mjs URL PHONE PHONE DIRECTORY
+// Runs the examples in docs/TYPESCRIPT_SDK.md verbatim. Usage: doc_examples.mjs URL PHONE PHONE DIRECTORY
 //
 // DIRECTORY is the static directory of the node at URL.
 
@@ -12,13 +12,16 @@ import path from 'node:path'
 import { runTest, signUpAnnAndBob } from './app_driver.mjs'
 
 const [, , url, , , staticDirectory] = process.argv
-const markdown = readFileSync(path.join(import.meta.dirname, '../../docs/WEB.md'), 'utf8')
+const markdown = readFileSync(
+  path.join(import.meta.dirname, '../../docs/TYPESCRIPT_SDK.md'),
+  'utf8',
+)
 
 /** Returns the code block that follows the file's name. */
 function exampleSource(file) {
   const [, code] =
     new RegExp(`\`${file}\`[^\`]*\n\`\`\`\\w+\n(.*?)\`\`\``, 's').exec(markdown) ?? []
-  assert.ok(code, `docs/WEB.md does not contain the example ${file}`)
+  assert.ok(code, `docs/TYPESCRIPT_SDK.md does not contain the example ${file}`)
   return code
 }
 

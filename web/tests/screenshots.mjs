@@ -1,4 +1,4 @@
-// Takes the screenshots for docs/CHAT.md and the README.
+// Takes the screenshots for docs/WEB_APP.md and the README.
 // Usage: SCREENSHOT_DIR=DIRECTORY node web/tests/screenshots.mjs URL PHOTO
 //
 // The cluster at URL must be empty.

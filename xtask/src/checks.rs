@@ -18,8 +18,8 @@ use crate::system_packages::{
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{
-    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, next_feature_level,
-    rocksdb, system_packages, tools, web,
+    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, linter_install,
+    next_feature_level, rocksdb, system_packages, web,
 };
 
 /// The package whose tests spawn processes. Its directory has the same name.
@@ -422,7 +422,7 @@ fn format_duration(duration: Duration) -> String {
 }
 
 fn workflow(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
-    match tools::actionlint(workspace) {
+    match linter_install::actionlint(workspace) {
         Some(mut actionlint) => run(&mut actionlint).map(passed),
         None => Ok(skipped(
             "actionlint is not available; install either actionlint or micromamba",

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace::{PROFILE, Workspace, run};
 
-/// Binaries needed for a first run. `chaos` and `bench` are built on demand.
+/// Binaries that `up` and `demo` need. `chaos` and `bench` are built on demand.
 const DEMO_BINARIES: [&str; 2] = ["roost", "demo"];
 
-/// Builds these workspace binaries and returns their directory. `options` are extra arguments for
-/// cargo.
+/// Builds the given workspace binaries and returns their directory. `options` are extra arguments
+/// for cargo.
 ///
 /// Cargo unifies the features of shared dependencies across the selected packages. This function
 /// always selects the whole workspace, because with fewer packages the next command would recompile

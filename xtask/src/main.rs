@@ -7,9 +7,9 @@
 //!
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
 //! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
-//! dependencies, [`tools`] installs third-party checkers, [`doc_checks`] checks links and commands
-//! in the documentation, [`checks`] implements `test`, [`chaos`] injects faults into a cluster,
-//! [`fuzz`] fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts
+//! dependencies, [`linter_install`] installs third-party checkers, [`doc_checks`] checks links and
+//! commands in the documentation, [`checks`] implements `test`, [`chaos`] injects faults into a
+//! cluster, [`fuzz`] fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts
 //! instructions, [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
 
 mod bench;
@@ -22,10 +22,10 @@ mod fuzz;
 mod help;
 mod image;
 mod instruction_counts;
+mod linter_install;
 mod next_feature_level;
 mod rocksdb;
 mod system_packages;
-mod tools;
 mod web;
 mod workspace;
 

@@ -19,7 +19,7 @@ use anyhow::Result;
 use system::System;
 
 use crate::generator_fleet::Fleet;
-use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
+use crate::load::{GeneratorCommand, Load, Pace, RecipientChoice, Sends};
 use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
 use crate::progress;
@@ -118,8 +118,8 @@ impl Baseline {
     ///
     /// # Errors
     /// Fails if the system does not start or a generator fails.
-    pub(crate) async fn run(self, scenario: Scenario, plan: &ScenarioOptions) -> Result<Run> {
-        let system = self.start(scenario, plan).await?;
+    pub(crate) async fn run(self, scenario: Scenario, options: &ScenarioOptions) -> Result<Run> {
+        let system = self.start(scenario, options).await?;
         let target = Target {
             name: self.name(),
             baseline_protocol: self.protocol(),
@@ -128,17 +128,17 @@ impl Baseline {
             pids: system.pids(),
         };
         match scenario {
-            Scenario::IdleSessions => idle_sessions::measure(&target, plan).await,
-            Scenario::ReconnectStorm => reconnect_storm::measure(&target, plan).await,
+            Scenario::IdleSessions => idle_sessions::measure(&target, options).await,
+            Scenario::ReconnectStorm => reconnect_storm::measure(&target, options).await,
             Scenario::Files => {
                 let file_servers = FileServers {
                     servers: target.servers,
                     pids: target.pids,
                     requires_login: false,
                 };
-                files::measure(&Arc::new(file_servers), plan).await
+                files::measure(&Arc::new(file_servers), options).await
             }
-            _ => self.measure_messages(scenario, &target, plan).await,
+            _ => self.measure_messages(scenario, &target, options).await,
         }
     }
 
@@ -146,7 +146,7 @@ impl Baseline {
         self,
         scenario: Scenario,
         target: &Target,
-        plan: &ScenarioOptions,
+        options: &ScenarioOptions,
     ) -> Result<Run> {
         let log =
             |message: &str| progress::log(scenario.name(), &format!("{}: {message}", self.name()));
@@ -162,15 +162,15 @@ impl Baseline {
         };
         log(&format!("{verdict} ({syncs:.1} sync calls per message)"));
         let loads = match scenario {
-            Scenario::OnlineDelivery => online_delivery::loads(plan).to_vec(),
+            Scenario::OnlineDelivery => online_delivery::loads(options).to_vec(),
             _ => vec![(
                 "",
-                offline_accept::load(self.recipients(offline_accept::RECIPIENTS), plan),
+                offline_accept::load(self.recipients(offline_accept::RECIPIENTS), options),
             )],
         };
         let mut run = Run::default();
         for (prefix, load) in loads {
-            let window = MeasurementWindow::open(scenario.name(), target, load, plan).await?;
+            let window = MeasurementWindow::open(scenario.name(), target, load, options).await?;
             let mut result = window.measure().await?;
             result.run.add(
                 "written to disk, all nodes",
@@ -180,12 +180,12 @@ impl Baseline {
             run.extend(prefix, result.run);
         }
         run.add("sync calls, one message at a time", "per message", syncs);
-        run.add("in flight per sender", "messages", plan.window as f64);
+        run.add("in flight per sender", "messages", options.window as f64);
         Ok(run)
     }
 
-    async fn start(self, scenario: Scenario, plan: &ScenarioOptions) -> Result<System> {
-        let directory: &Path = &plan.data.join(self.name());
+    async fn start(self, scenario: Scenario, options: &ScenarioOptions) -> Result<System> {
+        let directory: &Path = &options.data.join(self.name());
         let receivers = match scenario {
             Scenario::OnlineDelivery => online_delivery::RECEIVERS,
             _ => offline_accept::RECIPIENTS,
@@ -202,11 +202,11 @@ impl Baseline {
             Self::Ejabberd => ejabberd::start(directory, &accounts).await,
             Self::Prosody => prosody::start(directory, &accounts).await,
             Self::RabbitMq(queues) => rabbitmq::start(directory, queues).await,
-            Self::RoostXmpp => roost_xmpp::start(directory, plan, &accounts).await,
+            Self::RoostXmpp => roost_xmpp::start(directory, options, &accounts).await,
             Self::RoostXmppTls => {
-                let mut plan = plan.clone();
-                plan.tls = true;
-                roost_xmpp::start(directory, &plan, &accounts).await
+                let mut options = options.clone();
+                options.tls = true;
+                roost_xmpp::start(directory, &options, &accounts).await
             }
         }
     }
@@ -241,10 +241,10 @@ impl Baseline {
             messages: None,
         });
         let mut fleet = Fleet::start(target, load, 1).await?;
-        fleet.broadcast(WorkerCommand::Go).await?;
+        fleet.broadcast(GeneratorCommand::Go).await?;
         fleet.run_for(TRACE_WARM_UP, |_, _| ()).await?;
         let trace = sync_counter::Trace::attach(&target.pids).await?;
-        fleet.broadcast(WorkerCommand::Measure).await?;
+        fleet.broadcast(GeneratorCommand::Measure).await?;
         fleet.run_for(TRACE_DURATION, |_, _| ()).await?;
         let messages = fleet.stop().await?.completed;
         Ok(trace.stop().await? as f64 / messages.max(1) as f64)

@@ -18,11 +18,11 @@ const PBKDF2_ITERATIONS: NonZeroU32 =
 
 pub(super) async fn start(
     directory: &Path,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
     accounts: &[Users],
 ) -> Result<System> {
     let mut system = System::new(directory)?;
-    let roost = Roost::start(plan, plan.shards).await?;
+    let roost = Roost::start(options, options.shards).await?;
     let (servers, token) = (roost.admin_urls(), roost.cluster.admin_token()?);
     for users in accounts {
         users::add_with(&servers, &token, *users, account).await?;

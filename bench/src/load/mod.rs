@@ -2,14 +2,13 @@
 //! sends back.
 //!
 //! A generator is this same binary, started as `bench worker`. It reads its [`Job`] from standard
-//! input as one line of JSON, opens its sessions, and then executes one [`WorkerCommand`] per
+//! input as one line of JSON, opens its sessions, and then executes one [`GeneratorCommand`] per
 //! subsequent line. It writes one [`Event`] per line. It is single-threaded, because it shares the
 //! CPUs with the servers under test.
 
 mod baselines;
 mod bodies;
 mod client_library_pairs;
-mod conversation;
 mod fan_out_latency;
 mod groups;
 mod idle;
@@ -17,6 +16,7 @@ mod job;
 mod offline_sends;
 mod online_pairs;
 mod pacer;
+mod pending_sends;
 mod receiver;
 mod recipient_selection;
 mod reconnect_storm;
@@ -41,7 +41,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Commands that the coordinator sends after the job.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum WorkerCommand {
+pub(crate) enum GeneratorCommand {
     /// Start the load.
     Go,
     /// End the warm-up and reset the counters.
@@ -59,7 +59,7 @@ pub(crate) enum Event {
     Progress(u64),
     /// A job with a fixed number of messages has finished.
     Finished,
-    /// The response to [`WorkerCommand::Stop`].
+    /// The response to [`GeneratorCommand::Stop`].
     Outcome(Box<Outcome>),
     /// The job failed for the given reason.
     Failed(String),
@@ -71,7 +71,7 @@ pub(crate) enum Event {
 ///
 /// # Errors
 /// Fails if the event cannot be written.
-pub(crate) async fn run_worker() -> Result<()> {
+pub(crate) async fn run_generator() -> Result<()> {
     match LocalSet::new().run_until(run_job()).await {
         Ok(()) => Ok(()),
         Err(error) => emit(&Event::Failed(format!("{error:#}"))),
@@ -89,11 +89,11 @@ async fn run_job() -> Result<()> {
     loop {
         tokio::select! {
             command = next_line(&mut commands) => match command? {
-                Some(WorkerCommand::Go) => {
+                Some(GeneratorCommand::Go) => {
                     start.take().context("received the Go command twice")?(&mut tasks);
                 }
-                Some(WorkerCommand::Measure) => recorder.clear(),
-                Some(WorkerCommand::Stop) => {
+                Some(GeneratorCommand::Measure) => recorder.clear(),
+                Some(GeneratorCommand::Stop) => {
                     return emit(&Event::Outcome(Box::new(recorder.take_outcome())));
                 }
                 // The coordinator has exited, so the results are not needed.

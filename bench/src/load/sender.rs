@@ -11,8 +11,8 @@ use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendResponse, Sta
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::conversation::{Conversation, Message, SendOutcome};
 use super::pacer::SenderPace;
+use super::pending_sends::{Conversation, Message, SendOutcome};
 use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::session::Session;

@@ -22,13 +22,13 @@ const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
 const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let mut roost = Roost::start(plan, plan.shards).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let mut roost = Roost::start(options, options.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(RECIPIENTS).await?;
     let mut run = Run::default();
     let mut filled_bytes = 0;
-    for size in plan.recover_gib() {
+    for size in options.recover_gib() {
         fill_queues(&roost, (size * GIB).saturating_sub(filled_bytes)).await?;
         filled_bytes = size * GIB;
         let stored_gib = roost.disk_bytes()? as f64 / roost.replication_factor() / GIB as f64;

@@ -17,10 +17,10 @@ pub(super) async fn measure(
     scenario: &str,
     roost: &Roost,
     load: Load,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
 ) -> Result<(Run, Outcome)> {
     let target = roost.target();
-    let window = MeasurementWindow::open(scenario, &target, load, plan).await?;
+    let window = MeasurementWindow::open(scenario, &target, load, options).await?;
     let (disk_before, syncs_before) = (roost.disk_bytes()?, roost.sync_count().await?);
     let result = window.measure().await?;
     let syncs = roost.sync_count().await? - syncs_before;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::generator_fleet::Fleet;
-use crate::load::{Load, Pace, Pairs, WorkerCommand};
+use crate::load::{GeneratorCommand, Load, Pace, Pairs};
 use crate::measurements::Run;
 use crate::progress;
 use crate::roost::Roost;
@@ -22,8 +22,8 @@ const AFTER_KILL: Duration = Duration::from_secs(8);
 const VICTIM: u16 = 2;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let mut roost = Roost::start(plan, plan.shards).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let mut roost = Roost::start(options, options.shards).await?;
     let (senders, receivers) = (Users::new(FIRST_SENDER, PAIRS), Users::new(0, PAIRS));
     roost.add_users(senders).await?;
     roost.add_users(receivers).await?;
@@ -36,7 +36,7 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     let messages = MESSAGES_PER_SECOND * (BEFORE_KILL + AFTER_KILL).as_secs_f64();
     let load = Load::ReliablePairs(pairs, messages as u64);
     let mut fleet = Fleet::start(&roost.target(), load, 1).await?;
-    fleet.broadcast(WorkerCommand::Go).await?;
+    fleet.broadcast(GeneratorCommand::Go).await?;
     let log_progress = |time: Duration, done: u64| {
         progress::log(
             "failover",

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use crate::generator_fleet::Fleet;
 use crate::latency::Latencies;
-use crate::load::{Load, Outcome, Pace, Pairs, RecipientChoice, Sends, WorkerCommand};
+use crate::load::{GeneratorCommand, Load, Outcome, Pace, Pairs, RecipientChoice, Sends};
 use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
 use crate::progress;
@@ -32,17 +32,17 @@ const FLOOD_RECIPIENTS: Users = Users::new(RECEIVERS.count, 1_000);
 /// Messages in flight per flood connection, just under the server's limit.
 const FLOOD_WINDOW: usize = 1_000;
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let roost = Roost::start_with(plan, plan.shards, "").await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start_with(options, options.shards, "").await?;
     let flooder = Users::new(FLOODERS.first, 1);
     for users in [SENDERS, RECEIVERS, flooder, FLOOD_RECIPIENTS] {
         roost.add_users(users).await?;
     }
-    let quiet_outcome = measure(&roost, 0, plan).await?;
+    let quiet_outcome = measure(&roost, 0, options).await?;
     progress::log("fairness", "starting the flood");
     let mut flood = Fleet::start(&roost.target(), flood_load(), 1).await?;
-    flood.broadcast(WorkerCommand::Go).await?;
-    let flooded_outcome = measure(&roost, 1, plan).await?;
+    flood.broadcast(GeneratorCommand::Go).await?;
+    let flooded_outcome = measure(&roost, 1, options).await?;
     let flood = flood.stop().await?;
     roost.stop().await?;
 
@@ -69,7 +69,11 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
 
 /// Measures with the first (`phase` 0) or second (`phase` 1) half of the users, so that every
 /// receiver's queue starts empty.
-pub(super) async fn measure(roost: &Roost, phase: u32, plan: &ScenarioOptions) -> Result<Outcome> {
+pub(super) async fn measure(
+    roost: &Roost,
+    phase: u32,
+    options: &ScenarioOptions,
+) -> Result<Outcome> {
     let pairs = Load::Pairs(Pairs {
         senders: Users::new(SENDERS.first + phase * PAIRS, PAIRS),
         receivers: Users::new(RECEIVERS.first + phase * PAIRS, PAIRS),
@@ -77,7 +81,7 @@ pub(super) async fn measure(roost: &Roost, phase: u32, plan: &ScenarioOptions) -
         pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     });
     let target = roost.target();
-    let window = MeasurementWindow::open("fairness", &target, pairs, plan).await?;
+    let window = MeasurementWindow::open("fairness", &target, pairs, options).await?;
     Ok(window.measure().await?.outcome)
 }
 

@@ -42,8 +42,8 @@ pub(crate) struct FileServers {
 const NO_UPLOAD_RATE_LIMIT: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
 
 /// Starts a cluster with the given settings.
-async fn start(plan: &ScenarioOptions, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
-    let roost = Roost::start_with(plan, plan.shards, toml).await?;
+async fn start(options: &ScenarioOptions, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
+    let roost = Roost::start_with(options, options.shards, toml).await?;
     roost.add_users(TRANSFER_USERS).await?;
     let address = |url: String| url.trim_start_matches("http://").to_owned();
     let nodes = roost.cluster.nodes().iter();
@@ -55,19 +55,19 @@ async fn start(plan: &ScenarioOptions, toml: &str) -> Result<(Roost, Arc<FileSer
     Ok((roost, Arc::new(file_servers)))
 }
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let (roost, file_servers) = start(plan, NO_UPLOAD_RATE_LIMIT).await?;
-    let mut run = measure(&file_servers, plan).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let (roost, file_servers) = start(options, NO_UPLOAD_RATE_LIMIT).await?;
+    let mut run = measure(&file_servers, options).await?;
     roost.stop().await?;
 
-    let (roost, file_servers) = start(plan, "").await?;
+    let (roost, file_servers) = start(options, "").await?;
     progress::log("files", "starting the slow uploads");
     let before = procfs::usage(&file_servers.pids)?.memory_bytes;
     let mut slow_uploads = JoinSet::new();
     for number in 0..SLOW_UPLOADS {
         slow_uploads.spawn(Arc::clone(&file_servers).upload_slowly(number));
     }
-    sleep(plan.measurement_duration()).await;
+    sleep(options.measurement_duration()).await;
     if let Some(result) = slow_uploads.try_join_next() {
         result??;
         bail!("a slow upload finished unexpectedly");
@@ -81,18 +81,18 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     roost.stop().await?;
 
     // Use a new cluster, because data from the slow uploads is still being written back to disk.
-    let (roost, file_servers) = start(plan, "").await?;
+    let (roost, file_servers) = start(options, "").await?;
     for users in [fairness::SENDERS, fairness::RECEIVERS] {
         roost.add_users(users).await?;
     }
 
-    let quiet_outcome = fairness::measure(&roost, 0, plan).await?;
+    let quiet_outcome = fairness::measure(&roost, 0, options).await?;
     progress::log("files", "starting the uploads");
     let (transfers, start) = (
         Transfers::start(&file_servers, TransferKind::Upload),
         Instant::now(),
     );
-    let loaded_outcome = fairness::measure(&roost, 1, plan).await?;
+    let loaded_outcome = fairness::measure(&roost, 1, options).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
     transfers.stop().await?;
     roost.stop().await?;
@@ -111,7 +111,7 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
 /// Measures the cost of uploads and downloads.
 pub(crate) async fn measure(
     file_servers: &Arc<FileServers>,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
 ) -> Result<Run> {
     let mut run = Run::default();
     for (kind, name) in [
@@ -120,10 +120,10 @@ pub(crate) async fn measure(
     ] {
         progress::log("files", name);
         let transfers = Transfers::start(file_servers, kind);
-        sleep(plan.warm_up()).await;
+        sleep(options.warm_up()).await;
         let before = (procfs::usage(&file_servers.pids)?.cpu, transfers.bytes());
         let start = Instant::now();
-        sleep(plan.measurement_duration()).await;
+        sleep(options.measurement_duration()).await;
         let after = (procfs::usage(&file_servers.pids)?.cpu, transfers.bytes());
         let elapsed = start.elapsed();
         transfers.stop().await?;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::fairness;
 use crate::generator_fleet::Fleet;
-use crate::load::{Groups, Load, Outcome, Pace, WorkerCommand};
+use crate::load::{GeneratorCommand, Groups, Load, Outcome, Pace};
 use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
 use crate::progress;
@@ -29,8 +29,8 @@ const BUSY_GROUP_MESSAGES_PER_SECOND: f64 = 2.0;
 /// Base user number for group members.
 const FIRST_USER: u32 = 10_000;
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let roost = Roost::start(plan, plan.shards).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start(options, options.shards).await?;
     let mut measurement_count = 0;
     let mut next_members = || {
         measurement_count += 1;
@@ -42,13 +42,13 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
         uses_groups: false,
         ..group_load(next_members(), GROUP_SIZES[0], Pace::Window(WINDOW * 9))
     };
-    let (one_to_one, _) = measure(&roost, individual_load, 1, plan).await?;
+    let (one_to_one, _) = measure(&roost, individual_load, 1, options).await?;
     let deliveries = "deliveries per server CPU-second";
     run.add(format!("one-to-one: {deliveries}"), "1/CPU-s", one_to_one);
     for size in GROUP_SIZES {
         let recipients = size - 1;
         let busy_load = group_load(next_members(), size, Pace::Window(WINDOW));
-        let (per_cpu, _) = measure(&roost, busy_load, recipients, plan).await?;
+        let (per_cpu, _) = measure(&roost, busy_load, recipients, options).await?;
         run.add(
             format!("groups of {size}: {deliveries}"),
             "1/CPU-s",
@@ -61,7 +61,7 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
         );
         let rate = DELIVERIES_PER_SECOND / f64::from(recipients);
         let paced_load = group_load(next_members(), size, Pace::PerSecond(rate));
-        let (_, outcome) = measure(&roost, paced_load, recipients, plan).await?;
+        let (_, outcome) = measure(&roost, paced_load, recipients, options).await?;
         run.add(
             format!("groups of {size}: accepted to last member p99"),
             "ms",
@@ -70,7 +70,7 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
     }
     run.extend(
         "",
-        measure_with_busy_group(&roost, next_members(), plan).await?,
+        measure_with_busy_group(&roost, next_members(), options).await?,
     );
     roost.stop().await?;
     Ok(run)
@@ -80,12 +80,12 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
 async fn measure_with_busy_group(
     roost: &Roost,
     members: Users,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
 ) -> Result<Run> {
     roost.add_users(fairness::SENDERS).await?;
     roost.add_users(fairness::RECEIVERS).await?;
     roost.add_users(members).await?;
-    let quiet_outcome = fairness::measure(roost, 0, plan).await?;
+    let quiet_outcome = fairness::measure(roost, 0, options).await?;
     progress::log("groups", "starting load on a large group");
     let busy_load = Load::Groups(group_load(
         members,
@@ -93,8 +93,8 @@ async fn measure_with_busy_group(
         Pace::PerSecond(BUSY_GROUP_MESSAGES_PER_SECOND),
     ));
     let mut busy_load = Fleet::start(&roost.target(), busy_load, 1).await?;
-    busy_load.broadcast(WorkerCommand::Go).await?;
-    let loaded_outcome = fairness::measure(roost, 1, plan).await?;
+    busy_load.broadcast(GeneratorCommand::Go).await?;
+    let loaded_outcome = fairness::measure(roost, 1, options).await?;
     busy_load.stop().await?;
     let [quiet_ms, loaded_ms] =
         [quiet_outcome, loaded_outcome].map(|outcome| outcome.delivered.quantile_ms(0.99));
@@ -123,11 +123,11 @@ async fn measure(
     roost: &Roost,
     groups: Groups,
     recipients: u32,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
 ) -> Result<(f64, Outcome)> {
     roost.add_users(groups.members).await?;
     let target = roost.target();
-    let window = MeasurementWindow::open("groups", &target, Load::Groups(groups), plan).await?;
+    let window = MeasurementWindow::open("groups", &target, Load::Groups(groups), options).await?;
     let result = window.measure().await?;
     let messages = result.run.get("per server CPU-second");
     let messages = messages.context("the measurement is missing the rate per server CPU-second")?;

@@ -14,12 +14,12 @@ use crate::scenario_options::ScenarioOptions;
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const SHARD_COUNTS: [u32; 2] = [32, 256];
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let mut run = Run::default();
     let [few_shards, many_shards] = SHARD_COUNTS;
     let (usage_with_few, usage_with_many) = (
-        measure(plan, few_shards).await?,
-        measure(plan, many_shards).await?,
+        measure(options, few_shards).await?,
+        measure(options, many_shards).await?,
     );
     for (shards, node) in [
         (few_shards, &usage_with_few),
@@ -61,16 +61,16 @@ struct NodeUsage {
     memory_bytes: f64,
 }
 
-async fn measure(plan: &ScenarioOptions, shards: u32) -> Result<NodeUsage> {
+async fn measure(options: &ScenarioOptions, shards: u32) -> Result<NodeUsage> {
     progress::log(
         "idle-cluster",
         &format!("{shards} shards, no users connected"),
     );
-    let roost = Roost::start(plan, shards).await?;
+    let roost = Roost::start(options, shards).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let pids = roost.target().pids;
     let (before, network_bytes_before, start) = (usage(&pids)?, loopback_bytes()?, Instant::now());
-    tokio::time::sleep(plan.measurement_duration()).await;
+    tokio::time::sleep(options.measurement_duration()).await;
     let (after, network_bytes) = (usage(&pids)?, loopback_bytes()? - network_bytes_before);
     let (elapsed, nodes) = (start.elapsed().as_secs_f64(), pids.len() as f64);
     roost.stop().await?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::generator_fleet::Fleet;
-use crate::load::{Load, WorkerCommand};
+use crate::load::{GeneratorCommand, Load};
 use crate::measurements::Run;
 use crate::procfs::usage;
 use crate::progress;
@@ -17,41 +17,41 @@ use crate::users::Users;
 /// Time allowed for the servers to finish background work before a measurement.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let roost = Roost::start(plan, plan.shards).await?;
-    roost.add_users(users(plan)).await?;
-    let run = measure(&roost.target(), plan).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start(options, options.shards).await?;
+    roost.add_users(users(options)).await?;
+    let run = measure(&roost.target(), options).await?;
     roost.stop().await?;
     Ok(run)
 }
 
 /// Returns the users that connect.
-pub(crate) fn users(plan: &ScenarioOptions) -> Users {
-    Users::new(0, if plan.quick { 2_000 } else { 10_000 })
+pub(crate) fn users(options: &ScenarioOptions) -> Users {
+    Users::new(0, if options.quick { 2_000 } else { 10_000 })
 }
 
 /// Measures the system's resource usage for idle sessions.
 ///
 /// # Errors
 /// Fails if a server or generator fails.
-pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<Run> {
-    let (users, pids) = (users(plan), &target.pids);
+pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
+    let (users, pids) = (users(options), &target.pids);
     let sessions = users.count;
     tokio::time::sleep(SETTLE_TIME).await;
     let before = usage(pids)?;
     let start = Instant::now();
-    let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
+    let mut fleet = Fleet::start(target, Load::Idle(users), options.processes).await?;
     let open_duration = start.elapsed();
     let after_open = usage(pids)?;
     progress::log(
         "idle-sessions",
         &format!("opened {sessions} sessions in {open_duration:.1?}"),
     );
-    fleet.broadcast(WorkerCommand::Go).await?;
+    fleet.broadcast(GeneratorCommand::Go).await?;
     fleet.run_for(SETTLE_TIME, |_, _| ()).await?;
     let after_settle = usage(pids)?;
     fleet
-        .run_for(plan.measurement_duration(), |_, _| ())
+        .run_for(options.measurement_duration(), |_, _| ())
         .await?;
     let after = usage(pids)?;
     fleet.stop().await?;
@@ -75,7 +75,7 @@ pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<R
     run.add(
         "CPU while idle, all nodes",
         "cores",
-        idle_cpu.as_secs_f64() / plan.measurement_duration().as_secs_f64(),
+        idle_cpu.as_secs_f64() / options.measurement_duration().as_secs_f64(),
     );
     run.add("sessions", "sessions", count);
     Ok(run)

@@ -24,19 +24,19 @@ use crate::scenario_options::{Scenario, ScenarioOptions};
 ///
 /// # Errors
 /// Fails if the cluster or a generator fails, in which case the scenario has no results.
-pub(crate) async fn run(scenario: Scenario, plan: &ScenarioOptions) -> Result<Run> {
+pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result<Run> {
     match scenario {
-        Scenario::OfflineAccept => offline_accept::run(plan).await,
-        Scenario::OnlineDelivery => online_delivery::run(plan).await,
-        Scenario::IdleSessions => idle_sessions::run(plan).await,
-        Scenario::ReconnectStorm => reconnect_storm::run(plan).await,
-        Scenario::Failover => failover::run(plan).await,
-        Scenario::Scaling => scaling::run(plan).await,
-        Scenario::ColdRestart => cold_restart::run(plan).await,
-        Scenario::IdleCluster => idle_cluster::run(plan).await,
-        Scenario::Fairness => fairness::run(plan).await,
-        Scenario::ScaleOut => scale_out::run(plan).await,
-        Scenario::Groups => groups::run(plan).await,
-        Scenario::Files => files::run(plan).await,
+        Scenario::OfflineAccept => offline_accept::run(options).await,
+        Scenario::OnlineDelivery => online_delivery::run(options).await,
+        Scenario::IdleSessions => idle_sessions::run(options).await,
+        Scenario::ReconnectStorm => reconnect_storm::run(options).await,
+        Scenario::Failover => failover::run(options).await,
+        Scenario::Scaling => scaling::run(options).await,
+        Scenario::ColdRestart => cold_restart::run(options).await,
+        Scenario::IdleCluster => idle_cluster::run(options).await,
+        Scenario::Fairness => fairness::run(options).await,
+        Scenario::ScaleOut => scale_out::run(options).await,
+        Scenario::Groups => groups::run(options).await,
+        Scenario::Files => files::run(options).await,
     }
 }

@@ -21,24 +21,24 @@ const MESSAGES_PER_SECOND: f64 = 1000.0;
 pub(crate) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(crate) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let roost = Roost::start(plan, plan.shards).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start(options, options.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(RECEIVERS).await?;
     let mut run = Run::default();
-    for (prefix, load) in loads(plan) {
+    for (prefix, load) in loads(options) {
         let (load_results, _) =
-            cost_per_message::measure("online-delivery", &roost, load, plan).await?;
+            cost_per_message::measure("online-delivery", &roost, load, options).await?;
         run.extend(prefix, load_results);
     }
-    run.add("in flight per sender", "messages", plan.window as f64);
+    run.add("in flight per sender", "messages", options.window as f64);
     roost.stop().await?;
     Ok(run)
 }
 
 /// Returns this scenario's loads for any system, each with its metric name prefix. Each load has
 /// its own users, so that receivers' queues start empty.
-pub(crate) fn loads(plan: &ScenarioOptions) -> [(&'static str, Load); 2] {
+pub(crate) fn loads(options: &ScenarioOptions) -> [(&'static str, Load); 2] {
     let pairs = |index: u32, pace| {
         Load::Pairs(Pairs {
             senders: Users::new(SENDERS.first + index * PAIRS, PAIRS),
@@ -48,7 +48,7 @@ pub(crate) fn loads(plan: &ScenarioOptions) -> [(&'static str, Load); 2] {
         })
     };
     [
-        ("", pairs(0, Pace::Window(plan.window))),
+        ("", pairs(0, Pace::Window(options.window))),
         ("1,000/s: ", pairs(1, Pace::PerSecond(MESSAGES_PER_SECOND))),
     ]
 }

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use super::idle_sessions;
 use crate::generator_fleet::Fleet;
-use crate::load::{Load, Pace, RecipientChoice, Sends, WorkerCommand};
+use crate::load::{GeneratorCommand, Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::procfs::{mib, usage};
 use crate::progress;
@@ -27,11 +27,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for the servers to finish background work after the queues are filled.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let roost = Roost::start(plan, plan.shards).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start(options, options.shards).await?;
     roost.add_users(SENDERS).await?;
-    roost.add_users(idle_sessions::users(plan)).await?;
-    let run = measure(&roost.target(), plan).await?;
+    roost.add_users(idle_sessions::users(options)).await?;
+    let run = measure(&roost.target(), options).await?;
     roost.stop().await?;
     Ok(run)
 }
@@ -40,14 +40,14 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
 ///
 /// # Errors
 /// Fails if a server or generator fails, or a load times out.
-pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<Run> {
-    let (users, pids) = (idle_sessions::users(plan), &target.pids);
+pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
+    let (users, pids) = (idle_sessions::users(options), &target.pids);
     let fill = Load::Sends(Sends {
         senders: SENDERS,
         recipients: users,
         choice: RecipientChoice::RoundRobin,
         body_bytes: BODY_BYTES,
-        pace: Pace::Window(plan.window),
+        pace: Pace::Window(options.window),
         messages: Some(MESSAGES_PER_USER * u64::from(users.count)),
     });
     Fleet::run_to_completion(target, fill, LOAD_TIMEOUT, |time, done| {
@@ -59,13 +59,13 @@ pub(crate) async fn measure(target: &Target, plan: &ScenarioOptions) -> Result<R
     let mut fleet = Fleet::start(
         target,
         Load::Storm(users, MESSAGES_PER_USER),
-        plan.processes,
+        options.processes,
     )
     .await?;
     let before = usage(pids)?;
     let peak = PeakMemory::watch(pids.clone());
     let start = Instant::now();
-    fleet.broadcast(WorkerCommand::Go).await?;
+    fleet.broadcast(GeneratorCommand::Go).await?;
     fleet
         .wait_finished(LOAD_TIMEOUT, |time, done| {
             log_progress(time, done, "delivered")

@@ -28,9 +28,9 @@ const REBALANCE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Metric that counts the replica snapshot bytes that a node has received.
 const RECEIVED_BYTES_METRIC: &str = "roost_raft_received_snapshot_bytes_total";
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let gib = if plan.quick { 1 } else { 5 };
-    let mut roost = Roost::start_with_spare_nodes(plan, plan.shards, FINAL_NODES).await?;
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let gib = if options.quick { 1 } else { 5 };
+    let mut roost = Roost::start_with_spare_nodes(options, options.shards, FINAL_NODES).await?;
     for users in [cold_restart::SENDERS, cold_restart::RECIPIENTS] {
         roost.add_users(users).await?;
     }
@@ -40,18 +40,18 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
         roost.add_users(receivers).await?;
     }
     cold_restart::fill_queues(&roost, gib * GIB).await?;
-    let before_ms = measure_p99_ms(&roost, 0, plan).await?;
+    let before_ms = measure_p99_ms(&roost, 0, options).await?;
 
     progress::log("scale-out", "adding three nodes");
     let start = Instant::now();
     for node_number in NODES + 1..=FINAL_NODES {
         roost.cluster.node_mut(node_number).start()?;
     }
-    let during_ms = measure_p99_ms(&roost, 1, plan).await?;
+    let during_ms = measure_p99_ms(&roost, 1, options).await?;
     wait_balanced(&roost).await?;
     let elapsed = start.elapsed().as_secs_f64();
     let received_bytes = roost.sum_metric(RECEIVED_BYTES_METRIC).await?;
-    let after_ms = measure_p99_ms(&roost, 2, plan).await?;
+    let after_ms = measure_p99_ms(&roost, 2, options).await?;
     roost.stop().await?;
 
     let mut run = Run::default();
@@ -81,7 +81,7 @@ fn pairs(phase: u32) -> (Users, Users) {
 }
 
 /// Measures p99 delivery latency, with clients connected to the first three nodes.
-async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &ScenarioOptions) -> Result<f64> {
+async fn measure_p99_ms(roost: &Roost, phase: u32, options: &ScenarioOptions) -> Result<f64> {
     let (senders, receivers) = pairs(phase);
     let load = Load::Pairs(Pairs {
         senders,
@@ -91,7 +91,7 @@ async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &ScenarioOptions) -> Re
     });
     let mut target = roost.target();
     target.servers.truncate(NODES.into());
-    let window = MeasurementWindow::open("scale-out", &target, load, plan).await?;
+    let window = MeasurementWindow::open("scale-out", &target, load, options).await?;
     let outcome = window.measure().await?.outcome;
     Ok(outcome.delivered.quantile_ms(0.99))
 }

@@ -43,30 +43,41 @@ const FULL_STEPS: Steps = Steps {
     body_sizes: &[16, 256, 4_096, 65_536],
 };
 
-pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
-    let steps = if plan.quick { QUICK_STEPS } else { FULL_STEPS };
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let steps = if options.quick {
+        QUICK_STEPS
+    } else {
+        FULL_STEPS
+    };
     let mut run = Run::default();
     for (users, depths) in steps.queues {
-        measure_queue_depths(plan, *users, depths, &mut run).await?;
+        measure_queue_depths(options, *users, depths, &mut run).await?;
     }
     for &users in steps.users {
-        let roost = start(plan, plan.shards, users).await?;
-        let load = sends(users, BODY_BYTES, plan.window);
-        measure_step(&mut run, format!("{users} users"), &roost, load, plan).await?;
+        let roost = start(options, options.shards, users).await?;
+        let load = sends(users, BODY_BYTES, options.window);
+        measure_step(&mut run, format!("{users} users"), &roost, load, options).await?;
         roost.stop().await?;
     }
     for &shards in steps.shards {
-        let roost = start(plan, shards, USERS).await?;
-        let load = sends(USERS, BODY_BYTES, plan.window);
-        measure_step(&mut run, format!("{shards} shards"), &roost, load, plan).await?;
+        let roost = start(options, shards, USERS).await?;
+        let load = sends(USERS, BODY_BYTES, options.window);
+        measure_step(&mut run, format!("{shards} shards"), &roost, load, options).await?;
         roost.stop().await?;
     }
-    let roost = start(plan, plan.shards, USERS).await?;
+    let roost = start(options, options.shards, USERS).await?;
     for &bytes in steps.body_sizes {
         // At most 64 KiB of bodies in flight per sender, but at least two messages.
-        let window = plan.window.min((64 << 10) / bytes.max(64)).max(2);
+        let window = options.window.min((64 << 10) / bytes.max(64)).max(2);
         let label = format!("bodies of {bytes} bytes");
-        measure_step(&mut run, label, &roost, sends(USERS, bytes, window), plan).await?;
+        measure_step(
+            &mut run,
+            label,
+            &roost,
+            sends(USERS, bytes, window),
+            options,
+        )
+        .await?;
     }
     roost.stop().await?;
     Ok(run)
@@ -74,13 +85,13 @@ pub(super) async fn run(plan: &ScenarioOptions) -> Result<Run> {
 
 /// Fills the same users' queues to increasing depths, and measures at each depth.
 async fn measure_queue_depths(
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
     users: u32,
     depths: &[u64],
     run: &mut Run,
 ) -> Result<()> {
-    let roost = start(plan, plan.shards, users).await?;
-    let load = sends(users, BODY_BYTES, plan.window);
+    let roost = start(options, options.shards, users).await?;
+    let load = sends(users, BODY_BYTES, options.window);
     let mut queued_entries = 0;
     for depth in depths {
         let target_entries = depth * u64::from(users);
@@ -96,14 +107,14 @@ async fn measure_queue_depths(
         Fleet::run_to_completion(&roost.target(), fill, FILL_TIMEOUT, log_progress).await?;
         let label = format!("{users} queues of {depth} entries");
         queued_entries = target_entries.max(queued_entries)
-            + measure_step(run, label, &roost, load, plan).await?;
+            + measure_step(run, label, &roost, load, options).await?;
     }
     roost.stop().await
 }
 
-async fn start(plan: &ScenarioOptions, shards: u32, users: u32) -> Result<Roost> {
+async fn start(options: &ScenarioOptions, shards: u32, users: u32) -> Result<Roost> {
     progress::log("scaling", &format!("{shards} shards, {users} users"));
-    let roost = Roost::start(plan, shards).await?;
+    let roost = Roost::start(options, shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(Users::new(0, users)).await?;
     Ok(roost)
@@ -126,14 +137,15 @@ async fn measure_step(
     label: String,
     roost: &Roost,
     load: Sends,
-    plan: &ScenarioOptions,
+    options: &ScenarioOptions,
 ) -> Result<u64> {
     let (step_results, outcome) =
-        cost_per_message::measure("scaling", roost, Load::Sends(load), plan).await?;
+        cost_per_message::measure("scaling", roost, Load::Sends(load), options).await?;
     let per_cpu = step_results
         .get("per server CPU-second")
         .unwrap_or_default();
     run.add(label, "msg/CPU-s", per_cpu);
-    let warm_up_ratio = plan.warm_up().as_secs_f64() / plan.measurement_duration().as_secs_f64();
+    let warm_up_ratio =
+        options.warm_up().as_secs_f64() / options.measurement_duration().as_secs_f64();
     Ok((outcome.completed as f64 * (1.0 + warm_up_ratio)) as u64)
 }

@@ -1,4 +1,5 @@
-//! A connection with read and write buffers.
+//! Code shared by the protocol clients: a buffered TCP or TLS connection, server events, and
+//! tracking of in-flight messages.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,5 @@
-//! Checks receipts: each has an earlier cause, the status never regresses, and none is missing.
+//! Checks receipts: each follows the ack, read mark or expiry that it reports, the status never
+//! regresses, and none is missing.
 
 use std::collections::BTreeMap;
 
@@ -94,8 +95,8 @@ fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a client that waited for its receipts was notified of every status change committed
-/// before it stopped waiting.
+/// Checks that a client that waited for its receipts was notified of each message's latest status,
+/// as committed before it stopped waiting.
 fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
     let Some(settled_at) = client.settled_at else {
         return Vec::new();

@@ -7,12 +7,12 @@
 //! Each host has one `nft` table with the rules for its incoming packets, which is always replaced
 //! as a whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
 
+pub mod link_quality_probe;
 mod namespace;
 mod nfqueue;
 mod packet_corruption;
 mod packet_delay;
 mod port_forward;
-pub mod probe;
 pub mod sandbox;
 mod snapshot_corruption;
 
@@ -23,10 +23,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+pub use link_quality_probe::{PACKET_BYTES_MIN, ProbeResult};
 use namespace::{address, command, command_prefix, run_with_input};
 use nfqueue::{CopyMode, Worker};
 pub use packet_delay::Delay;
-pub use probe::{PACKET_BYTES_MIN, ProbeResult};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use roost_local::{Cluster, Config, Overrides};
@@ -64,7 +64,9 @@ impl Hosts {
     /// Fails outside a sandbox, or if a command fails.
     pub async fn create(nodes: u16) -> Result<Self> {
         namespace::create(nodes).await?;
-        let sockets = (0..=nodes).map(probe::socket).collect::<Result<_>>()?;
+        let sockets = (0..=nodes)
+            .map(link_quality_probe::socket)
+            .collect::<Result<_>>()?;
         Ok(Self {
             nodes,
             ingress_faults: BTreeMap::new(),
@@ -104,8 +106,8 @@ impl Hosts {
     ///
     /// # Errors
     /// Fails if the port is in use on any host.
-    pub fn expose_to_nodes(&self, port: SocketAddr) -> Result<()> {
-        (1..=self.nodes).try_for_each(|host| port_forward::open(host, CLIENT_HOST, port))
+    pub fn expose_to_nodes(&self, address: SocketAddr) -> Result<()> {
+        (1..=self.nodes).try_for_each(|host| port_forward::open(host, CLIENT_HOST, address))
     }
 
     /// Returns a source address for clients that are not part of the workload.
@@ -272,7 +274,7 @@ impl Hosts {
         timeout: Duration,
     ) -> Result<ProbeResult> {
         let socket = |host: u16| &self.sockets[usize::from(host)];
-        probe::send(socket(from), socket(to), packets, bytes, timeout).await
+        link_quality_probe::send(socket(from), socket(to), packets, bytes, timeout).await
     }
 }
 

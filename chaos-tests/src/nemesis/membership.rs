@@ -206,7 +206,7 @@ impl MembershipChange {
             poll_until(PLACEMENT_TIMEOUT, "the shard to be recovered", async || {
                 let request = RecoverShardRequest {
                     shard,
-                    lost: lost_nodes.clone(),
+                    lost_nodes: lost_nodes.clone(),
                     ..RecoverShardRequest::default()
                 };
                 match ctx.cluster.admin()?.recover_shard(request).await {

@@ -15,7 +15,7 @@ pub mod disk_stall;
 pub mod disk_wipe;
 pub mod group_flood;
 pub mod half_of_nodes_down;
-pub mod known_loss_cases;
+pub mod kill_after_accept;
 pub mod membership;
 pub mod memory_pressure;
 pub mod netem;

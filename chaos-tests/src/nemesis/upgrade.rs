@@ -151,7 +151,7 @@ impl MixedVersions {
                 let nodes = ctx.cluster.admin()?.status().await?.nodes;
                 let is_announced = nodes
                     .iter()
-                    .any(|node| node.name == name && node.feature_level == level);
+                    .any(|node| node.name == name && node.feature_level_max == level);
                 Ok(is_announced.then_some(()))
             },
         )
@@ -228,7 +228,7 @@ impl Fault for MixedVersions {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let nodes = ctx.cluster.admin()?.status().await?.nodes;
-            let levels: Vec<u32> = nodes.iter().map(|node| node.feature_level).collect();
+            let levels: Vec<u32> = nodes.iter().map(|node| node.feature_level_max).collect();
             ensure!(
                 levels.iter().min() < levels.iter().max(),
                 "all nodes run the same version"

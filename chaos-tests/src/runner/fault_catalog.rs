@@ -20,7 +20,7 @@ use crate::nemesis::disk_stall::{DiskStall, StallMode};
 use crate::nemesis::disk_wipe::DiskWipe;
 use crate::nemesis::group_flood::GroupFlood;
 use crate::nemesis::half_of_nodes_down::HalfDown;
-use crate::nemesis::known_loss_cases::{KnownLossCase, LossCase};
+use crate::nemesis::kill_after_accept::{KnownLossCase, LossCase};
 use crate::nemesis::membership::{Change, MembershipChange};
 use crate::nemesis::memory_pressure::MemoryLimit;
 use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};

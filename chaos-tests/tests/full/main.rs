@@ -4,9 +4,9 @@
 
 mod backup_performance;
 mod kills;
+mod leader_stability;
 mod openapi;
 mod push_outage;
 mod queue_memory;
-mod saturation;
 mod trace;
 mod unreachable_group_member;

@@ -13,7 +13,9 @@ use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeo
 use roost_chaos_tests::workload::{self, WorkloadConfig};
 use roost_client::Credentials;
 
-use crate::data_dir_scanner::{BodyMarkers, Piece, copy_tree, flip_bit, list_files, random_bodies};
+use crate::data_dir_scanner::{
+    BodyMarkers, MarkerMatch, copy_tree, flip_bit, list_files, random_bodies,
+};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const BODY_BYTES: usize = 4 << 10;
@@ -374,7 +376,7 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
             async || {
                 let is_in_tables = |markers: &BodyMarkers| {
                     let (rows, _) = markers.find(&data_dir)?;
-                    anyhow::Ok(rows.iter().any(|piece| is_state_table(&piece.file)))
+                    anyhow::Ok(rows.iter().any(|found| is_state_table(&found.file)))
                 };
                 Ok((is_in_tables(&markers)? && is_in_tables(&acked_bodies)?).then_some(()))
             },
@@ -383,7 +385,7 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
         fixture.cluster.kill(victim).await?;
         let (rows, _) = markers.find(&data_dir)?;
         fixture.cluster.record_fault("flip bits in table files");
-        for row in rows.iter().filter(|piece| is_state_table(&piece.file)) {
+        for row in rows.iter().filter(|found| is_state_table(&found.file)) {
             flip_bit(&row.file, row.offset)?;
         }
         let listener = RecordingClient::listen(
@@ -572,8 +574,8 @@ async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
 }
 
 /// Restarts all nodes, which flushes an offline user's queue to table files. Under load, flips one
-/// bit in each piece of each queued row on one running node, and then connects the user. The leader
-/// reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
+/// bit in each marker of each queued row on one running node, and then connects the user. The
+/// leader reads the rows to deliver them, and all replicas read them to apply the acknowledgment.
 async fn check_replica_replacement(on_leader: bool) -> Result<()> {
     let mut fixture = Fixture::start_for(&[BOB]).await?;
     let markers = BodyMarkers::new(&fixture.bodies);
@@ -615,11 +617,11 @@ async fn check_replica_replacement(on_leader: bool) -> Result<()> {
             "the queued rows to be flushed to table files",
             async || {
                 let (mut rows, _) = markers.find(&data_dir)?;
-                rows.retain(|piece| is_state_table(&piece.file));
+                rows.retain(|found| is_state_table(&found.file));
                 Ok((!rows.is_empty()).then_some(rows))
             },
         );
-        let rows: Vec<Piece> = rows.await?;
+        let rows: Vec<MarkerMatch> = rows.await?;
         let name = format!(
             "node {victim}: flip a bit at each of {} offsets",
             rows.len()

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 pub(crate) use roost_chaos_tests::test_cluster::list_files;
 
-/// Distance between the marker words of a body. Any piece of the body longer than this contains a
-/// marker.
+/// Distance between the marker words of a body. Any fragment of at least
+/// `MARKER_STRIDE_BYTES + WORD_BYTES - 1` bytes contains a whole marker.
 const MARKER_STRIDE_BYTES: usize = 64;
 const WORD_BYTES: usize = 8;
 
@@ -40,16 +40,16 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Words sampled from the bodies, to search for.
+/// Search patterns: 8-byte samples of the message bodies.
 pub(crate) struct BodyMarkers {
     words: HashMap<[u8; WORD_BYTES], usize>,
     /// Lookup table of each word's first two bytes, used to skip most offsets quickly.
     prefixes: Vec<bool>,
 }
 
-/// Location of a fragment of a message body in a file.
+/// Location of a marker found in a file.
 #[derive(Debug)]
-pub(crate) struct Piece {
+pub(crate) struct MarkerMatch {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     pub(crate) body_index: usize,
@@ -71,14 +71,15 @@ impl BodyMarkers {
         Self { words, prefixes }
     }
 
-    /// Returns the number of markers in one copy of all bodies.
+    /// Returns the total number of markers, which is the number of matches if each body is stored
+    /// exactly once.
     pub(crate) fn len(&self) -> usize {
         self.words.len()
     }
 
     /// Returns all matches under a directory, and the indexes of the bodies that they belong to.
-    pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<Piece>, BTreeSet<usize>)> {
-        let mut pieces = Vec::new();
+    pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<MarkerMatch>, BTreeSet<usize>)> {
+        let mut matches = Vec::new();
         for file in list_files(directory)? {
             let bytes = match fs::read(&file) {
                 Ok(bytes) => bytes,
@@ -92,7 +93,7 @@ impl BodyMarkers {
                 }
                 if let Some(&body) = self.words.get(word) {
                     let (file, offset) = (file.clone(), offset as u64);
-                    pieces.push(Piece {
+                    matches.push(MarkerMatch {
                         file,
                         offset,
                         body_index: body,
@@ -100,8 +101,8 @@ impl BodyMarkers {
                 }
             }
         }
-        let bodies = pieces.iter().map(|piece| piece.body_index).collect();
-        Ok((pieces, bodies))
+        let bodies = matches.iter().map(|found| found.body_index).collect();
+        Ok((matches, bodies))
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
 
-use crate::{ANN, BOB, CAROL, STEP_TIMEOUT, text_corpus};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT, sample_message_bodies};
 
 /// A client can use any node. Covers every pair of nodes.
 #[tokio::test]
@@ -165,7 +165,7 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     for (user, name) in [(BOB, "phone"), (BOB, "laptop"), (CAROL, "phone")] {
         listener_devices.push(cluster.add_device(user, name).await?);
     }
-    let text = Arc::new(text_corpus::lines(LINES * senders.len()).await?);
+    let text = Arc::new(sample_message_bodies::lines(LINES * senders.len()).await?);
 
     let released_lines = watch::Sender::new(0);
     let received = watch::Sender::new(0);

@@ -174,8 +174,8 @@ async fn web_app_works_in_webkit() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
-/// The example bot and page in `docs/WEB.md` run unmodified. They reply to each other, alongside
-/// their users' chats.
+/// The example bot and page in `docs/TYPESCRIPT_SDK.md` run unmodified. They reply to each other,
+/// alongside their users' chats.
 #[tokio::test]
 async fn web_examples_run() -> Result<()> {
     let static_dir = tempfile::tempdir()?;

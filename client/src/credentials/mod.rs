@@ -13,9 +13,9 @@ use rand::Rng;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-mod new_device;
+mod pending_device_key;
 
-pub use new_device::NewDevice;
+pub use pending_device_key::NewDevice;
 
 /// Length of a device key, in bytes.
 const KEY_BYTES: usize = 32;

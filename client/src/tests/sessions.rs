@@ -7,7 +7,7 @@ use roost_api::v1::{self, Code, Epoch, client_frame, server_frame};
 use tokio::net::TcpListener;
 
 use super::mock_server::{MockServer, options, with_timeout};
-use crate::clock::tests::simulate_suspend;
+use crate::suspend_aware_clock::tests::simulate_suspend;
 use crate::{AttachOptions, Client, ConnectionState, Error, Incoming, Options, SendOptions};
 
 #[tokio::test]

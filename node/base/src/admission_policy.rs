@@ -18,7 +18,7 @@ use roost_proto::storage::{ChangeGroup, OutboxItem};
 use roost_proto::v1::client_frame::Frame;
 
 use crate::ids::{ShardId, UserId};
-use crate::rate_limits::Quota;
+use crate::rate_limiters::Quota;
 
 /// A per-user or per-network rate limit. The discriminants are part of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,8 +210,8 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         }
     };
     match query {
-        Query::ReadProfile(read) => profile_read_cost(&read.user, &read.by),
-        Query::ReadPublished(read) => profile_read_cost(&read.user, &read.by),
+        Query::ReadProfile(read) => profile_read_cost(&read.user, &read.requester),
+        Query::ReadPublishedItems(read) => profile_read_cost(&read.user, &read.requester),
         Query::FindUsers(find) => {
             Cost::of(Budget::Requests).with_reveals(Reveals::Accounts(&find.users))
         }
@@ -225,13 +225,13 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
         // The cost is determined by the proposed command.
         Query::Propose(_) => Cost::FREE,
-        Query::Charge(_)
-        | Query::ReadLookups(_)
+        Query::ChargeBudget(_)
+        | Query::ReadLookupBudget(_)
         | Query::ListUsers(_)
         | Query::ReadCluster(_)
         | Query::ExportUser(_)
-        | Query::FindMedia(_)
-        | Query::ReadMajority(_)
+        | Query::FindRequiredMedia(_)
+        | Query::CheckQuorum(_)
         | Query::PrepareBackup(_)
         | Query::ReadLogPosition(_) => Cost::FREE,
     }
@@ -327,10 +327,10 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             ..Policy::for_subject(&send.to)
         },
         Command::Ack(ack) => Policy::for_owner(&ack.user),
-        Command::Read(read) => Policy::for_owner(&read.user),
+        Command::MarkRead(read) => Policy::for_owner(&read.user),
         Command::ReceiptAck(ack) => Policy::for_owner(&ack.user),
         Command::TouchDevice(touch) => Policy::for_owner(&touch.user).requiring_time(),
-        Command::LookUp(lookup) => Policy::for_owner(&lookup.user).requiring_time(),
+        Command::ChargeLookups(lookup) => Policy::for_owner(&lookup.user).requiring_time(),
 
         Command::RequestPin(request) => Policy::for_subject(&request.user)
             .with_cost(Cost::of(Budget::PinRequests).with_extra_work(ExtraWork::Sms))
@@ -353,12 +353,14 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         }
         Command::RemoveAccount(remove) => Policy::account_change(&remove.user, remove.by_device),
         Command::RenameDevice(rename) => Policy::account_change(&rename.user, rename.by_device),
-        Command::CreateLink(link) => {
+        Command::CreateLinkCode(link) => {
             Policy::account_change(&link.user, link.by_device).requiring_time()
         }
         Command::SetBlocked(set) => Policy::account_change(&set.user, set.by_device),
-        Command::SetLock(set) => Policy::account_change(&set.user, set.by_device).requiring_time(),
-        Command::SetPush(set) => Policy::account_change(&set.user, set.by_device),
+        Command::SetRegistrationLock(set) => {
+            Policy::account_change(&set.user, set.by_device).requiring_time()
+        }
+        Command::SetPushTarget(set) => Policy::account_change(&set.user, set.by_device),
         Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
         // Does not reveal anything: a peer without an account is indistinguishable from one who
         // does not reply.
@@ -372,7 +374,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             let budget = match change.step {
                 Some(Step::Begin(_)) => Budget::Changes,
                 Some(Step::Complete(_) | Step::Delete(_) | Step::Share(_))
-                | Some(Step::Release(_) | Step::Move(_))
+                | Some(Step::Release(_) | Step::MarkInBucket(_))
                 | None => Budget::Requests,
             };
             let policy = Policy::account_change(&change.user, change.by_device);
@@ -380,7 +382,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         }
         Command::ChangeGroup(change) => Policy {
             cost: group_change_cost(change),
-            payer: Some(&change.by),
+            payer: Some(&change.requester),
             ..Policy::for_subject(&change.group).requiring_time()
         },
 
@@ -399,10 +401,10 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         | Command::RunJob(_)
         | Command::FinishJob(_)
         | Command::WakeDevices(_)
-        | Command::RaiseLevel(_) => Policy::INTERNAL.requiring_time(),
+        | Command::RaiseFeatureLevel(_) => Policy::INTERNAL.requiring_time(),
         Command::Expire(_)
         | Command::OutboxTrim(_)
-        | Command::SweepIds(_)
+        | Command::SweepDedupEntries(_)
         | Command::CheckConsistency(_)
         | Command::Bootstrap(_)
         | Command::UpdateNode(_)
@@ -424,7 +426,7 @@ fn group_change_cost(change: &ChangeGroup) -> Cost<'_> {
     let cost = Cost::of(Budget::Changes);
     match &change.action {
         // The member list reveals which of the added users have joined.
-        Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
+        Some(Action::Create(edit) | Action::Edit(edit) | Action::EditAsService(edit)) => cost
             .with_extra_work(ExtraWork::FanOut)
             .with_reveals(Reveals::Accounts(&edit.add)),
         Some(Action::Join(_)) => cost.with_extra_work(ExtraWork::FanOut),
@@ -445,7 +447,7 @@ pub fn queue_count(item: &OutboxItem) -> usize {
             | Content::GroupResponse(_)
             | Content::Undelivered(_)
             | Content::ContactCheck(_)
-            | Content::Recovered(_),
+            | Content::RecoveredShard(_),
         )
         | None => 1,
     }

@@ -16,10 +16,10 @@
 //! | a node cannot find the leader of an account's shard | [`NO_LEADER_MAX`] | the session is redirected |
 //! | a node refuses connections | `Peers::unreachable_nodes` | requests are routed through other nodes |
 //!
-//! The callers are `replica/readiness.rs` and `context/mod.rs` for this node,
-//! `replica/clock/peer_health.rs` and `controller/mod.rs` for peers, `replica/leadership.rs` for
-//! what a leader may serve, and `router/leader_cache.rs` for leader discovery. Election timeouts
-//! are in `Timing`, and link timeouts are in `peer`.
+//! The callers are `replica/node_readiness.rs` and `context/mod.rs` for this node,
+//! `replica/clock/peer_health.rs` and `controller/mod.rs` for peers, `replica/leadership_checks.rs`
+//! for what a leader may serve, and `router/leader_cache.rs` for leader discovery. Election
+//! timeouts are in `Timing`, and link timeouts are in `peer`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

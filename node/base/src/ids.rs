@@ -24,7 +24,7 @@ pub const CANARY_PREFIX: &str = "canary-";
 /// Prefix of group addresses. Account ids never have this prefix.
 pub const GROUP_PREFIX: &str = "group.";
 
-/// Prefix of app user ids ([`app_ids`](crate::app_ids)).
+/// Prefix of app user ids ([`app_ids`](crate::app_id_mapping)).
 pub const APP_USER_PREFIX: &str = "user.";
 
 /// Prefix of app group addresses. Only service accounts can create app groups.

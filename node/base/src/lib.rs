@@ -2,7 +2,7 @@
 //! limits. Does not depend on any other server crate.
 
 pub mod admission_policy;
-pub mod app_ids;
+pub mod app_id_mapping;
 pub mod audit_log;
 pub mod auth;
 pub mod config;
@@ -11,6 +11,6 @@ pub mod failure_detector;
 pub mod ids;
 pub mod logging;
 pub mod metrics;
-pub mod rate_limits;
+pub mod rate_limiters;
 pub mod stderr;
 pub mod versions;

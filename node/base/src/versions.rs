@@ -83,7 +83,7 @@ pub fn check_levels(min: u32, max: u32) -> Result<(), String> {
 pub fn with_feature_levels(record: NodeRecord) -> NodeRecord {
     NodeRecord {
         feature_level_min: FEATURE_LEVEL_MIN,
-        feature_level: feature_level(),
+        feature_level_max: feature_level(),
         ..record
     }
 }

@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use phonenumber::Mode;
 use roost_admin_client::Admin;
-use roost_base::app_ids;
+use roost_base::app_id_mapping;
 use roost_base::ids::{UserId, validate_device_name};
 use roost_client::{AccountClient, Accounts, Credentials, Options, Trust};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
@@ -224,7 +224,7 @@ impl std::str::FromStr for Identity {
 pub(crate) fn parse_user(text: &str) -> Result<UserId, String> {
     let text = text.trim();
     if text.contains(':') {
-        return app_ids::parse(text).map_err(|error| error.to_string());
+        return app_id_mapping::parse(text).map_err(|error| error.to_string());
     }
     let is_number = text.starts_with('+');
     let number = is_number.then(|| phonenumber::parse(None, text).ok());

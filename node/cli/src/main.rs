@@ -8,7 +8,7 @@
 mod account;
 mod backup;
 mod block;
-mod bucket;
+mod bucket_cleanup;
 mod chat;
 mod completions;
 mod connection_args;
@@ -115,7 +115,7 @@ enum Command {
     /// Restore a backup into an empty data directory, as the first node of a new cluster.
     Restore(backup::RestoreArgs),
     /// List or delete files that old clusters left in the media bucket.
-    Bucket(bucket::Args),
+    Bucket(bucket_cleanup::Args),
     /// Rotate the admin token.
     AdminToken(token::AdminTokenArgs),
     /// Generate a secret, for use in `cluster.tokens` (shared by a cluster's nodes) or as a backup
@@ -206,7 +206,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Upgrade(args) => upgrade::run(args, &server).await,
             Command::Backup(args) => backup::run(args, &server).await,
             Command::Restore(args) => backup::restore(args).await,
-            Command::Bucket(args) => bucket::run(args, &server).await,
+            Command::Bucket(args) => bucket_cleanup::run(args, &server).await,
             Command::AdminToken(args) => token::rotate(args, &server).await,
             Command::Token => token::run(),
             Command::Completions(_) => Ok(Exit::Done),

@@ -111,7 +111,7 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
                 "name": node.name, "id": node.id, "address": node.address, "zone": node.zone,
                 "state": state_name(node), "ready": node.ready, "replicas": replica_counts.replicas,
                 "leaders": replica_counts.leaders, "incoming": replica_counts.incoming,
-                "blocked_reason": node.blocked_reason, "waits_for": node.waits_for,
+                "blocked_reason": node.blocked_reason, "waits_for": node.wait_reasons,
             });
             writeln!(out, "{line}")?;
         }
@@ -174,9 +174,9 @@ pub(crate) fn format_table(status: &StatusResponse) -> String {
     for node in status
         .nodes
         .iter()
-        .filter(|node| !node.waits_for.is_empty())
+        .filter(|node| !node.wait_reasons.is_empty())
     {
-        text += &format!("{} has not left yet: {}\n", node.name, node.waits_for);
+        text += &format!("{} has not left yet: {}\n", node.name, node.wait_reasons);
     }
     text
 }
@@ -259,7 +259,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
         }
         let remaining = ReplicaCounts::for_node(&status, node).replicas;
         let mut progress = format!("{name}: {remaining} replicas remaining");
-        for reason in [&node.blocked_reason, &node.waits_for] {
+        for reason in [&node.blocked_reason, &node.wait_reasons] {
             if !reason.is_empty() {
                 progress += &format!("; {reason}");
             }

@@ -104,7 +104,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             let request = RecoverShardRequest {
                 shard: 0,
                 node: from,
-                lost,
+                lost_nodes: lost,
                 dry_run,
             };
             return recover(shard, &request, &admin.admin(server)?).await;

@@ -56,7 +56,7 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
                 "ready": node.ready,
                 "version": {
                     "feature_level_min": node.feature_level_min,
-                    "feature_level": node.feature_level,
+                    "feature_level": node.feature_level_max,
                 },
             })
         })
@@ -114,7 +114,7 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
         "queues": {
             "entries": queues.entries,
             "bytes": queues.bytes,
-            "oldest_ms": queues.oldest_ms,
+            "oldest_ms": queues.oldest_entry_age_ms,
         },
         "moves": moves,
         "moves_paused": status.moves_paused,
@@ -181,7 +181,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         "queues {} messages {} bytes oldest {}\n",
         queues.entries,
         queues.bytes,
-        humantime::format_duration(Duration::from_millis(queues.oldest_ms)),
+        humantime::format_duration(Duration::from_millis(queues.oldest_entry_age_ms)),
     );
     text
 }

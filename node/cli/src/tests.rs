@@ -446,7 +446,7 @@ fn formats_node_table() {
         zone: "cellar".to_owned(),
         ready: false,
         blocked_reason: "no capacity".to_owned(),
-        waits_for: "node-1 is not responding".to_owned(),
+        wait_reasons: "node-1 is not responding".to_owned(),
         ..node("2", NodeState::Leaving)
     };
     let replica = |node: &str| admin::Replica {
@@ -487,7 +487,7 @@ fn formats_status_as_json() {
             address: "h:1".to_owned(),
             ready: true,
             feature_level_min: 1,
-            feature_level: 2,
+            feature_level_max: 2,
             ..admin::Node::default()
         }],
         shards: vec![admin::Shard {

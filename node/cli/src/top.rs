@@ -76,7 +76,7 @@ pub(crate) fn render(
         .iter()
         .filter(|shard| shard.leader.is_empty());
     let queues = current.queues.unwrap_or_default();
-    let oldest = Duration::from_secs(queues.oldest_ms / 1_000);
+    let oldest = Duration::from_secs(queues.oldest_entry_age_ms / 1_000);
     let mut text = format!(
         "{ready_count} of {} nodes ready   {} shards, {} without a leader\n\
          accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\

@@ -48,11 +48,11 @@ fn to_text(status: &StatusResponse) -> String {
     let nodes: Vec<&Node> = nodes.collect();
     let newest_level = nodes
         .iter()
-        .map(|node| node.feature_level)
+        .map(|node| node.feature_level_max)
         .fold(status.active_level, u32::max);
     let mut text = format!("active feature level {}\n", status.active_level);
     for node in &nodes {
-        let (min, max) = (node.feature_level_min, node.feature_level);
+        let (min, max) = (node.feature_level_min, node.feature_level_max);
         let behind = if max < newest_level { ", BEHIND" } else { "" };
         let ready = if node.ready { "" } else { ", NOT READY" };
         text += &format!(
@@ -66,7 +66,7 @@ fn to_text(status: &StatusResponse) -> String {
 fn next_step(status: &StatusResponse, nodes: &[&Node], newest_level: u32) -> String {
     let outdated_nodes = nodes
         .iter()
-        .filter(|node| node.feature_level < newest_level);
+        .filter(|node| node.feature_level_max < newest_level);
     let outdated_nodes: Vec<&str> = outdated_nodes.map(|node| node.name.as_str()).collect();
     let unready_nodes = nodes.iter().filter(|node| !node.ready);
     let unready_nodes: Vec<&str> = unready_nodes.map(|node| node.name.as_str()).collect();

@@ -13,9 +13,9 @@ use prost::Message as _;
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Config;
 use roost_base::ids::{NodeId, ReplicaId};
-use roost_base::rate_limits::KeyedRateLimiter;
+use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Failure, Grant, Request, Response, ShardRequest,
+    AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Request, Response, ShardRequest,
     ShardResponse, request, response, shard_request, shard_response,
 };
 use roost_proto::storage::{Command, NodeRecord, Outcome, command};
@@ -114,7 +114,7 @@ pub fn rules() -> RulesProvider {
 pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<Outcome> {
     let batch = roost_proto::storage::Batch {
         time_ms: NOON_MS,
-        ahead_ms: 0,
+        time_ahead_ms: 0,
         limits: Some(limits()),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands
@@ -137,7 +137,7 @@ pub struct MockPeers {
     delay: Duration,
     /// Attachments made so far, or `None` if attach requests should fail.
     attachment_log: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
-    grants: Mutex<Vec<Grant>>,
+    grants: Mutex<Vec<GrantCredits>>,
     unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
@@ -193,7 +193,7 @@ impl MockPeers {
         let credits = grants.iter().map(|grant| Credits {
             entries: grant.entries,
             bytes: grant.bytes,
-            notices: grant.notices,
+            notices: grant.notifications,
         });
         credits.collect()
     }
@@ -240,7 +240,7 @@ pub fn charge_response(
     request: &Request,
 ) -> Option<Response> {
     let Some(request::Request::Shard(ShardRequest {
-        request: Some(shard_request::Request::Charge(charge)),
+        request: Some(shard_request::Request::ChargeBudget(charge)),
         ..
     })) = &request.request
     else {
@@ -248,7 +248,7 @@ pub fn charge_response(
     };
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
-            response: Some(shard_response::Response::Charge(
+            response: Some(shard_response::Response::ChargeBudgetResponse(
                 limiter.handle_charge(charge),
             )),
         })),
@@ -298,7 +298,7 @@ impl Peers for MockPeers {
         .boxed()
     }
 
-    fn grant(&self, _: NodeId, grant: Grant) {
+    fn grant(&self, _: NodeId, grant: GrantCredits) {
         self.grants.lock().push(grant);
     }
 
@@ -331,7 +331,7 @@ fn context(shards: u32) -> Arc<NodeContext> {
     let record = |number| NodeRecord {
         id: node(number).to_string(),
         client_address: format!("host-{number}:7400"),
-        feature_level: roost_base::versions::FEATURE_LEVEL,
+        feature_level_max: roost_base::versions::FEATURE_LEVEL,
         ..NodeRecord::default()
     };
     let nodes = (1..=3).map(record).collect();

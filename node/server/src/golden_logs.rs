@@ -22,7 +22,7 @@ use roost_base::ids::ReplicaId;
 use roost_base::versions::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use roost_cluster::raft::Import;
 use roost_cluster::raft::fuzzing::{raft_messages, raft_values};
-use roost_cluster::replica::proposal;
+use roost_cluster::replica::proposal_encoding;
 use roost_cluster::testing;
 use roost_cluster::testing::SHARD;
 use roost_proto::storage::Batch;
@@ -188,8 +188,9 @@ fn sample_frames() -> Vec<Bytes> {
         body: Bytes::from_static(b"Hello"),
         ..v1::Send::default()
     });
-    let propose =
-        peer::shard_request::Request::Propose(proposal::encode(testing::messages("bob", 1..=1)));
+    let propose = peer::shard_request::Request::Propose(proposal_encoding::encode(
+        testing::messages("bob", 1..=1),
+    ));
     let request = peer::request::Request::Shard(peer::ShardRequest {
         shard: 1,
         request: Some(propose),
@@ -197,7 +198,7 @@ fn sample_frames() -> Vec<Bytes> {
     });
     let call = peer::message::Message::Call(peer::Call {
         id: 1,
-        deadline_ms: 1_000,
+        timeout_ms: 1_000,
         request: Some(peer::Request {
             request: Some(request),
         }),

@@ -20,9 +20,10 @@
 //! - [`iq`] parses IQ requests to the server. [`roster_blocklist_vcard`] handles the requests for
 //!   contacts, [`pubsub`] those for published items, and [`muc`] those for groups. [`vcard`] and
 //!   [`data_forms`] build parts of the responses.
-//! - For stream management (XEP-0198), [`pending_stanzas`] counts the client's stanzas that have
-//!   been fully handled, and [`unacked`] tracks the stanzas that the client has not acknowledged.
-//! - [`receipts`] waits for receipts, and [`group_sequencer`] orders group messages.
+//! - For stream management (XEP-0198), [`inbound_stanza_tracker`] counts the client's stanzas that
+//!   have been fully handled, and [`unacked`] tracks the stanzas that the client has not
+//!   acknowledged.
+//! - [`receipt_tracker`] waits for receipts, and [`group_sequencer`] orders group messages.
 //!
 //! `docs/XMPP.md` lists the supported features.
 
@@ -31,16 +32,16 @@ mod data_forms;
 mod element_allowlist;
 mod group_sequencer;
 mod http_upload;
+mod inbound_stanza_tracker;
 mod iq;
 mod login;
 mod message_ids;
 mod message_translation;
 mod muc;
 mod ns;
-mod pending_stanzas;
 mod pubsub;
 mod queue_to_stanzas;
-mod receipts;
+mod receipt_tracker;
 mod replies_and_edits;
 mod roster_blocklist_vcard;
 mod scram;

@@ -59,7 +59,7 @@ pub(crate) async fn log_in(
         Element::new(ns::BIND, "bind"),
         // Older clients request session establishment (RFC 3921, section 3), which is now a no-op.
         Element::new(ns::SESSION, "session").with_child(optional),
-        Element::new(ns::SM, "sm"),
+        Element::new(ns::STREAM_MANAGEMENT, "sm"),
         Element::new(ns::ROSTER_VERSIONS, "ver"),
         Element::new(ns::CLIENT_STATE, "csi"),
     ];

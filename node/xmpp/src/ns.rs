@@ -1,6 +1,6 @@
 //! XML namespaces that the server supports.
 
-pub(crate) const SM: &str = "urn:xmpp:sm:3";
+pub(crate) const STREAM_MANAGEMENT: &str = "urn:xmpp:sm:3";
 pub(crate) const BIND: &str = "urn:ietf:params:xml:ns:xmpp-bind";
 pub(crate) const BLOCKING: &str = "urn:xmpp:blocking";
 pub(crate) const BOOKMARKS: &str = "urn:xmpp:bookmarks:1";

@@ -278,7 +278,11 @@ impl Inbox {
 
     /// Finds the message from the user or group `from` that the client refers to by `id`. Returns
     /// its source and its cursor in the queue.
-    pub(crate) fn find_readable(&self, from: &str, id: &str) -> (MessageSource, Cursor) {
+    pub(crate) fn find_message_to_mark_read(
+        &self,
+        from: &str,
+        id: &str,
+    ) -> (MessageSource, Cursor) {
         let mut readable = self.readable.iter().rev();
         let readable = readable
             .find(|item| item.source.name() == from && item.ids.iter().any(|item| item == id));

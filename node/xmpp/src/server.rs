@@ -185,7 +185,7 @@ impl XmppServer {
                     drop(stream.drain_pending(&mut transport).await);
                 }
                 // Save the state that the client's next stream needs.
-                stream.save_notes().await;
+                stream.save_device_state().await;
                 self.close_stream(&mut transport, reason).await;
                 stream.close().await;
             }
@@ -203,7 +203,7 @@ impl XmppServer {
         let login = login::log_in(&self.xmpp, transport, connection, first_element).await?;
         loop {
             let request = login::next_element(transport).await?;
-            if !request.is(ns::SM, "resume") {
+            if !request.is(ns::STREAM_MANAGEMENT, "resume") {
                 login::bind(&self.xmpp, transport, &login.identity, &request)?;
                 return Stream::open(&self.xmpp, &self.resumable, login, connection);
             }
@@ -217,7 +217,9 @@ impl XmppServer {
             // Resumption failed. The client binds a resource instead, and everything unacknowledged
             // is redelivered.
             let condition = Element::new(ns::STANZA_ERRORS, "item-not-found");
-            transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
+            transport.write_element(
+                &Element::new(ns::STREAM_MANAGEMENT, "failed").with_child(condition),
+            );
         }
     }
 

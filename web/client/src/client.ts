@@ -75,7 +75,7 @@ export interface RoostOptions {
   leaderElection: (onMessage: (message: TabMessage) => void) => LeaderElection
   /** Opens a WebSocket. Defaults to the global `WebSocket`. */
   connect?: (url: string) => WebSocket
-  /** Set in a service worker, whose session must never displace that of a tab. */
+  /** Set this in a service worker, so that its session never displaces a tab's session. */
   isBackground?: boolean
 }
 
@@ -123,7 +123,7 @@ export class Roost {
   #connection: ConnectionState = { type: 'offline' }
   /** Aborted when the device signs in or out. */
   #accountChange = new AbortController()
-  /** Numbers of the devices that are online, keyed by user id. */
+  /** The device numbers of each user's online devices, keyed by user id. */
   readonly #onlineDevices = new Map<string, Set<number>>()
   #isPresent = false
 
@@ -238,8 +238,9 @@ export class Roost {
   /**
    * Signs in one of your application's users with a token issued by your backend.
    *
-   * The token is used only if the store has no device yet or its device was removed, in which case
-   * the chats are kept. Give each user their own store: `open({ name: userIdFromToken(token) })`.
+   * The token is sent to the server only if the store has no device yet or its device was removed.
+   * Existing chats are kept. Give each user their own store:
+   * `open({ name: userIdFromToken(token) })`.
    *
    * @param name The device name. A suffix is appended, because names are unique within an account.
    * @throws {@link ServerError} if the token is rejected or no node is reachable.
@@ -298,8 +299,8 @@ export class Roost {
   }
 
   /**
-   * Blocks or unblocks a user. A blocked user cannot message this user or see their presence or
-   * typing.
+   * Blocks or unblocks a user. A blocked user cannot message the signed-in user or see their
+   * presence or typing notifications.
    *
    * @throws {@link ServerError} if the server rejects the request or no node is reachable.
    */
@@ -308,9 +309,9 @@ export class Roost {
     await this.#update([user], (tx) => updateProfile(tx, user, { isBlocked }))
     if (!isBlocked) return this.requestPresence(user)
     this.#onlineDevices.delete(user)
-    // The server has already reported this user as offline, but an online presence that this
-    // session sent during the call could arrive after that report. Events within a session stay in
-    // order, so sending an offline presence now corrects that.
+    // The server has already told the blocked user that we are offline, but an online presence
+    // that this session sent during the call could arrive after that. Events within a session stay
+    // in order, so sending an offline presence now corrects that.
     this.#sendPresence(false, user)
   }
 
@@ -412,7 +413,7 @@ export class Roost {
    * Stores a message or file in the outbox and sends it as soon as there is a connection. Resolves
    * once it is stored; the outcome is reported in {@link Message.status}.
    *
-   * @throws {@link SignedOutError} if the device was removed from its account.
+   * @throws {@link DeviceRemovedError} if the device was removed from its account.
    * @throws {@link NotSentYetError} if the draft refers to a message that the server has not
    *   accepted yet.
    * @throws Error if the device is not signed in, `chat` is `SYSTEM_CHAT`, or the store fails (see
@@ -431,8 +432,8 @@ export class Roost {
   }
 
   /**
-   * Calls `handler` for each incoming message and sends its return value as the reply. Each message
-   * gets exactly one reply, even across crashes.
+   * Calls `handler` for each incoming message that has text, and sends its return value as the
+   * reply. After a crash, the handler may run again for a message, but only one reply is sent.
    *
    * No reply is sent if the handler returns nothing, throws, or takes longer than 5 minutes. Up to
    * 64 chats are handled concurrently, each in order. Replies from other bots are not passed to the
@@ -461,7 +462,7 @@ export class Roost {
    * Resends a message whose status is `rejected`, `expired` or `unknown` as a new message. Does
    * nothing for any other status.
    *
-   * @throws {@link SignedOutError} if the device was removed from its account.
+   * @throws {@link DeviceRemovedError} if the device was removed from its account.
    * @throws {@link NotSentYetError} if it replies to a message that the server has not accepted.
    * @throws Error if the device is not signed in.
    */
@@ -556,7 +557,10 @@ export class Roost {
     return (this.#onlineDevices.get(user)?.size ?? 0) > 0
   }
 
-  /** Requests a user's presence. The response arrives as a `presence` event. */
+  /**
+   * Sends the signed-in user's presence to `user` and requests theirs. The response arrives as a
+   * `presence` event.
+   */
   requestPresence(user: string): void {
     this.#sendPresence(this.#isPresent, user)
   }
@@ -791,8 +795,8 @@ export class Roost {
 
   /**
    * If this tab holds the connection, calls `send` with a flag that indicates whether this user has
-   * blocked the recipient. The server applies that check only to presence that is broadcast to all
-   * contacts.
+   * blocked the recipient. The server filters out blocked recipients only when it broadcasts
+   * presence to all contacts.
    */
   #sendEphemeral(
     to: string | undefined,
@@ -896,7 +900,7 @@ async function getAccountOrPendingKey(
 async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): Promise<void> {
   const cursor = await getMetadata(tx, 'cursor')
   if (cursor) setMetadata(tx, 'previousCursor', cursor)
-  for (const name of ['cursor', 'seqsBeforeJumps', 'isRemoved']) tx.delete('metadata', name)
+  for (const name of ['cursor', 'seqsBeforeGaps', 'isRemoved']) tx.delete('metadata', name)
   await abandonInFlight(tx, removedDevice)
   await addSignInNotice(tx, Date.now())
 }

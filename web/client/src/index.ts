@@ -7,7 +7,7 @@ import { tabLeaderElection } from './tab_leader.js'
 
 export * from './client.js'
 export { getText, isImage } from './core/body.js'
-export { type Draft, NotSentYetError, SignedOutError } from './core/outbox.js'
+export { DeviceRemovedError, type Draft, NotSentYetError } from './core/outbox.js'
 export {
   type Account,
   type AccountChange,

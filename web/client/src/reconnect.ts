@@ -169,13 +169,13 @@ export class Reconnector {
     const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
     if (mustProbe && !(await isReachable(this.#nodes[0] ?? ''))) return undefined
     const cursor = await store.read((tx) => getMetadata(tx, 'cursor'))
-    const seqsBeforeJumps = await store.read((tx) => getMetadata(tx, 'seqsBeforeJumps'))
+    const seqsBeforeGaps = await store.read((tx) => getMetadata(tx, 'seqsBeforeGaps'))
     if (stopSignal.aborted) return undefined
     this.#connection = new Connection(
       connect(`${this.#nodes[0]?.replace(/^http/, 'ws')}/session`),
       {
         store: { read: (fn) => store.read(fn), write: (fn) => this.#write(fn) },
-        login: { ...account, cursor, seqsBeforeJumps, epoch: this.#epoch },
+        login: { ...account, cursor, seqsBeforeGaps, epoch: this.#epoch },
         broadcast,
         onOpened: (welcome) => this.#handleOpened(welcome),
         onTransfersChanged: () => void this.#transfers.schedule(),

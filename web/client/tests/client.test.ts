@@ -404,7 +404,7 @@ test('logging in after device removal keeps the chats and does not resend', asyn
   await first.received.next()
   first.emit({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
   await until(roost, () => roost.isRemoved)
-  await assert.rejects(roost.send(BOB, 'unsent'), { name: 'SignedOutError' })
+  await assert.rejects(roost.send(BOB, 'unsent'), { name: 'DeviceRemovedError' })
   assert.equal((await roost.logIn(tokenFor('ann'), 'page')).device, 2)
   assert.notEqual(requests[0]?.name, requests[1]?.name)
   const second = await server.welcome()

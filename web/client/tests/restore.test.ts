@@ -221,7 +221,7 @@ test('a second restore with lower seqs resets the cursor and watermarks', async 
     'second history',
     'new accepted',
   ])
-  assert.deepEqual(await scenario.store.read((tx) => getMetadata(tx, 'seqsBeforeJumps')), [
+  assert.deepEqual(await scenario.store.read((tx) => getMetadata(tx, 'seqsBeforeGaps')), [
     1,
     Number(first),
     1,

@@ -32,8 +32,8 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
 /// Connects to a port, with TLS if the cluster has a certificate.
-pub(super) async fn connect(cluster: &TestCluster, port: SocketAddr) -> Result<Box<dyn Duplex>> {
-    let stream = TcpStream::connect(port).await?;
+pub(super) async fn connect(cluster: &TestCluster, address: SocketAddr) -> Result<Box<dyn Duplex>> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let Trust::File(certificate) = cluster.trust() else {
         return Ok(Box::new(stream));

@@ -25,7 +25,7 @@ pub async fn handle_request(
     request: MediaRequest,
 ) -> io::Result<MediaResponse> {
     let permit = match request.step {
-        Some(Step::Write(_) | Step::Seal(_)) => WRITE_PERMITS.acquire().await.ok(),
+        Some(Step::Write(_) | Step::FinishWrite(_)) => WRITE_PERMITS.acquire().await.ok(),
         _ => None,
     };
     let blobs = Arc::clone(blobs);
@@ -53,11 +53,11 @@ fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResp
             Err(invalid_input("data was corrupted in transit"))
         }
         Step::Write(write) => Ok(MediaResponse {
-            stored: blobs.write(shard, id, write.offset, &write.bytes)?,
+            stored_bytes: blobs.write(shard, id, write.offset, &write.bytes)?,
             ..MediaResponse::default()
         }),
-        Step::Seal(size) => Ok(MediaResponse {
-            stored: size,
+        Step::FinishWrite(size) => Ok(MediaResponse {
+            stored_bytes: size,
             is_complete: true,
             digest: blobs.seal(shard, id, size)?.into(),
             ..MediaResponse::default()
@@ -74,7 +74,7 @@ fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResp
         Step::Stat(_) => {
             let stat = blobs.stat(shard, id)?;
             Ok(MediaResponse {
-                stored: stat.bytes,
+                stored_bytes: stat.bytes,
                 is_complete: stat.is_complete,
                 ..MediaResponse::default()
             })

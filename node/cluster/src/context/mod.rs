@@ -5,15 +5,15 @@
 //! `Arc`. It does not hold references to the components that use it. The peer connections are not
 //! part of it, because they need the cluster id, which a new node does not have yet at that point.
 
-mod health;
-mod join_requests;
+mod local_health;
+mod pending_joins;
 mod placement;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-pub use health::Health;
-pub use join_requests::JoinRequests;
+pub use local_health::Health;
+pub use pending_joins::JoinRequests;
 pub use placement::Placement;
 use roost_base::config::Config;
 use roost_base::failure_detector::SYNC_STUCK_TIMEOUT;
@@ -121,7 +121,7 @@ impl NodeContext {
     /// # Errors
     /// Returns a message for the operator if the level is not supported.
     pub fn check_feature_level(&self, active_level: u32) -> Result<(), String> {
-        let (min, max) = (self.record.feature_level_min, self.record.feature_level);
+        let (min, max) = (self.record.feature_level_min, self.record.feature_level_max);
         versions::check_active_level(active_level, min, max)
     }
 
@@ -131,7 +131,7 @@ impl NodeContext {
     pub fn update_placement(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
         // Do not cache this state, because decoding has dropped the fields that are unknown to this
         // binary.
-        if cluster.active_level > self.record.feature_level
+        if cluster.active_level > self.record.feature_level_max
             && let Err(reason) = self.check_feature_level(cluster.active_level)
         {
             tracing::error!(reason, "stopping the node");

@@ -73,7 +73,7 @@ impl Placement {
             nodes.insert(id, record);
             node_states.insert(id, member.state());
         }
-        let retired_nodes = state.retired.iter().map(|id| NodeId::parse(id));
+        let retired_nodes = state.retired_nodes.iter().map(|id| NodeId::parse(id));
         Ok(Self {
             epoch: state.epoch,
             cluster_id: state.cluster_id.clone(),
@@ -85,7 +85,7 @@ impl Placement {
             recoveries: state.recoveries.clone(),
             admin_token: AdminToken::parse(&state.admin_token).ok(),
             active_level: state.active_level,
-            upgraded_ms: state.upgraded_ms,
+            upgraded_ms: state.all_upgraded_since_ms,
             backup_ms: state.backup_ms,
             restores: state.restores.clone(),
             replicas,
@@ -112,7 +112,7 @@ impl Placement {
     /// Returns the highest supported feature level of each node that is not lost.
     pub fn feature_levels(&self) -> impl Iterator<Item = u32> + '_ {
         let live_nodes = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
-        live_nodes.map(|(_, node)| node.feature_level)
+        live_nodes.map(|(_, node)| node.feature_level_max)
     }
 
     /// Returns a node's state, or `None` if it is not in the cluster.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roost_base::ids::{NodeId, ShardId};
-use roost_proto::peer::{Majority, ReadMajority, shard_request, shard_response};
+use roost_proto::peer::{CheckQuorum, CheckQuorumResponse, shard_request, shard_response};
 use roost_proto::storage::NodeState;
 use roost_state::placement;
 
@@ -73,12 +73,12 @@ async fn query_majority_without(
     shard: ShardId,
     node: NodeId,
     timeout: Duration,
-) -> Option<Majority> {
-    let request = shard_request::Request::ReadMajority(ReadMajority {
-        without: node.to_string(),
+) -> Option<CheckQuorumResponse> {
+    let request = shard_request::Request::CheckQuorum(CheckQuorum {
+        excluded_node: node.to_string(),
     });
     match router.request(shard, request, timeout).await {
-        Ok(shard_response::Response::Majority(majority)) => Some(majority),
+        Ok(shard_response::Response::CheckQuorumResponse(majority)) => Some(majority),
         _ => None,
     }
 }
@@ -87,14 +87,16 @@ fn classify_loss(
     placement: &Placement,
     shard: ShardId,
     node: NodeId,
-    majority: Option<Majority>,
+    majority: Option<CheckQuorumResponse>,
 ) -> Loss {
     let is_lost = |(_, host): &(_, NodeId)| {
         *host == node || placement.node_state(*host) == Some(NodeState::Lost)
     };
     match majority {
-        Some(majority) if majority.remains && majority.node_responds => Loss::StillReachable,
-        Some(majority) if majority.remains => Loss::Nothing,
+        Some(majority) if majority.has_quorum && majority.is_excluded_node_responding => {
+            Loss::StillReachable
+        }
+        Some(majority) if majority.has_quorum => Loss::Nothing,
         _ if placement::keeps_majority(placement.replicas(shard), is_lost) => Loss::Unknown,
         _ => Loss::Majority,
     }

@@ -113,7 +113,7 @@ impl Controller {
                  that its volume is mounted and that the other nodes are running"
             ));
         }
-        // The new node has its predecessor's address, so as long as it keeps requesting to join,
+        // The two nodes share an address, so another join request from the new node proves that
         // the predecessor has not restarted.
         if !self.context.join_requests.wait_for_retry(new_node).await {
             return Err(format!(
@@ -123,7 +123,7 @@ impl Controller {
         let set_lost = SetNodeState {
             node: predecessor.to_string(),
             state: NodeState::Lost.into(),
-            accepts_loss: false,
+            allows_quorum_loss: false,
         };
         let result = propose_change(
             &self.router,

@@ -16,9 +16,10 @@ use auto_upgrade_delay::Uptime;
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_proto::peer::{ClockRequest, Request, request, response};
+use roost_proto::peer::{HealthProbe, Request, request, response};
 use roost_proto::storage::{
-    Bootstrap, ClusterState, Outcome, Plan, RaiseLevel, UpdateNode, command, outcome,
+    Bootstrap, BootstrapPlan, ClusterState, Outcome, RaiseFeatureLevel, UpdateNode, command,
+    outcome,
 };
 use roost_state::meta::AUTO_RAISE_DELAY_MS;
 use roost_state::storage::keys::Key;
@@ -50,7 +51,7 @@ pub struct Controller {
     router: Arc<Router>,
     /// The plan that this cluster was created with. The meta shard's leader records it in the meta
     /// shard.
-    plan: Plan,
+    plan: BootstrapPlan,
     /// Tracks which nodes have been healthy for long enough to lead shards again.
     health_tracker: HealthTracker,
     /// Time of each shard's last failed leader transfer.
@@ -61,7 +62,7 @@ pub struct Controller {
 impl Controller {
     /// Creates the controller for the router's node.
     #[must_use]
-    pub fn new(router: Arc<Router>, plan: Plan) -> Self {
+    pub fn new(router: Arc<Router>, plan: BootstrapPlan) -> Self {
         Self {
             context: Arc::clone(&router.context),
             router,
@@ -120,7 +121,10 @@ impl Controller {
             }
         };
         if level > placement.active_level && is_due {
-            let command = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
+            let command = command::Command::RaiseFeatureLevel(RaiseFeatureLevel {
+                level,
+                is_delayed: true,
+            });
             // Errors are ignored: the next round retries.
             let _ = join_requests::propose_change(&self.router, command, ROUND_INTERVAL).await;
         }
@@ -183,7 +187,7 @@ impl Controller {
             let sent_at = Instant::now();
             self.router.replicas.peer_health.record_probe(*node);
             let request = Request {
-                request: Some(request::Request::Clock(ClockRequest {})),
+                request: Some(request::Request::HealthProbe(HealthProbe {})),
             };
             let response = self
                 .router
@@ -191,7 +195,7 @@ impl Controller {
                 .call(*node, Lane::Control, CLOCK_TIMEOUT, request)
                 .await
                 .ok()?;
-            let Some(response::Response::Clock(clock)) = response.response else {
+            let Some(response::Response::HealthProbeResponse(clock)) = response.response else {
                 return None;
             };
             // The clock was read about half a round trip ago. The round trip takes at most
@@ -200,8 +204,8 @@ impl Controller {
             let reading = HealthReading {
                 wall_ms: clock.wall_ms.saturating_add(one_way_ms),
                 disk_low: clock.disk_low,
-                is_shutting_down: clock.leaving,
-                sync_latency: Duration::from_micros(clock.sync_us),
+                is_shutting_down: clock.is_shutting_down,
+                sync_latency: Duration::from_micros(clock.sync_latency_us),
                 disk_slow: clock.disk_slow,
                 sessions: clock.sessions,
             };

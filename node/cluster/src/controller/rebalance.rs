@@ -8,7 +8,7 @@ use std::time::Duration;
 use roost_base::failure_detector::{NODE_DOWN_TIMEOUT, REPORT_AGE_MAX};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_proto::peer::{ClockRequest, Request, request, response};
+use roost_proto::peer::{HealthProbe, Request, request, response};
 use roost_proto::storage::{self, CancelMove, PreferLeader, RetireNode, StartMove, command};
 use roost_state::placement::planner;
 use roost_state::placement::planner::{
@@ -142,13 +142,13 @@ impl Controller {
         let active_moves = placement
             .moves()
             .iter()
-            .filter(|replica_move| !replica_move.cancelled);
+            .filter(|replica_move| !replica_move.cancel_requested);
         for replica_move in active_moves
             .filter(|replica_move| infeasible_shards.contains(&ShardId(replica_move.shard)))
         {
             let cancel = CancelMove {
                 shard: replica_move.shard,
-                to: replica_move.to,
+                new_replica: replica_move.to,
             };
             self.submit_change(command::Command::CancelMove(cancel))
                 .await?;
@@ -215,13 +215,13 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
         return false;
     }
     let clock = Request {
-        request: Some(request::Request::Clock(ClockRequest {})),
+        request: Some(request::Request::HealthProbe(HealthProbe {})),
     };
     let response = router
         .peers
         .call(node, Lane::Control, FILES_QUERY_TIMEOUT, clock);
     let response = response.await.ok().and_then(|response| response.response);
-    matches!(response, Some(response::Response::Clock(clock)) if !clock.has_files)
+    matches!(response, Some(response::Response::HealthProbeResponse(clock)) if !clock.has_files)
 }
 
 /// Builds the command that starts a move. Returns `None` if the id of the target node's store is
@@ -244,7 +244,7 @@ pub fn start_command(
         from: planned_move.from.map_or(0, |from| from.0),
         node: target.id.clone(),
         reason: reason.to_owned(),
-        store: target.sync_count?.store,
+        store_id: target.sync_count?.store_id,
     })
 }
 
@@ -280,7 +280,7 @@ mod tests {
 
     use std::sync::Arc;
 
-    use roost_proto::peer::{ClockResponse, Response};
+    use roost_proto::peer::{HealthProbeResponse, Response};
     use roost_proto::storage::{ClusterState, Member, NodeRecord};
 
     use super::*;
@@ -291,11 +291,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unresponsive_node_may_still_have_files() {
         let clock = |has_files| {
-            let clock = ClockResponse {
+            let clock = HealthProbeResponse {
                 has_files,
-                ..ClockResponse::default()
+                ..HealthProbeResponse::default()
             };
-            let response = Some(response::Response::Clock(clock));
+            let response = Some(response::Response::HealthProbeResponse(clock));
             Some(Response { response })
         };
         for (reply, node_state, expected) in [

@@ -6,7 +6,7 @@
 //! [`ListenerLimits::first_request_timeout`] is closed, regardless of how many bytes it has sent.
 //!
 //! At the limit, a new connection evicts a connection that does not have an [`EvictionGuard`]
-//! ([`connection_tracker`] picks the victim); if every connection is pinned, the new connection is
+//! ([`connection_eviction`] picks the victim); if every connection is pinned, the new connection is
 //! closed. Sessions and file transfers pin their connections, and each user gets only a fair share
 //! of sessions and transfers, so a single user cannot monopolize a port. [`request_limits`] limits
 //! the memory used by a connection's requests.
@@ -14,10 +14,10 @@
 //! This module is the only source of client addresses. Behind a trusted proxy ([`proxy_headers`]),
 //! [`Connection::address`] and these limits use the address that the proxy reports.
 
-mod backpressure;
-mod connection_tracker;
+mod connection_eviction;
 pub mod http2;
 mod proxy_headers;
+mod read_backpressure;
 mod request_limits;
 mod socket;
 #[cfg(test)]
@@ -30,12 +30,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-pub use backpressure::Backpressure;
-use connection_tracker::{ConnectionTracker, NETWORK_BITS};
+use connection_eviction::{ConnectionTracker, NETWORK_BITS};
 use hyper::HeaderMap;
 use hyper::http::Extensions;
 use parking_lot::Mutex;
 pub use proxy_headers::Proxies;
+pub use read_backpressure::Backpressure;
 use request_limits::OpenRequest;
 pub use request_limits::{
     REQUESTS_MAX, UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_REQUESTS_MAX, request_service,

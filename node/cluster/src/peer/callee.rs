@@ -89,7 +89,7 @@ impl Callee {
         for message in frame.messages {
             match message.message {
                 Some(Kind::Call(call)) => self.handle_call(call),
-                Some(Kind::Grant(grant)) => self.service.grant(self.link, grant),
+                Some(Kind::GrantCredits(grant)) => self.service.grant(self.link, grant),
                 Some(Kind::Detach(detach)) => self.handle_detach(detach),
                 _ => {
                     tracing::debug!(
@@ -108,7 +108,7 @@ impl Callee {
             // holds for this call.
             return self.reply(call.id, overloaded(), Credit::NoPermit);
         };
-        let deadline = Duration::from_millis(call.deadline_ms.into()).min(DEADLINE_MAX);
+        let deadline = Duration::from_millis(call.timeout_ms.into()).min(DEADLINE_MAX);
         match request.request {
             Some(RequestKind::Attach(attach)) => {
                 let attachment_id = attach.attachment;

@@ -9,7 +9,7 @@ use roost_base::ids::NodeId;
 use roost_base::metrics;
 use roost_proto::peer::message::Message as Kind;
 use roost_proto::peer::push::Push as PushKind;
-use roost_proto::peer::{Call, Detach, Frame, Grant, Push, Reply, Request, Response};
+use roost_proto::peer::{Call, Detach, Frame, GrantCredits, Push, Reply, Request, Response};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -70,7 +70,7 @@ impl Caller {
     ) -> Result<Response, Error> {
         let call = Kind::Call(Call {
             id,
-            deadline_ms: u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX),
             request: Some(request),
         });
         if encoded_len(&call) > MESSAGE_BYTES_MAX {
@@ -114,8 +114,8 @@ impl Caller {
     }
 
     /// Allows the other side to send more pushes.
-    pub(super) fn grant(&self, grant: Grant) {
-        self.send_counted(Kind::Grant(grant));
+    pub(super) fn grant(&self, grant: GrantCredits) {
+        self.send_counted(Kind::GrantCredits(grant));
     }
 
     fn send_counted(&self, message: Kind) {
@@ -176,7 +176,7 @@ impl Caller {
 
     fn handle_push(&self, push: Push) {
         let attachment_id = push.attachment;
-        let is_last = matches!(push.push, Some(PushKind::Ended(_)));
+        let is_last = matches!(push.push, Some(PushKind::AttachmentEnded(_)));
         // Drop late pushes for an attachment that has ended.
         let Some(sink) =
             self.with_in_flight(|in_flight| in_flight.attachments.get(&attachment_id).cloned())

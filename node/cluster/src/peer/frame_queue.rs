@@ -199,7 +199,7 @@ pub(super) fn encoded_len(message: &Kind) -> usize {
         Kind::Call(call) => call.encoded_len(),
         Kind::Reply(reply) => reply.encoded_len(),
         Kind::Push(push) => push.encoded_len(),
-        Kind::Grant(grant) => grant.encoded_len(),
+        Kind::GrantCredits(grant) => grant.encoded_len(),
         Kind::Detach(detach) => detach.encoded_len(),
     };
     payload_len + OVERHEAD_BYTES

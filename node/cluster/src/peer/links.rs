@@ -23,7 +23,7 @@ use roost_base::metrics;
 use roost_proto::peer::request::Request as RequestKind;
 use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Failure, Frame, Grant, Request, Response,
+    AttachRequest, AttachResponse, Detach, Failure, Frame, GrantCredits, Request, Response,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -264,7 +264,7 @@ impl Peers for Links {
         })
     }
 
-    fn grant(&self, node: NodeId, grant: Grant) {
+    fn grant(&self, node: NodeId, grant: GrantCredits) {
         if let Some(caller) = self.open_caller(node, Lane::Traffic) {
             caller.grant(grant);
         }

@@ -39,7 +39,7 @@ pub use links::{Dial, DialError, Links};
 pub use rollback_detection::SyncCounts;
 use roost_base::ids::NodeId;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Failure, Grant, Push, Request, Response,
+    AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Push, Request, Response,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -177,7 +177,7 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), Error>>;
 
     /// Extends an attachment's window. Best effort: a broken link ends the attachment anyway.
-    fn grant(&self, node: NodeId, grant: Grant);
+    fn grant(&self, node: NodeId, grant: GrantCredits);
 
     /// Ends an attachment whose session has ended. Best effort, like [`Peers::grant`].
     fn detach(&self, node: NodeId, detach: Detach);
@@ -230,7 +230,7 @@ pub trait Service: Send + Sync + 'static {
     ) -> BoxFuture<'static, Response>;
 
     /// Extends an attachment's window.
-    fn grant(&self, link: LinkId, grant: Grant);
+    fn grant(&self, link: LinkId, grant: GrantCredits);
 
     /// Ends an attachment whose session has ended.
     fn detach(&self, link: LinkId, detach: Detach);

@@ -37,7 +37,7 @@ impl SyncCounts {
     /// Fails if the store cannot be read.
     pub fn new(id: u64, instance: u64, store: Arc<dyn Store>) -> Result<Self, Error> {
         let count_at_open = SyncCount {
-            store: id,
+            store_id: id,
             instance,
             syncs: last_sync(&*store)?,
         };
@@ -71,7 +71,7 @@ impl SyncCounts {
     pub fn record(&self, node: NodeId, count: SyncCount) {
         let mut peer_counts = self.peer_counts.lock();
         let last_known = peer_counts.entry(node).or_default();
-        if count.store != last_known.store || count.syncs > last_known.syncs {
+        if count.store_id != last_known.store_id || count.syncs > last_known.syncs {
             *last_known = count;
         }
     }
@@ -116,8 +116,8 @@ fn last_sync(store: &dyn Store) -> Result<u64, Error> {
 /// Compares the count at open with the last known count. Only a new process on the same store is
 /// checked, because a process that has been seen before may open more links at any time.
 fn check_rollback(count_at_open: SyncCount, last_known: SyncCount) -> Result<(), String> {
-    let is_new_process =
-        count_at_open.store == last_known.store && count_at_open.instance != last_known.instance;
+    let is_new_process = count_at_open.store_id == last_known.store_id
+        && count_at_open.instance != last_known.instance;
     if is_new_process && count_at_open.syncs <= last_known.syncs {
         return Err(format!(
             "this is an old copy of this data directory: the process started at sync {}, but \

@@ -18,7 +18,9 @@ use roost_proto::peer::push::Push as PushKind;
 use roost_proto::peer::raft_request::Body;
 use roost_proto::peer::request::Request as RequestKind;
 use roost_proto::peer::response::Response as ResponseKind;
-use roost_proto::peer::{Ended, Frame, Introduction, Message, RaftRequest, RaftResponse, push};
+use roost_proto::peer::{
+    AttachmentEnded, Frame, Introduction, Message, RaftRequest, RaftResponse, push,
+};
 use roost_proto::storage::SyncCount;
 use roost_proto::v1::Entries;
 use roost_state::storage::memory::MemoryStore;
@@ -66,7 +68,7 @@ fn limits() -> LinkLimits {
 #[derive(Default)]
 struct FakeService {
     received: Mutex<Vec<u64>>,
-    grants: Mutex<Vec<Grant>>,
+    grants: Mutex<Vec<GrantCredits>>,
     attached: Mutex<Vec<(u64, LinkPushes)>>,
     events: Mutex<Option<mpsc::UnboundedSender<String>>>,
 }
@@ -130,7 +132,7 @@ impl Service for FakeService {
         })
     }
 
-    fn grant(&self, _: LinkId, grant: Grant) {
+    fn grant(&self, _: LinkId, grant: GrantCredits) {
         self.emit(format!("grant {}", grant.entries));
         self.grants.lock().push(grant);
     }
@@ -265,7 +267,7 @@ fn echo_response(replica: u64) -> Response {
 fn ended_push(attachment: AttachmentId) -> Push {
     Push {
         attachment: attachment.0,
-        push: Some(PushKind::Ended(Ended::default())),
+        push: Some(PushKind::AttachmentEnded(AttachmentEnded::default())),
     }
 }
 
@@ -513,9 +515,9 @@ async fn undecodable_frame_closes_link_with_error() {
         sync_counts(),
     );
     let push = Push {
-        push: Some(push::Push::Ended(Ended {
+        push: Some(push::Push::AttachmentEnded(AttachmentEnded {
             leader: "x".repeat(MESSAGE_BYTES_MAX),
-            ..Ended::default()
+            ..AttachmentEnded::default()
         })),
         ..Push::default()
     };
@@ -711,12 +713,12 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
     }
     links.grant(
         node(2),
-        Grant {
+        GrantCredits {
             attachment: attachment.0,
             entries: 9,
             bytes: 0,
             shard: 1,
-            notices: 0,
+            notifications: 0,
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("grant 9"));
@@ -897,7 +899,7 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
     }
     assert_eq!(pending_grants().as_deref(), Some("6"));
     let large_message = Kind::Push(Push {
-        push: Some(PushKind::Ended(Ended {
+        push: Some(PushKind::AttachmentEnded(AttachmentEnded {
             leader: "x".repeat(5000),
             error: None,
         })),

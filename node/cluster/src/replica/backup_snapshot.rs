@@ -99,7 +99,7 @@ impl Replica {
         let term = self.leader_term()?;
         let is_done = match (
             self.backup_snapshots.get(request.snapshot_id),
-            request.freeze,
+            request.take_snapshot,
         ) {
             (None, false) => {
                 let expires_at = Instant::now() + TRIM_PAUSE_TIMEOUT;
@@ -160,10 +160,10 @@ impl Replica {
             return Err(Error::NoReplica);
         };
         let snapshot = &mut *snapshot.lock();
-        if request.number.checked_add(1) == Some(snapshot.chunks_read) {
+        if request.chunk_index.checked_add(1) == Some(snapshot.chunks_read) {
             return Ok(snapshot.last_chunk.clone());
         }
-        if request.number != snapshot.chunks_read {
+        if request.chunk_index != snapshot.chunks_read {
             return Err(Error::NoReplica);
         }
         let Some(export) = &mut snapshot.export else {
@@ -220,7 +220,7 @@ mod tests {
         let response = replica
             .prepare_backup(PrepareBackup {
                 snapshot_id,
-                freeze,
+                take_snapshot: freeze,
             })
             .await;
         !response
@@ -233,7 +233,7 @@ mod tests {
         replica.read_snapshot_chunk(&ReadSnapshotChunk {
             shard: 0,
             snapshot_id: 1,
-            number,
+            chunk_index: number,
         })
     }
 

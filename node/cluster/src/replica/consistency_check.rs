@@ -16,7 +16,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::rate_limits::ByteThrottle;
+use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::{Checksum, ReadChecksum, Request, request, response};
 use roost_proto::storage::{CheckConsistency, command};
 use roost_state::storage::keys::StatePrefix;
@@ -230,7 +230,7 @@ impl Replicas {
             let other = placement.nodes().get(node);
             other.is_some_and(|record| {
                 record.version == local_record.version
-                    && record.feature_level == local_record.feature_level
+                    && record.feature_level_max == local_record.feature_level_max
             })
         });
         has_same_version && placement.move_of(replica.shard).is_none()

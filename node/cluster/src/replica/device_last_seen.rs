@@ -12,7 +12,7 @@ use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, TouchDevice, command};
 
 use super::reads::DeviceLookup;
-use super::{Error, Replica, proposal};
+use super::{Error, Replica, proposal_encoding};
 
 const DAY_MS: u64 = 86_400_000;
 /// Maximum number of devices waiting to be recorded. Additional devices are recorded later, by the
@@ -58,9 +58,9 @@ impl LastSeenTracker {
                 let touch = command::Command::TouchDevice(TouchDevice {
                     user: user.to_string(),
                     device: device.0,
-                    has_left: false,
+                    went_offline: false,
                 });
-                proposals.push(replica.propose_encoded(proposal::encode_lingering(touch)));
+                proposals.push(replica.propose_encoded(proposal_encoding::encode_lingering(touch)));
             }
         }
         try_join_all(proposals).await.map(drop)
@@ -88,5 +88,5 @@ impl LastSeenTracker {
 /// Whether the device must be recorded as seen, because it has not been recorded today or has not
 /// been recorded since its last push notification.
 fn needs_touch(device: &Device, now_ms: u64) -> bool {
-    u64::from(device.last_seen_day) < now_ms / DAY_MS || device.wake_job.is_some()
+    u64::from(device.last_seen_day) < now_ms / DAY_MS || device.push_job.is_some()
 }

@@ -55,7 +55,7 @@ impl From<Error> for Failure {
                 Reason::Overloaded
             }
             Error::DiskLow => Reason::DiskLow,
-            Error::Unknown => Reason::Unknown,
+            Error::Unknown => Reason::OutcomeUnknown,
             Error::Stopping => Reason::ShuttingDown,
             Error::Internal(_) => Reason::Internal,
         };
@@ -75,7 +75,7 @@ impl From<Failure> for Error {
                 retry_after_ms: failure.retry_after_ms,
             },
             Reason::DiskLow => Self::DiskLow,
-            Reason::Unknown => Self::Unknown,
+            Reason::OutcomeUnknown => Self::Unknown,
             Reason::ShuttingDown => Self::Stopping,
             Reason::Unspecified | Reason::Internal => Self::Internal(failure.message),
         }

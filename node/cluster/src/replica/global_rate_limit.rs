@@ -4,15 +4,15 @@
 //! exploit this, because they cannot trigger a leader change. Only the lookup budget is part of the
 //! replicated state.
 
-use roost_proto::peer::{Charge, ChargeResponse, LookupState, ReadLookups};
+use roost_proto::peer::{ChargeBudget, ChargeBudgetResponse, LookupBudget, ReadLookupBudget};
 use roost_state::shard::lookup_wait_ms;
-use roost_state::shard::read::queries;
+use roost_state::shard::read::authorized_queries;
 
 use super::{Error, Replica, reader};
 
 impl Replica {
     /// Charges or refunds a budget.
-    pub(super) fn charge(&self, request: &Charge) -> Result<ChargeResponse, Error> {
+    pub(super) fn charge(&self, request: &ChargeBudget) -> Result<ChargeBudgetResponse, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
         }
@@ -21,17 +21,17 @@ impl Replica {
 
     /// Reads a user's lookup budget without quorum confirmation. At worst, a stale result causes a
     /// retryable error or an overdrawn budget.
-    pub(super) fn read_lookups(&self, request: ReadLookups) -> Result<LookupState, Error> {
+    pub(super) fn read_lookups(&self, request: ReadLookupBudget) -> Result<LookupBudget, Error> {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
         }
         let (view, now_ms) = (self.view(), self.clock.now_ms());
-        let state = queries::lookups(&reader(&view), &self.secret, request, now_ms);
+        let state = authorized_queries::lookups(&reader(&view), &self.secret, request, now_ms);
         state.map_err(|error| self.handle_read_error(error))
     }
 
     /// Whether a user's lookup budget is exhausted.
-    pub(super) fn is_restricted(&self, user: &str) -> Result<bool, Error> {
+    pub(super) fn is_lookup_budget_exhausted(&self, user: &str) -> Result<bool, Error> {
         let account = reader(&self.view()).account(user);
         let account = account.map_err(|error| self.handle_read_error(error))?;
         Ok(lookup_wait_ms(&account, self.clock.now_ms()) > 0)

@@ -8,7 +8,7 @@ use roost_proto::accounts::PushService;
 use roost_proto::peer::Authenticate;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::job::Job;
-use roost_proto::storage::{FinishJob, Register, RequestPin, SetPush, Suspend};
+use roost_proto::storage::{FinishJob, Register, RequestPin, SetPushTarget, Suspend};
 
 use super::*;
 use crate::testing::{add, leader, messages, propose, replica_config};
@@ -18,9 +18,9 @@ const PHONE: &str = "+4915112345678";
 async fn register(replica: &Replica, number: u8) {
     let request = bytes::Bytes::from(vec![number; 32]);
     let request_pin = RequestPin {
-        call: 1,
+        call_id: 1,
         user: PHONE.to_owned(),
-        request: request.clone(),
+        request_secret_hash: request.clone(),
         network: number.into(),
     };
     replica
@@ -32,12 +32,12 @@ async fn register(replica: &Replica, number: u8) {
         Some(Job::SendPin(pin)) => Some(pin),
         _ => None,
     });
-    let pin_job = pins.find(|pin| pin.request == request).unwrap();
+    let pin_job = pins.find(|pin| pin.request_secret_hash == request).unwrap();
     let secret = ClusterSecret::default();
     let pin = secret.pin(PHONE, &request, pin_job.requested_ms);
     let register = Register {
         user: PHONE.to_owned(),
-        request,
+        request_secret_hash: request,
         pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
         name: "phone".to_owned(),
         key_hash: Hash::of(&[number; 32]).as_bytes().to_vec().into(),
@@ -77,7 +77,7 @@ async fn login_rejection_reason_requires_correct_key() {
     assert_eq!(log_in(&replica, 2, 2).await, Some(Code::Suspended));
     assert_eq!(log_in(&replica, 2, 1).await, Some(Code::Unauthenticated));
     let account = replica
-        .read(|rows| queries::account(rows, PHONE))
+        .read(|rows| authorized_queries::account(rows, PHONE))
         .await
         .unwrap();
     assert!(account.suspended && account.devices.len() == 1);
@@ -114,7 +114,7 @@ async fn job_is_redispatched_only_after_timeout() {
 #[tokio::test(start_paused = true)]
 async fn offline_device_gets_push_notification() {
     let group = leader().await;
-    let set_push = Command::SetPush(SetPush {
+    let set_push = Command::SetPushTarget(SetPushTarget {
         user: "bob".to_owned(),
         by_device: 1,
         service: PushService::Webhook.into(),
@@ -134,7 +134,7 @@ async fn offline_device_gets_push_notification() {
         "a push notification should not be sent while the client may still attach"
     );
     let push_job = receiver.recv().await.unwrap();
-    assert!(matches!(&push_job.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
+    assert!(matches!(&push_job.job.job, Some(Job::SendPush(wake)) if wake.user == "bob"));
     let finish = FinishJob {
         job: Some(push_job.id),
         ..FinishJob::default()

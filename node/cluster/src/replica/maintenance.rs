@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use roost_proto::storage::{Expire, Outcome, SweepIds, Trim, command, outcome};
+use roost_proto::storage::{Expire, Outcome, SweepDedupEntries, Trim, command, outcome};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Error, Replica};
@@ -59,7 +59,7 @@ pub(super) async fn run(replica: &Replica) {
             trim(replica).await?;
             replica.last_seen.flush(replica).await?;
             if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
-                let command = command::Command::SweepIds(SweepIds {});
+                let command = command::Command::SweepDedupEntries(SweepDedupEntries {});
                 while has_more(&replica.propose(command.clone()).await?) {}
                 last_sweep = Some(Instant::now());
             }

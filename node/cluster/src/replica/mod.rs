@@ -10,16 +10,17 @@ mod consistency_check;
 mod delivery;
 mod device_last_seen;
 mod error;
-mod external_job;
+mod external_job_queues;
 mod global_rate_limit;
 mod leader_transfer;
-mod leadership;
+mod leadership_checks;
 mod linger;
 #[cfg(test)]
 mod login_and_timer_tests;
 mod maintenance;
+mod node_readiness;
 mod outbox_signals;
-pub mod proposal;
+pub mod proposal_encoding;
 mod proposal_fair_share;
 #[cfg(test)]
 mod proposal_rejection_tests;
@@ -27,7 +28,6 @@ mod proposer;
 mod push_scanner;
 mod quorum_loss_recovery;
 mod read_barrier;
-mod readiness;
 mod reads;
 mod registry;
 #[cfg(test)]
@@ -44,7 +44,7 @@ use delivery::Delivery;
 pub use delivery::{DeliveryTarget, body_bytes};
 use device_last_seen::LastSeenTracker;
 pub use error::Error;
-pub use external_job::{ExternalJob, JobQueues};
+pub use external_job_queues::{ExternalJob, JobQueues};
 pub use linger::Linger;
 pub use outbox_signals::OutboxSignals;
 use parking_lot::Mutex;
@@ -57,15 +57,15 @@ pub use registry::{Replicas, limits};
 use roost_base::admission_policy::Reveals;
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId};
-use roost_base::rate_limits::KeyedRateLimiter;
+use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, EphemeralResponse, MediaFound, NoAccount, ShardResponse,
-    shard_request, shard_response,
+    AttachRequest, AttachResponse, EphemeralResponse, MediaLookupResponse, NoAccount,
+    ShardResponse, shard_request, shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command};
 use roost_proto::v1::{self, Code};
-use roost_state::shard::read::{Reader, queries};
+use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::shard::{Effects, read};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -254,20 +254,21 @@ impl Replica {
         };
         let mut response = match request {
             shard_request::Request::Propose(proposal) => {
-                proposal::verify_checksum(&proposal)?;
+                proposal_encoding::verify_checksum(&proposal)?;
                 shard_response::Response::Outcome(self.propose_encoded(proposal).await?)
             }
             shard_request::Request::Authenticate(request) => {
-                shard_response::Response::Authenticated(self.authenticate(&request).await?)
+                shard_response::Response::AuthenticateResponse(self.authenticate(&request).await?)
             }
             shard_request::Request::ListUsers(request) => shard_response::Response::Users(
-                self.read(|rows| queries::users(rows, &request)).await?,
+                self.read(|rows| authorized_queries::users(rows, &request))
+                    .await?,
             ),
             shard_request::Request::ReadCluster(request) => shard_response::Response::Cluster(
                 Box::new(self.read_cluster(request.known_epoch).await?),
             ),
             shard_request::Request::ReadAccount(request) => shard_response::Response::Account(
-                self.read(|rows| queries::account(rows, &request.user))
+                self.read(|rows| authorized_queries::account(rows, &request.user))
                     .await?,
             ),
             shard_request::Request::ExportUser(request) => shard_response::Response::Export(
@@ -277,49 +278,62 @@ impl Replica {
                 shard_response::Response::Contacts(self.read_contacts(&request).await?)
             }
             shard_request::Request::ReadProfile(request) => shard_response::Response::Profile(
-                self.read(|rows| queries::profile(rows, &request)).await?,
+                self.read(|rows| authorized_queries::profile(rows, &request))
+                    .await?,
             ),
             shard_request::Request::FindUsers(request) => shard_response::Response::FoundUsers(
-                self.read(|rows| queries::find_users(rows, request)).await?,
+                self.read(|rows| authorized_queries::find_users(rows, request))
+                    .await?,
             ),
-            shard_request::Request::ReadPublished(request) => shard_response::Response::Published(
-                self.read(|rows| queries::published(rows, &request)).await?,
-            ),
+            shard_request::Request::ReadPublishedItems(request) => {
+                shard_response::Response::PublishedItems(
+                    self.read(|rows| authorized_queries::published(rows, &request))
+                        .await?,
+                )
+            }
             shard_request::Request::ReadGroup(request) => shard_response::Response::Group(
-                self.read(|rows| queries::group(rows, &request)).await?,
+                self.read(|rows| authorized_queries::group(rows, &request))
+                    .await?,
             ),
             shard_request::Request::ReadGroupReceipts(request) => {
                 shard_response::Response::GroupReceipts(
-                    self.read(|rows| queries::message_receipts(rows, &request))
+                    self.read(|rows| authorized_queries::message_receipts(rows, &request))
                         .await?,
                 )
             }
             shard_request::Request::ReadGroups(request) => shard_response::Response::Groups(
-                self.read(|rows| queries::groups(rows, &request.user))
+                self.read(|rows| authorized_queries::groups(rows, &request.user))
                     .await?,
             ),
             shard_request::Request::ReadMedia(request) => {
-                let media = self.read(|rows| queries::media(rows, &request)).await?;
-                shard_response::Response::Media(MediaFound {
+                let media = self
+                    .read(|rows| authorized_queries::media(rows, &request))
+                    .await?;
+                shard_response::Response::MediaLookupResponse(MediaLookupResponse {
                     media,
                     ids: Vec::new(),
                 })
             }
-            shard_request::Request::FindMedia(request) => {
+            shard_request::Request::FindRequiredMedia(request) => {
                 let ids = self.find_media(request.ids).await?;
-                shard_response::Response::Media(MediaFound { media: None, ids })
+                shard_response::Response::MediaLookupResponse(MediaLookupResponse {
+                    media: None,
+                    ids,
+                })
             }
-            shard_request::Request::ReadMajority(request) => {
-                shard_response::Response::Majority(self.read_majority(&request.without).await?)
+            shard_request::Request::CheckQuorum(request) => {
+                shard_response::Response::CheckQuorumResponse(
+                    self.read_majority(&request.excluded_node).await?,
+                )
             }
             shard_request::Request::ReadLogPosition(_) => {
                 shard_response::Response::LogPosition(self.read_log_position().await?)
             }
-            shard_request::Request::Charge(request) => {
-                shard_response::Response::Charge(self.charge(&request)?)
+            shard_request::Request::ChargeBudget(request) => {
+                shard_response::Response::ChargeBudgetResponse(self.charge(&request)?)
             }
-            shard_request::Request::ReadLookups(request) => {
-                shard_response::Response::Lookups(self.read_lookups(request)?)
+            shard_request::Request::ReadLookupBudget(request) => {
+                shard_response::Response::LookupBudget(self.read_lookups(request)?)
             }
             shard_request::Request::PrepareBackup(prepare) => {
                 shard_response::Response::PrepareBackup(self.prepare_backup(prepare).await?)
@@ -345,8 +359,8 @@ impl Replica {
     /// [`Error::DiskLow`] for new messages while free disk space is below the reserve; otherwise
     /// see [`Error`].
     pub async fn propose(&self, command: command::Command) -> Result<Outcome, Error> {
-        let proposal = proposal::encode(command);
-        proposal::check_level(&proposal, (self.rules)().level).map_err(Error::Internal)?;
+        let proposal = proposal_encoding::encode(command);
+        proposal_encoding::check_level(&proposal, (self.rules)().level).map_err(Error::Internal)?;
         self.propose_encoded(proposal).await
     }
 
@@ -355,7 +369,7 @@ impl Replica {
     /// # Errors
     /// See [`Replica::propose`].
     pub async fn propose_encoded(&self, proposal: Proposal) -> Result<Outcome, Error> {
-        if proposal.sends {
+        if proposal.enqueues_messages {
             self.check_accepts_messages()?;
         }
         // Without this check, a new cluster's first commands would have timestamps in 1970.
@@ -424,7 +438,7 @@ impl Replica {
             cursor: request.cursor,
             receipts_after,
             has_other_devices: row.devices.len() > 1,
-            is_restricted: self.is_restricted(&request.user)?,
+            is_lookup_budget_exhausted: self.is_lookup_budget_exhausted(&request.user)?,
         })
     }
 

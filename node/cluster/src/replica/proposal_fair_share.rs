@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 
 /// The usage of each user who has tracked proposals. The map never has more entries than there are
 /// proposals.

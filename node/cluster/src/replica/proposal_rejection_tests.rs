@@ -24,11 +24,11 @@ async fn replica(level: u32) -> Arc<Replica> {
 async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
     let proposal = Proposal {
         feature_level,
-        ..proposal::encode(add("bob"))
+        ..proposal_encoding::encode(add("bob"))
     };
     let request = shard_request::Request::Propose(proposal);
     replica.handle(request).await?;
-    Ok(reader(&replica.view()).applied().unwrap().level)
+    Ok(reader(&replica.view()).applied().unwrap().feature_level)
 }
 
 #[tokio::test(start_paused = true)]

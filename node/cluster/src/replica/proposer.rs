@@ -3,7 +3,7 @@
 //!
 //! Batching gives several times the throughput of one command per entry. Commands are applied in
 //! queue order. The code that creates a command decides whether it may be delayed to share an entry
-//! ([`proposal`](super::proposal)).
+//! ([`proposal`](super::proposal_encoding)).
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use roost_base::ids::ShardId;
 use roost_base::metrics;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::{EncodedBatch, Limits, Outcome, Proposal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -104,7 +104,7 @@ impl QueuedCommand {
 
     /// Returns the maximum delay for the command, measured from the last proposal.
     fn delay(&self) -> Duration {
-        if self.proposal.may_wait {
+        if self.proposal.may_linger {
             Linger::DELAY
         } else {
             Duration::ZERO
@@ -197,12 +197,14 @@ impl Proposer {
             used: pending_bytes,
         };
         let bytes = proposal.command.len() as u64;
-        if proposal.user == 0 || commands.is_uncontended(1) && total_bytes.is_uncontended(bytes) {
+        if proposal.user_hash == 0
+            || commands.is_uncontended(1) && total_bytes.is_uncontended(bytes)
+        {
             return Ok(None);
         }
         let share = self
             .shares
-            .try_acquire(proposal.user, bytes, commands, total_bytes);
+            .try_acquire(proposal.user_hash, bytes, commands, total_bytes);
         share.map(Some).ok_or(())
     }
 
@@ -355,7 +357,7 @@ impl ProposerTask {
         let (time, rules) = (self.clock.now(), (self.rules)());
         let batch = EncodedBatch {
             time_ms: time.shard_ms,
-            ahead_ms: time.ahead_ms,
+            time_ahead_ms: time.ahead_ms,
             limits: Some(rules.limits),
             // The node that sent a command may have learned about a higher feature level before
             // this node did.

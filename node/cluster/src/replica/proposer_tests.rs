@@ -6,7 +6,7 @@ use roost_proto::storage::{Ack, command, outcome};
 
 use super::*;
 use crate::replica::linger::Linger;
-use crate::replica::proposal::{encode, encode_lingering};
+use crate::replica::proposal_encoding::{encode, encode_lingering};
 use crate::testing::{SHARD, add, follower, leader, messages, noon_clock, rules};
 
 const LIMITS: ProposerLimits = ProposerLimits {

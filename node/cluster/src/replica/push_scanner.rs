@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::ids::{DeviceId, UserId};
-use roost_proto::storage::{DeviceName, WakeDevices, command};
+use roost_proto::storage::{DeviceRef, WakeDevices, command};
 use roost_state::shard::required_push;
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ impl PushScanner {
     async fn schedule_pending(&self, replica: &Replica) -> Result<(), Error> {
         self.scan_next_page(replica)?;
         loop {
-            let devices: Vec<DeviceName> = {
+            let devices: Vec<DeviceRef> = {
                 let mut state = self.0.lock();
                 let pending = std::iter::from_fn(|| state.pending.pop_first());
                 pending.take(DEVICES_MAX).map(device_name).collect()
@@ -129,8 +129,8 @@ impl PushScanner {
 /// Returns the subset of `devices` that are offline and need a push notification.
 fn filter_needing_push(
     replica: &Replica,
-    devices: Vec<DeviceName>,
-) -> Result<Vec<DeviceName>, Error> {
+    devices: Vec<DeviceRef>,
+) -> Result<Vec<DeviceRef>, Error> {
     let (view, now_ms) = (replica.view(), replica.clock.now_ms());
     let reader = reader(&view);
     let mut targets = Vec::new();
@@ -149,13 +149,13 @@ fn filter_needing_push(
     Ok(targets)
 }
 
-fn is_offline(replica: &Replica, device: &DeviceName) -> bool {
+fn is_offline(replica: &Replica, device: &DeviceRef) -> bool {
     let user = UserId::parse(&device.user);
     user.is_ok_and(|user| !replica.delivery.is_attached(&user, DeviceId(device.device)))
 }
 
-fn device_name((user, device): (UserId, DeviceId)) -> DeviceName {
-    DeviceName {
+fn device_name((user, device): (UserId, DeviceId)) -> DeviceRef {
+    DeviceRef {
         user: user.to_string(),
         device: device.0,
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
-use roost_proto::peer::{ClockRequest, RecoverResponse, Request, StatusRequest, request, response};
+use roost_proto::peer::{HealthProbe, RecoverResponse, Request, StatusRequest, request, response};
 use roost_proto::storage::LocalReplica;
 use roost_state::meta::RecoveringMetaShard;
 use roost_state::shard::Leap;
@@ -116,7 +116,7 @@ impl Replicas {
             is_leader: replica.is_serving() && has_majority,
             last_term: end.term,
             last_index: end.index,
-            newest_ms: end.newest_ms,
+            last_command_time_ms: end.newest_ms,
             in_progress: false,
         })
     }
@@ -293,7 +293,7 @@ impl Replicas {
     /// Whether the node currently responds to requests.
     pub async fn is_reachable(&self, node: NodeId) -> bool {
         let request = Request {
-            request: Some(request::Request::Clock(ClockRequest {})),
+            request: Some(request::Request::HealthProbe(HealthProbe {})),
         };
         let response = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         response.await.is_ok()

@@ -1,5 +1,6 @@
 //! Reads that a leader serves from its state. Before each response, a quorum confirms that the
-//! replica is still the leader. Responses that depend only on rows are built by [`queries`].
+//! replica is still the leader. Responses that depend only on rows are built by
+//! [`authorized_queries`].
 
 use std::collections::HashSet;
 
@@ -7,11 +8,12 @@ use bytes::Bytes;
 use roost_base::auth;
 use roost_base::ids::{DeviceId, ReplicaId, UserId};
 use roost_proto::peer::{
-    Authenticate, Authenticated, Contacts, EphemeralRequest, LogPosition, Majority, ReadContacts,
+    Authenticate, AuthenticateResponse, CheckQuorumResponse, Contacts, EphemeralRequest,
+    LogPosition, ReadContacts,
 };
 use roost_proto::storage::{ClusterEpoch, ClusterState, Device, User};
 use roost_proto::v1::{self, Code, Cursor, ephemeral_event};
-use roost_state::shard::read::{Reader, queries};
+use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::storage;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Read, value};
@@ -59,8 +61,8 @@ impl Replica {
     pub(super) async fn authenticate(
         &self,
         request: &Authenticate,
-    ) -> Result<Authenticated, Error> {
-        if request.is_suspect {
+    ) -> Result<AuthenticateResponse, Error> {
+        if request.has_too_many_failed_logins {
             self.leader_term()?;
             let lookup = self.find_login_device(request)?;
             if !auth::is_valid_device_key(&request.key, lookup.key_hash()) {
@@ -88,7 +90,7 @@ impl Replica {
             self.last_seen
                 .record_login(user, device, self.clock.now_ms());
         }
-        Ok(Authenticated {
+        Ok(AuthenticateResponse {
             error: None,
             cursor: Some(Cursor {
                 incarnation: row.incarnation,
@@ -99,9 +101,9 @@ impl Replica {
             has_password: device.has_password,
             has_other_devices: row.devices.len() > 1,
             device: device.device,
-            is_restricted: self.is_restricted(&request.user)?,
+            is_lookup_budget_exhausted: self.is_lookup_budget_exhausted(&request.user)?,
             newest_seq: row.next_seq - 1,
-            lost: row.lost.clone(),
+            lost_seqs: row.lost_seqs.clone(),
         })
     }
 
@@ -160,12 +162,12 @@ impl Replica {
     /// Runs a query that depends only on the shard's rows.
     pub(super) async fn read<T>(
         &self,
-        query: impl FnOnce(&Reader<'_>) -> Result<T, queries::Error> + Send,
+        query: impl FnOnce(&Reader<'_>) -> Result<T, authorized_queries::Error> + Send,
     ) -> Result<T, Error> {
         self.barrier.confirm().await?;
         query(&reader(&self.view())).map_err(|error| match error {
-            queries::Error::Store(error) => self.handle_read_error(error),
-            queries::Error::Invalid(error) => Error::Internal(error.to_string()),
+            authorized_queries::Error::Store(error) => self.handle_read_error(error),
+            authorized_queries::Error::Invalid(error) => Error::Internal(error.to_string()),
         })
     }
 
@@ -193,7 +195,10 @@ impl Replica {
     }
 
     /// Reports whether the shard would keep its majority without the given node.
-    pub(super) async fn read_majority(&self, excluded_node: &str) -> Result<Majority, Error> {
+    pub(super) async fn read_majority(
+        &self,
+        excluded_node: &str,
+    ) -> Result<CheckQuorumResponse, Error> {
         self.barrier.confirm().await?;
         let state = self.group.state().current();
         let is_on_node = |id: &ReplicaId| {
@@ -208,11 +213,11 @@ impl Replica {
         let voters = state.voters.iter();
         let remaining_voters =
             voters.filter(|id| !is_on_node(id) && is_responsive(id) && is_caught_up(id));
-        Ok(Majority {
+        Ok(CheckQuorumResponse {
             // Report false during a membership change, which requires a majority of both the old
             // and the new voters. Membership changes are brief.
-            remains: !state.is_joint && 2 * remaining_voters.count() > state.voters.len(),
-            node_responds: state
+            has_quorum: !state.is_joint && 2 * remaining_voters.count() > state.voters.len(),
+            is_excluded_node_responding: state
                 .members
                 .keys()
                 .any(|id| is_on_node(id) && is_responsive(id)),
@@ -263,7 +268,8 @@ impl Replica {
         let event = request.event.as_ref();
         let (to, from) = event.map_or(("", ""), |event| (&event.to, &event.from));
         let (to, from) = (parse_user(to)?, parse_user(from)?);
-        let allowed_request = queries::filter_ephemeral(&reader(&self.view()), &to, &from, request);
+        let allowed_request =
+            authorized_queries::filter_ephemeral(&reader(&self.view()), &to, &from, request);
         let Some(allowed_request) =
             allowed_request.map_err(|error| self.handle_read_error(error))?
         else {
@@ -285,10 +291,10 @@ fn parse_user(user: &str) -> Result<UserId, Error> {
     UserId::parse(user).map_err(|error| Error::Internal(error.to_string()))
 }
 
-fn not_authenticated(error: v1::Error) -> Authenticated {
-    Authenticated {
+fn not_authenticated(error: v1::Error) -> AuthenticateResponse {
+    AuthenticateResponse {
         error: Some(error),
-        ..Authenticated::default()
+        ..AuthenticateResponse::default()
     }
 }
 

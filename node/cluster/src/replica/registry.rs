@@ -8,10 +8,10 @@ use parking_lot::{Mutex, RwLock};
 use roost_base::config::Config;
 use roost_base::failure_detector::CLOCK_OFFSET_MAX_MS;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
-use roost_base::rate_limits::ByteThrottle;
+use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsResponse, RaftRequest,
-    RaftResponse, ShardResponse, shard_request,
+    AttachRequest, AttachResponse, Detach, GrantCredits, Heartbeats, HeartbeatsResponse,
+    RaftRequest, RaftResponse, ShardResponse, shard_request,
 };
 use roost_proto::storage::{Limits, LocalReplica};
 use roost_state::meta::MetaShard;
@@ -19,8 +19,8 @@ use roost_state::shard::{Effects, Machine, UserShard};
 use tokio::sync::mpsc;
 
 use super::clock::{PeerHealth, ShardClock};
+use super::node_readiness::NodeFaults;
 use super::quorum_loss_recovery::RecoveryFuture;
-use super::readiness::NodeFaults;
 use super::{
     BatchRules, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals, ProposerLimits,
     Replica, ReplicaConfig, RulesProvider,
@@ -262,7 +262,7 @@ impl Replicas {
     }
 
     /// Adds credits to a session's window.
-    pub fn grant(&self, link: LinkId, grant: &Grant) {
+    pub fn grant(&self, link: LinkId, grant: &GrantCredits) {
         if let Some(replica) = self.get(ShardId(grant.shard)) {
             replica.delivery().grant(link, grant);
         }

@@ -8,7 +8,7 @@ use super::*;
 use crate::testing::{add, leader, node, replica_config};
 
 fn add_bob() -> shard_request::Request {
-    shard_request::Request::Propose(proposal::encode(add("bob")))
+    shard_request::Request::Propose(proposal_encoding::encode(add("bob")))
 }
 
 /// While a leader's disk is stalled, pending and new requests fail immediately, so that their

@@ -210,13 +210,13 @@ fn status(replica: &Replica) -> ReplicaStatus {
         replica: replica.id().0,
         role: role_name(role).to_owned(),
         term: state.term,
-        applied: state.last_applied.unwrap_or_default(),
-        last_log: state.last_log.unwrap_or_default(),
+        applied_index: state.last_applied.unwrap_or_default(),
+        last_log_index: state.last_log.unwrap_or_default(),
         queued_entries: applied.queued_entries,
         queued_bytes: applied.queued_bytes,
-        oldest_ms: oldest_entry_age_ms(&reader, time),
+        oldest_entry_age_ms: oldest_entry_age_ms(&reader, time),
         time_ahead_ms: time.ahead_ms,
-        leader: is_leader,
+        is_leader,
         snapshot_bytes: replica
             .group()
             .incoming_snapshot()

@@ -21,7 +21,7 @@
 //! they are read, not at startup.
 
 mod deleted_ranges;
-mod disk_checks;
+mod disk_health;
 pub mod disk_step_hooks;
 #[cfg(test)]
 mod erasure_tests;
@@ -30,8 +30,8 @@ pub mod fuzzing;
 mod options;
 mod purge;
 pub mod quarantine;
+mod read_snapshot;
 mod resource_usage;
-mod snapshot;
 mod sync_marker;
 #[cfg(test)]
 mod tests;
@@ -52,9 +52,9 @@ use roost_state::storage::{
 };
 
 use self::deleted_ranges::DeletedRanges;
-pub use self::disk_checks::{DiskSpace, disk_space};
+pub use self::disk_health::{DiskSpace, disk_space};
 pub use self::options::Options;
-use self::snapshot::{LiveSnapshots, OwnedSnapshot};
+use self::read_snapshot::{LiveSnapshots, OwnedSnapshot};
 use self::sync_marker::SyncMarker;
 
 /// Error returned when a data directory cannot be opened.
@@ -143,7 +143,7 @@ impl RocksStore {
         disk_step_hooks::reached("the directory is created");
         let lock = lock(dir)?;
         disk_step_hooks::reached("the store is locked");
-        disk_checks::check_after_failure(dir)?;
+        disk_health::check_after_failure(dir)?;
         quarantine::check(dir)?;
         let db_dir = dir.join("db");
         let database_exists = db_dir.join("CURRENT").exists();
@@ -182,7 +182,7 @@ impl RocksStore {
         if is_corrupt {
             quarantine::mark_corrupt(&self.dir, &error.to_string())
         } else {
-            disk_checks::record_failure(&self.dir, &error)
+            disk_health::record_failure(&self.dir, &error)
         }
         error
     }
@@ -313,7 +313,7 @@ impl RocksStore {
             .map_err(|error| self.record_failure("syncing", error))?;
         marker
             .record(number)
-            .inspect_err(|error| disk_checks::record_failure(&self.dir, error))
+            .inspect_err(|error| disk_health::record_failure(&self.dir, error))
     }
 }
 

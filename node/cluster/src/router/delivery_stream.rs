@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::channel::mpsc;
 use roost_base::ids::{NodeId, ShardId};
-use roost_proto::peer::{Detach, Grant, Push};
+use roost_proto::peer::{Detach, GrantCredits, Push};
 
 use super::leader_cache::LeaderWatch;
 use crate::peer::{AttachmentId, Peers};
@@ -45,12 +45,12 @@ impl PushStream {
 
     /// Grants more credits for pushes.
     pub fn grant(&self, credits: Credits) {
-        let grant = Grant {
+        let grant = GrantCredits {
             attachment: self.attachment_id.0,
             entries: credits.entries,
             bytes: credits.bytes,
             shard: self.shard.0,
-            notices: credits.notices,
+            notifications: credits.notices,
         };
         self.peers.grant(self.node, grant);
     }

@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Charge, ReadCluster, Request, Response, ShardRequest, request,
-    response, shard_request, shard_response,
+    AttachRequest, AttachResponse, ChargeBudget, ReadCluster, Request, Response, ShardRequest,
+    request, response, shard_request, shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command};
 use tokio::sync::watch;
@@ -33,7 +33,8 @@ use tokio::time::Instant;
 
 use crate::context::{NodeContext, Placement};
 use crate::peer::{self, Lane, Peers};
-use crate::replica::{self, Replicas, proposal};
+use crate::replica;
+use crate::replica::{Replicas, proposal_encoding};
 
 /// Minimum backoff between attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -163,7 +164,7 @@ impl Router {
         command: command::Command,
         timeout: Duration,
     ) -> Result<Outcome, Error> {
-        self.propose_encoded(shard, proposal::encode(command), timeout)
+        self.propose_encoded(shard, proposal_encoding::encode(command), timeout)
             .await
     }
 
@@ -178,7 +179,7 @@ impl Router {
         timeout: Duration,
     ) -> Result<Outcome, Error> {
         let active_level = self.context.placements.borrow().active_level;
-        proposal::check_level(&proposal, active_level).map_err(Error::Internal)?;
+        proposal_encoding::check_level(&proposal, active_level).map_err(Error::Internal)?;
         let request = shard_request::Request::Propose(proposal);
         match self.request(shard, request, timeout).await? {
             shard_response::Response::Outcome(outcome) => Ok(outcome),
@@ -199,11 +200,11 @@ impl Router {
         let request = ShardRequest {
             shard: shard.0,
             request: Some(request),
-            unreachable: Vec::new(),
+            unreachable_nodes: Vec::new(),
         };
         let reply = self.call_leader(shard, timeout, |node, attempt_timeout, unreachable| {
             let request = ShardRequest {
-                unreachable,
+                unreachable_nodes: unreachable,
                 ..request.clone()
             };
             let request = Request {
@@ -228,10 +229,10 @@ impl Router {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn charge(&self, shard: ShardId, charge: Charge) -> Result<Duration, Error> {
-        let request = shard_request::Request::Charge(charge);
+    pub async fn charge(&self, shard: ShardId, charge: ChargeBudget) -> Result<Duration, Error> {
+        let request = shard_request::Request::ChargeBudget(charge);
         match self.request(shard, request, CHARGE_TIMEOUT).await? {
-            shard_response::Response::Charge(response) => {
+            shard_response::Response::ChargeBudgetResponse(response) => {
                 Ok(Duration::from_micros(response.wait_us))
             }
             _ => Err(unexpected_response()),

@@ -23,7 +23,7 @@ use roost_proto::storage::{
 use tokio::sync::Notify;
 
 use super::{Error, Router};
-use crate::replica::proposal::encode_lingering;
+use crate::replica::proposal_encoding::encode_lingering;
 use crate::replica::{Linger, Replica};
 
 /// Maximum number of rows per command to the destination.

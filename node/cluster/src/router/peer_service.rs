@@ -13,8 +13,8 @@ use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
 use roost_proto::peer::{
-    AttachRequest, ClockResponse, Detach, Grant, MediaRequest, Request, Response, ShardRequest,
-    StatusResponse, TransferLeaderResponse,
+    AttachRequest, Detach, GrantCredits, HealthProbeResponse, MediaRequest, Request, Response,
+    ShardRequest, StatusResponse, TransferLeaderResponse,
 };
 
 use super::Router;
@@ -47,7 +47,7 @@ impl Service for PeerService {
             // The caller cannot reach the leader and needs a relay. This node's own requests are
             // not relayed.
             Some(PeerRequest::Shard(shard))
-                if !shard.unreachable.is_empty() && from != context.node_id =>
+                if !shard.unreachable_nodes.is_empty() && from != context.node_id =>
             {
                 let peers = Arc::clone(&router.peers);
                 respond(async move { relay(&*peers, &replicas, shard).await }).boxed()
@@ -65,14 +65,14 @@ impl Service for PeerService {
                 Ok(PeerResponse::TransferLeader(TransferLeaderResponse {}))
             })
             .boxed(),
-            Some(PeerRequest::Clock(_)) => {
+            Some(PeerRequest::HealthProbe(_)) => {
                 let sync_latency = context.syncer.stats().median_latency;
-                let clock = ClockResponse {
+                let clock = HealthProbeResponse {
                     wall_ms: (context.wall_clock)(),
                     disk_low: context.health.disk_low(),
-                    leaving: context.health.is_stopping(),
+                    is_shutting_down: context.health.is_stopping(),
                     sync_count: Some(context.sync_counts.current()),
-                    sync_us: sync_latency.as_micros() as u64,
+                    sync_latency_us: sync_latency.as_micros() as u64,
                     disk_slow: replicas.peer_health.is_disk_slow(sync_latency),
                     has_files: context.blobs.has_files(),
                     sessions: router
@@ -80,7 +80,7 @@ impl Service for PeerService {
                         .is_ok()
                         .then(|| context.health.sessions()),
                 };
-                respond(async move { Ok(PeerResponse::Clock(clock)) }).boxed()
+                respond(async move { Ok(PeerResponse::HealthProbeResponse(clock)) }).boxed()
             }
             Some(PeerRequest::Status(_)) => {
                 let status = StatusResponse {
@@ -134,7 +134,7 @@ impl Service for PeerService {
         .boxed()
     }
 
-    fn grant(&self, link: LinkId, grant: Grant) {
+    fn grant(&self, link: LinkId, grant: GrantCredits) {
         self.0.replicas.grant(link, &grant);
     }
 
@@ -177,7 +177,7 @@ async fn relay(
     replicas: &Replicas,
     mut shard: ShardRequest,
 ) -> Result<PeerResponse, Error> {
-    let unreachable = std::mem::take(&mut shard.unreachable);
+    let unreachable = std::mem::take(&mut shard.unreachable_nodes);
     let leader = match handle_shard_request(replicas, shard.clone()).await {
         Err(Error::NotLeader {
             leader: Some(leader),

@@ -19,7 +19,10 @@ impl Router {
         request: &RecoverRequest,
     ) -> Result<RecoverResponse, replica::Error> {
         let shard = ShardId(request.shard);
-        let lost_nodes = request.lost.iter().filter_map(|id| NodeId::parse(id).ok());
+        let lost_nodes = request
+            .lost_nodes
+            .iter()
+            .filter_map(|id| NodeId::parse(id).ok());
         let lost_nodes: Vec<NodeId> = lost_nodes.collect();
         if request.dry_run {
             return self.replicas.preview_recovery(shard, &lost_nodes).await;

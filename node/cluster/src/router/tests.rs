@@ -115,7 +115,7 @@ fn requests_relay(request: &Request) -> bool {
     let Some(request::Request::Shard(shard)) = &request.request else {
         return false;
     };
-    shard.unreachable == [node(1).to_string()]
+    shard.unreachable_nodes == [node(1).to_string()]
 }
 
 /// An unreachable leader is contacted through another node. Once it is reachable again, it is

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use roost_base::app_ids;
+use roost_base::app_id_mapping;
 use roost_base::auth::jwt::Claims;
 use roost_base::auth::{DeviceKey, jwt};
 use roost_base::ids::{UserId, validate_device_name};
@@ -42,7 +42,7 @@ impl Accounts {
         let key = DeviceKey::parse(&request.key).map_err(invalid)?;
         let claims = self.verify_token(&request.token).await?;
         let expires_ms = login_deadline(&claims, (self.router.context.wall_clock)())?;
-        let user = app_ids::user(&claims.subject).map_err(invalid)?;
+        let user = app_id_mapping::user(&claims.subject).map_err(invalid)?;
         let command = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
             name: sanitize_name(&claims.name),

@@ -155,7 +155,7 @@ impl Accounts {
         let queries = users_by_shard.into_iter().map(|(shard, users)| {
             let query = shard_request::Request::FindUsers(FindUsers {
                 users: users.into_iter().collect(),
-                by: identity.user.to_string(),
+                requester: identity.user.to_string(),
             });
             (shard, query)
         });
@@ -283,7 +283,7 @@ impl Accounts {
 fn profile_query(identity: &Identity, user: &UserId) -> shard_request::Request {
     shard_request::Request::ReadProfile(ReadProfile {
         user: user.to_string(),
-        by: identity.user.to_string(),
+        requester: identity.user.to_string(),
     })
 }
 

@@ -12,8 +12,8 @@ use roost_proto::accounts::{
 };
 use roost_proto::peer::{AccountState, ReadAccount, shard_request, shard_response};
 use roost_proto::storage::{
-    AddDevice, CreateLink, RemoveAccount, RemoveDevice, RenameDevice, SetBlocked, SetLock, SetPush,
-    command,
+    AddDevice, CreateLinkCode, RemoveAccount, RemoveDevice, RenameDevice, SetBlocked,
+    SetPushTarget, SetRegistrationLock, command,
 };
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::LINK_TTL_MS;
@@ -39,7 +39,7 @@ impl Accounts {
     pub async fn create_link_code(&self, identity: &Identity) -> Result<LinkCode, Error> {
         let code = random_code(LINK_CODE_CHARS);
         let hash = self.secret().code_hash(identity.user.as_str(), &code);
-        let command = command::Command::CreateLink(CreateLink {
+        let command = command::Command::CreateLinkCode(CreateLinkCode {
             user: identity.user.to_string(),
             by_device: identity.device,
             code_hash: hash.to_vec().into(),
@@ -134,7 +134,7 @@ impl Accounts {
     ) -> Result<(), Error> {
         let settings = &self.router.context.config.push;
         push::validate_token(settings, request.service(), &request.token).map_err(invalid)?;
-        let command = command::Command::SetPush(SetPush {
+        let command = command::Command::SetPushTarget(SetPushTarget {
             user: identity.user.to_string(),
             by_device: identity.device,
             service: request.service,
@@ -210,11 +210,11 @@ impl Accounts {
                 "a registration lock must be 6 to 64 characters long",
             ));
         }
-        let command = command::Command::SetLock(SetLock {
+        let command = command::Command::SetRegistrationLock(SetRegistrationLock {
             user: identity.user.to_string(),
             by_device: identity.device,
             lock_hash: self.code_hash(identity, &request.lock),
-            current_hash: self.code_hash(identity, &request.current),
+            current_lock_hash: self.code_hash(identity, &request.current),
         });
         self.propose_as(identity, command).await
     }
@@ -233,7 +233,7 @@ impl Accounts {
             return Err(invalid("the user in the request does not match the caller"));
         }
         let command = command::Command::RemoveAccount(RemoveAccount {
-            current_hash: self.code_hash(identity, &request.lock),
+            current_lock_hash: self.code_hash(identity, &request.lock),
             user: request.user,
             by_device: identity.device,
         });

@@ -143,7 +143,7 @@ impl Accounts {
             ..edit
         };
         let result = self
-            .propose_group_action(actor, group, Action::Manage(edit))
+            .propose_group_action(actor, group, Action::EditAsService(edit))
             .await;
         result.map_err(|error| match error.code() {
             Code::NotFound => client_errors::permanent(
@@ -169,7 +169,7 @@ impl Accounts {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             let request = shard_request::Request::ReadGroup(ReadGroup {
                 group: group.to_string(),
-                by: String::new(),
+                requester: String::new(),
             });
             let response = self.query(Caller::Trusted, group, request).await?;
             let shard_response::Response::Group(Group { members, .. }) = response else {
@@ -196,7 +196,7 @@ impl Accounts {
     ) -> Result<(), Error> {
         let change = command::Command::ChangeGroup(ChangeGroup {
             group: group.to_string(),
-            by: actor.user.to_string(),
+            requester: actor.user.to_string(),
             action: Some(action),
         });
         self.propose(actor.caller(), group, change).await
@@ -210,7 +210,7 @@ impl Accounts {
         let id = parse_group_id(group)?;
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_owned(),
-            by: actor.user.to_string(),
+            requester: actor.user.to_string(),
         });
         match self.query(actor.caller(), &id, request).await? {
             shard_response::Response::Group(group) if group.members.is_empty() => {
@@ -234,7 +234,7 @@ impl Accounts {
         let id = parse_group_id(&request.group)?;
         let request = shard_request::Request::ReadGroupReceipts(ReadGroupReceipts {
             group: request.group,
-            by: actor.user.to_string(),
+            requester: actor.user.to_string(),
             seq: request.seq,
         });
         match self.query(actor.caller(), &id, request).await? {

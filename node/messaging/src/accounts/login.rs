@@ -8,12 +8,12 @@ use roost_base::auth::SECRET_BYTES;
 use roost_base::ids::{ShardId, UserId};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
-use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_response};
+use roost_proto::peer::{Authenticate, AuthenticateResponse, shard_request, shard_response};
 use roost_proto::storage::Device;
 use roost_proto::v1::{Code, Error};
 
 use super::{Accounts, invalid, unexpected_response};
-use crate::limiter::{Caller, Origin};
+use crate::limiter::{Caller, ClientNetwork};
 
 /// The credential with which a client authenticates as a device.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,8 +40,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the caller to charge for this device's requests. Device 0 means that the cluster is
-    /// acting on the user's behalf.
+    /// Returns the caller whose rate limits this device's requests count against. Device 0 means
+    /// that the cluster is acting on the user's behalf.
     #[must_use]
     pub fn caller(&self) -> Caller {
         match self.device {
@@ -50,10 +50,10 @@ impl Identity {
         }
     }
 
-    /// Returns the identity with which the cluster acts on this user's behalf, without being
-    /// charged.
+    /// Returns the identity that the cluster uses to act on this user's behalf. It is exempt from
+    /// the user's rate limits.
     #[must_use]
-    pub fn without_device(&self) -> Self {
+    pub fn as_trusted(&self) -> Self {
         Self {
             device: 0,
             ..self.clone()
@@ -86,15 +86,16 @@ impl Accounts {
     /// client's network address.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, or another reason why the device may not log in; `TOO_MANY_REQUESTS` for
-    /// a wrong key after too many failed logins; `UNAVAILABLE` if the shard does not respond.
+    /// `UNAUTHENTICATED` for a bad credential, or another code if the device is not allowed to log
+    /// in; `TOO_MANY_REQUESTS` for a wrong key after too many failed logins; `UNAVAILABLE` if the
+    /// shard does not respond.
     pub async fn log_in(
         &self,
         connection: &Connection,
         credential: Credential,
-    ) -> Result<(Identity, Authenticated), Error> {
+    ) -> Result<(Identity, AuthenticateResponse), Error> {
         let login = self
-            .log_in_from(self.origin(connection), credential)
+            .log_in_from(self.client_network(connection), credential)
             .await?;
         connection.record_login();
         Ok(login)
@@ -102,34 +103,34 @@ impl Accounts {
 
     pub(super) async fn log_in_from(
         &self,
-        origin: Origin,
+        network: ClientNetwork,
         credential: Credential,
-    ) -> Result<(Identity, Authenticated), Error> {
+    ) -> Result<(Identity, AuthenticateResponse), Error> {
         let user = UserId::parse(&credential.user).map_err(invalid)?;
         if credential.key.len() != SECRET_BYTES {
-            self.record_failed_login(origin).await;
+            self.record_failed_login(network).await;
             return Err(client_errors::permanent(
                 Code::Unauthenticated,
                 "a device key must be 32 bytes",
             ));
         }
-        let caller = Caller::Network(origin);
+        let caller = Caller::Network(network);
         let request = shard_request::Request::Authenticate(Authenticate {
             user: credential.user,
             device: credential.device,
             key: credential.key,
             // Flag the login instead of rejecting it, because other clients behind the same address
             // may have a valid key.
-            is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
+            has_too_many_failed_logins: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
         });
-        let shard_response::Response::Authenticated(authenticated) =
+        let shard_response::Response::AuthenticateResponse(authenticated) =
             self.query(caller, &user, request).await?
         else {
             return Err(unexpected_response());
         };
         if let Some(error) = authenticated.error {
             if error.code() == Code::Unauthenticated {
-                self.record_failed_login(origin).await;
+                self.record_failed_login(network).await;
             }
             return Err(error);
         }
@@ -142,14 +143,14 @@ impl Accounts {
         Ok((identity, authenticated))
     }
 
-    pub(super) async fn record_failed_login(&self, origin: Origin) {
+    pub(super) async fn record_failed_login(&self, network: ClientNetwork) {
         // Ignore the result. If the budget is now exhausted, the next login detects it.
-        let caller = Caller::Network(origin);
+        let caller = Caller::Network(network);
         drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
     }
 
-    /// Returns the user's devices that log in with a password, for protocols in which the client
-    /// does not send the password itself. Empty for an unknown user.
+    /// Returns the user's devices that log in with a password, for challenge-response protocols, in
+    /// which the client never sends the password. Empty for an unknown user.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.

@@ -34,7 +34,7 @@ use roost_proto::peer::{shard_request, shard_response};
 use roost_proto::storage::{DeviceOutcome, command, outcome};
 use roost_proto::v1::{Code, Error};
 
-use crate::limiter::{Caller, Limiter, Origin};
+use crate::limiter::{Caller, ClientNetwork, Limiter};
 
 /// A node's account service, shared by all users.
 pub struct Accounts {
@@ -63,11 +63,11 @@ impl Accounts {
 
     /// Returns the caller to charge for a client that has not logged in.
     fn anonymous_caller(&self, connection: &Connection) -> Caller {
-        Caller::Network(self.origin(connection))
+        Caller::Network(self.client_network(connection))
     }
 
-    fn origin(&self, connection: &Connection) -> Origin {
-        Origin::from_connection(connection, &self.router.placement().secret)
+    fn client_network(&self, connection: &Connection) -> ClientNetwork {
+        ClientNetwork::from_connection(connection, &self.router.placement().secret)
     }
 
     /// Sends a query to the leader of `user`'s shard, charged to `caller`.

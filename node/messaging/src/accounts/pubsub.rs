@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roost_base::ids::UserId;
-use roost_proto::peer::{Published, ReadPublished, shard_request, shard_response};
+use roost_proto::peer::{PublishedItems, ReadPublishedItems, shard_request, shard_response};
 use roost_proto::storage::{Access, FanOut, Publish, Retract, TopicOptions, command};
 use roost_proto::v1::{Error, PubsubEvent, ephemeral_event};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
@@ -117,11 +117,11 @@ impl Accounts {
         actor: &Identity,
         topic: &str,
     ) -> Result<Option<TopicOptions>, Error> {
-        let query = ReadPublished {
+        let query = ReadPublishedItems {
             topics: vec![topic.to_owned()],
             // An empty id never matches an item, so only the options are returned.
             items: vec![String::new()],
-            ..ReadPublished::default()
+            ..ReadPublishedItems::default()
         };
         let published = self.read_published(actor, &actor.user, query).await?;
         let mut topics = published.topics.into_iter();
@@ -136,16 +136,16 @@ impl Accounts {
         &self,
         actor: &Identity,
         user: &UserId,
-        query: ReadPublished,
-    ) -> Result<Published, Error> {
-        let request = shard_request::Request::ReadPublished(ReadPublished {
+        query: ReadPublishedItems,
+    ) -> Result<PublishedItems, Error> {
+        let request = shard_request::Request::ReadPublishedItems(ReadPublishedItems {
             user: user.to_string(),
-            by: actor.user.to_string(),
+            requester: actor.user.to_string(),
             ..query
         });
         match self.query(actor.caller(), user, request).await? {
-            shard_response::Response::Published(published) => Ok(published),
-            shard_response::Response::NoAccount(_) => Ok(Published::default()),
+            shard_response::Response::PublishedItems(published) => Ok(published),
+            shard_response::Response::NoAccount(_) => Ok(PublishedItems::default()),
             _ => Err(unexpected_response()),
         }
     }
@@ -181,7 +181,7 @@ impl Accounts {
             })
         };
         // The user is not charged, because the server decides when notes are written.
-        self.propose_as(&actor.without_device(), command).await
+        self.propose_as(&actor.as_trusted(), command).await
     }
 
     /// Returns the device's private note, or an empty string if there is none.
@@ -189,10 +189,10 @@ impl Accounts {
     /// # Errors
     /// `UNAVAILABLE` if the shard does not respond.
     pub async fn get_device_note(&self, actor: &Identity, topic: &str) -> Result<String, Error> {
-        let query = ReadPublished {
+        let query = ReadPublishedItems {
             topics: vec![topic.to_owned()],
             items: vec![actor.device.to_string()],
-            ..ReadPublished::default()
+            ..ReadPublishedItems::default()
         };
         let published = self.read_published(actor, &actor.user, query).await?;
         let mut items = published.topics.into_iter().flat_map(|topic| topic.items);

@@ -8,7 +8,9 @@ use roost_base::ids::UserId;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::admin::ChangeServiceResponse;
-use roost_proto::storage::{ChangeService, Read, Scope, Service, ServiceChange, command};
+use roost_proto::storage::{
+    ChangeService, MarkRead, Scope, ServiceAccount, ServiceChange, command,
+};
 use roost_proto::v1::{Code, Error, ReadMark};
 
 use super::{Accounts, Credential, Identity};
@@ -31,8 +33,8 @@ impl Accounts {
         token: &str,
         scope: Scope,
     ) -> Result<Identity, Error> {
-        let (origin, budget) = (self.origin(connection), Budget::FailedLogins);
-        let caller = Caller::Network(origin);
+        let (network, budget) = (self.client_network(connection), Budget::FailedLogins);
+        let caller = Caller::Network(network);
         if self.limiter.check(&caller, budget).is_err() {
             return Err(too_many_requests(
                 &caller,
@@ -41,7 +43,7 @@ impl Accounts {
             ));
         }
         let reject = async || {
-            self.record_failed_login(origin).await;
+            self.record_failed_login(network).await;
             let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` \
                  with a token from `roost account token`";
             Err(client_errors::permanent(Code::Unauthenticated, reason))
@@ -98,13 +100,13 @@ impl Accounts {
         let credential = self.service_credential(service);
         let (identity, authenticated) = self.log_in(&Connection::default(), credential).await?;
         let proposals = marks.into_iter().map(|mark| {
-            let read = command::Command::Read(Read {
+            let read = command::Command::MarkRead(MarkRead {
                 user: service.to_string(),
                 device: identity.device,
                 from: mark.from,
                 up_to: mark.up_to,
                 message_ref: mark.message_ref,
-                copies: authenticated.has_other_devices,
+                has_other_devices: authenticated.has_other_devices,
             });
             self.propose_as(&identity, read)
         });
@@ -136,7 +138,7 @@ impl Accounts {
     /// respond.
     pub async fn get_service_account(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
         let service = self.load_account(Caller::Trusted, user).await?.service;
-        let service: Service = service
+        let service: ServiceAccount = service
             .ok_or_else(|| client_errors::permanent(Code::NotFound, "service account not found"))?;
         let salt = service.webhook.as_ref().map(|webhook| webhook.salt);
         let secret = salt.map(|salt| self.secret().webhook_secret(user.as_str(), salt));

@@ -45,14 +45,17 @@ impl Accounts {
                 "the secret of a PIN request must be 32 random bytes",
             ));
         }
-        let origin = self.origin(connection);
+        let network = self.client_network(connection);
         let command = command::Command::RequestPin(RequestPin {
             user: phone.to_string(),
-            request: pin_request_id(&request.secret),
-            network: origin.network,
-            call: rand::random(),
+            request_secret_hash: pin_request_id(&request.secret),
+            network: network.hash,
+            call_id: rand::random(),
         });
-        match self.propose(Caller::Network(origin), &phone, command).await {
+        match self
+            .propose(Caller::Network(network), &phone, command)
+            .await
+        {
             // An earlier call with the same secret already sent the PIN.
             Err(error) if error.code() == Code::AlreadyExists => {}
             result => result?,
@@ -158,12 +161,12 @@ fn register_command(
         lock => secret.code_hash(&input.user, lock).to_vec().into(),
     };
     Register {
-        attempt: secret.hash_u64("attempt", &fields),
+        attempt_hash: secret.hash_u64("attempt", &fields),
         pin_hash: secret
             .code_hash(&input.user, input.pin.trim())
             .to_vec()
             .into(),
-        request,
+        request_secret_hash: request,
         lock_hash,
         user: input.user,
         name: input.device_name,

@@ -7,7 +7,7 @@ use roost_proto::accounts::{
     AddPasswordDeviceRequest, LinkDeviceRequest, RequestPinRequest, VerifyPinRequest,
 };
 use roost_proto::peer::{
-    Authenticated, Request, Response, ShardRequest, ShardResponse, request, response,
+    AuthenticateResponse, Request, Response, ShardRequest, ShardResponse, request, response,
 };
 use roost_proto::storage::Done;
 
@@ -87,11 +87,14 @@ async fn shard_never_sees_pin_or_secret() {
     else {
         panic!("{commands:?}");
     };
-    assert_eq!(request.request, Hash::of(&secret).as_bytes()[..]);
+    assert_eq!(
+        request.request_secret_hash,
+        Hash::of(&secret).as_bytes()[..]
+    );
     let attempts = attempts.iter().map(|command| match command {
         command::Command::Register(register) => {
-            assert_eq!(register.request, request.request);
-            (register.pin_hash.clone(), register.attempt)
+            assert_eq!(register.request_secret_hash, request.request_secret_hash);
+            (register.pin_hash.clone(), register.attempt_hash)
         }
         other => panic!("{other:?}"),
     });
@@ -154,7 +157,7 @@ async fn link_code_ignores_case_and_separators() {
     accounts.link_device(&connection, request).await.unwrap();
     match &peers.proposed_commands()[..] {
         [
-            command::Command::CreateLink(link),
+            command::Command::CreateLinkCode(link),
             command::Command::AddDevice(device),
         ] => assert_eq!(link.code_hash, device.link_hash),
         other => panic!("{other:?}"),
@@ -196,20 +199,22 @@ fn shard_with_key(key: &'static [u8]) -> Arc<MockPeers> {
         else {
             return None;
         };
-        let code = if login.is_suspect {
+        let code = if login.has_too_many_failed_logins {
             Code::TooManyRequests
         } else {
             Code::Unauthenticated
         };
         let wrong_key_error = || client_errors::permanent(code, "wrong key");
-        let authenticated = Authenticated {
+        let authenticated = AuthenticateResponse {
             error: (login.key != key).then(wrong_key_error),
             has_password: true,
-            ..Authenticated::default()
+            ..AuthenticateResponse::default()
         };
         Some(Response {
             response: Some(response::Response::Shard(ShardResponse {
-                response: Some(shard_response::Response::Authenticated(authenticated)),
+                response: Some(shard_response::Response::AuthenticateResponse(
+                    authenticated,
+                )),
             })),
         })
     }))
@@ -238,7 +243,7 @@ async fn password_device_cannot_manage_account() {
 #[tokio::test(start_paused = true)]
 async fn only_failed_logins_count_against_address() {
     let accounts = accounts(&shard_with_key(VALID_KEY));
-    let carrier_nat = Origin::from_address("192.0.2.1".parse().unwrap(), &accounts.secret());
+    let carrier_nat = ClientNetwork::from_address("192.0.2.1".parse().unwrap(), &accounts.secret());
     let log_in = async |key| {
         let login = accounts.log_in_from(carrier_nat, credential(key)).await;
         login.err().map(|error| error.code())

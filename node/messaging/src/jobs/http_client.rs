@@ -10,7 +10,7 @@ use ring::hmac;
 use roost_cluster::tls;
 use serde_json::Value;
 
-use super::egress_proxy::EgressProxy;
+use super::egress_proxy_config::EgressProxy;
 
 /// Connection timeout, including the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@
 //! shard's timers. If the node crashes, the next leader therefore runs the job, possibly for the
 //! second time.
 
-pub(crate) mod egress_proxy;
+pub(crate) mod egress_proxy_config;
 pub(crate) mod http_client;
 
 use std::sync::Arc;

@@ -15,20 +15,20 @@ const IPV6_PREFIX_BITS: u32 = 48;
 
 /// The network of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct ClientNetwork {
     /// A keyed hash of the network, identical on all nodes.
-    pub network: u64,
+    pub hash: u64,
     /// Whether rate limits apply. False for a non-public address, which all clients may share.
     pub is_limited: bool,
 }
 
-impl Origin {
-    /// Returns the origin of a connection. In-process calls are not rate limited.
+impl ClientNetwork {
+    /// Returns the network of a connection. In-process calls are not rate limited.
     #[must_use]
     pub fn from_connection(connection: &Connection, secret: &ClusterSecret) -> Self {
         let Some(address) = connection.address else {
             return Self {
-                network: 0,
+                hash: 0,
                 is_limited: false,
             };
         };
@@ -38,7 +38,7 @@ impl Origin {
     pub(crate) fn from_address(address: IpAddr, secret: &ClusterSecret) -> Self {
         let network = network_of(address, IPV6_PREFIX_BITS);
         Self {
-            network: secret.hash_u64("network", &[network.to_string().as_bytes()]),
+            hash: secret.hash_u64("network", &[network.to_string().as_bytes()]),
             is_limited: is_public(address) || embedded_ipv4(address).is_some(),
         }
     }
@@ -47,7 +47,7 @@ impl Origin {
     /// Networks in the same bucket share those budgets, but an attacker cannot predict which
     /// networks collide.
     pub(super) fn bucket(self) -> Option<u64> {
-        self.is_limited.then_some(self.network & 0xffff)
+        self.is_limited.then_some(self.hash & 0xffff)
     }
 }
 
@@ -80,8 +80,8 @@ pub(crate) fn is_public(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn origin(address: &str) -> Origin {
-        Origin::from_address(
+    fn network(address: &str) -> ClientNetwork {
+        ClientNetwork::from_address(
             address.parse().expect("the IP address should be valid"),
             &ClusterSecret::default(),
         )
@@ -91,29 +91,29 @@ mod tests {
     fn tunnel_address_counts_as_embedded_ipv4_address() {
         let (six_to_four, teredo) = ("2002:c000:201:7::1", "2001:0:1:2:3:4:3fff:fdfe");
         for address in [six_to_four, teredo, "64:ff9b::c000:201"] {
-            assert_eq!(origin(address), origin("192.0.2.1"), "{address}");
+            assert_eq!(network(address), network("192.0.2.1"), "{address}");
         }
         assert!(
-            origin("2002:a00:1::1").is_limited,
+            network("2002:a00:1::1").is_limited,
             "a 6to4 address that embeds 10.0.0.1 should be limited"
         );
     }
 
     #[test]
     fn groups_addresses_by_customer_prefix() {
-        assert_eq!(origin("2001:db8:1:2::1"), origin("2001:db8:1:ffff::2"));
-        assert_ne!(origin("2001:db8:1::1"), origin("2001:db8:2::1"));
-        assert_eq!(origin("192.0.2.1"), origin("::ffff:192.0.2.1"));
-        assert_ne!(origin("192.0.2.1"), origin("192.0.2.2"));
+        assert_eq!(network("2001:db8:1:2::1"), network("2001:db8:1:ffff::2"));
+        assert_ne!(network("2001:db8:1::1"), network("2001:db8:2::1"));
+        assert_eq!(network("192.0.2.1"), network("::ffff:192.0.2.1"));
+        assert_ne!(network("192.0.2.1"), network("192.0.2.2"));
     }
 
     #[test]
     fn only_public_addresses_are_limited() {
         for address in ["127.0.0.1", "::1", "10.1.2.3", "100.64.0.1", "fd00::1"] {
-            assert!(!origin(address).is_limited, "{address}");
+            assert!(!network(address).is_limited, "{address}");
         }
         for address in ["192.0.2.1", "100.128.0.1", "2001:db8::1"] {
-            assert!(origin(address).is_limited, "{address}");
+            assert!(network(address).is_limited, "{address}");
         }
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use roost_base::ids::UserId;
 use roost_base::metrics;
 use roost_cluster::router::client_errors;
-use roost_proto::peer::{LookupState, ReadLookups, shard_request, shard_response};
-use roost_proto::storage::LookUp;
+use roost_proto::peer::{LookupBudget, ReadLookupBudget, shard_request, shard_response};
+use roost_proto::storage::ChargeLookups;
 use roost_proto::storage::command::Command;
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::{lookup_hash, too_many_lookups};
@@ -23,13 +23,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The users that a caller is currently not allowed to look up.
 #[derive(Default)]
-pub(super) struct Restriction(LookupState);
+pub(super) struct Restriction(LookupBudget);
 
 impl Restriction {
     pub(super) fn check(&self, peer: &str) -> Result<(), Error> {
         if self
             .0
-            .unknown
+            .new_recipients
             .iter()
             .any(|unknown_peer| unknown_peer == peer)
         {
@@ -49,7 +49,7 @@ impl Limiter {
         let Some(user) = payer(caller).filter(|_| !peers.is_empty()) else {
             return Ok(());
         };
-        let unknown_peers = self.read_lookups(user, peers, false).await?.unknown;
+        let unknown_peers = self.read_lookups(user, peers, false).await?.new_recipients;
         self.record_lookups(user, &unknown_peers, false).await
     }
 
@@ -70,13 +70,13 @@ impl Limiter {
     pub(super) async fn check_recipient(
         &self,
         user: &UserId,
-        is_restricted: &AtomicBool,
+        is_lookup_budget_exhausted: &AtomicBool,
         to: &UserId,
     ) -> Result<(), Error> {
         let caller = Caller::User(user.clone());
         let restriction = self.load_restriction(&caller, vec![to.to_string()]).await?;
         if restriction.0.wait_ms == 0 {
-            is_restricted.store(false, Ordering::Relaxed);
+            is_lookup_budget_exhausted.store(false, Ordering::Relaxed);
         }
         restriction.check(to.as_str())
     }
@@ -89,7 +89,7 @@ impl Limiter {
             return Ok(false);
         }
         let state = self.read_lookups(user, vec![peer.into()], false).await?;
-        match self.record_lookups(user, &state.unknown, true).await {
+        match self.record_lookups(user, &state.new_recipients, true).await {
             Ok(()) => Ok(state.wait_ms > 0),
             Err(error) if error.code() == Code::TooManyRequests => Ok(true),
             Err(error) => Err(error),
@@ -101,15 +101,15 @@ impl Limiter {
         user: &UserId,
         peers: Vec<String>,
         only_if_spent: bool,
-    ) -> Result<LookupState, Error> {
-        let query = shard_request::Request::ReadLookups(ReadLookups {
+    ) -> Result<LookupBudget, Error> {
+        let query = shard_request::Request::ReadLookupBudget(ReadLookupBudget {
             user: user.to_string(),
-            peers,
-            only_if_spent,
+            recipients: peers,
+            only_if_exhausted: only_if_spent,
         });
         let shard = self.router.shard_of(user);
         match self.router.request(shard, query, READ_TIMEOUT).await {
-            Ok(shard_response::Response::Lookups(state)) => Ok(state),
+            Ok(shard_response::Response::LookupBudget(state)) => Ok(state),
             Ok(_) => Err(unexpected_response()),
             Err(error) => Err(client_errors::from_router(&error)),
         }
@@ -126,10 +126,10 @@ impl Limiter {
         }
         let placement = self.router.placement();
         let hash = |peer: &String| lookup_hash(&placement.secret, user.as_str(), peer);
-        let command = Command::LookUp(LookUp {
+        let command = Command::ChargeLookups(ChargeLookups {
             user: user.to_string(),
-            peers: peers.iter().map(hash).collect(),
-            has_happened,
+            recipient_hashes: peers.iter().map(hash).collect(),
+            force: has_happened,
         });
         let timeout = self.router.context.request_timeout;
         let outcome = self.submit(self.router.shard_of(user), command, timeout);

@@ -26,11 +26,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roost_base::admission_policy::{Budget, MessageCost};
 use roost_base::ids::{CANARY_PREFIX, ShardId, UserId, user_hash};
-use roost_base::rate_limits::{Gcra, prune};
+use roost_base::rate_limiters::{Gcra, prune};
 use roost_base::{config, metrics};
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::peer::Charge;
-use roost_proto::peer::charge::Mode;
+use roost_proto::peer::ChargeBudget;
+use roost_proto::peer::charge_budget::Mode;
 use roost_proto::storage::{FanOut, Outcome};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::groups::group_receipts::MEMBERS_MAX;
@@ -249,8 +249,8 @@ impl SendRates {
     fn report_usage(&self, user: &Arc<UserRate>, usage: Duration, budget: Budget) {
         let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
         let shutdown = router.context.shutdown.clone();
-        let charge = Charge {
-            payer: user.user_hash,
+        let charge = ChargeBudget {
+            payer_hash: user.user_hash,
             budget: budget as u32,
             cost_us: usage.as_micros() as u64,
             // Allow some slack, because each node reports its usage in chunks.
@@ -378,7 +378,7 @@ impl RateState {
 
 #[cfg(test)]
 mod tests {
-    use roost_base::rate_limits::KeyedRateLimiter;
+    use roost_base::rate_limiters::KeyedRateLimiter;
     use roost_cluster::testing::{MockPeers, charge_response, router};
 
     use super::*;

@@ -16,16 +16,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub use client_network::Origin;
+pub use client_network::ClientNetwork;
 pub(crate) use client_network::is_public;
 pub(crate) use message_rates::{DeviceRate, SendRates};
 use roost_base::admission_policy::{Budget, BudgetScope, ExtraWork, Reveals};
 use roost_base::ids::{ShardId, UserId, user_hash};
-use roost_base::rate_limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
+use roost_base::rate_limiters::{KeyedRateLimiter, KeyedSemaphore, Quota};
 use roost_base::{admission_policy, config, metrics};
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::peer::charge::Mode;
-use roost_proto::peer::{Charge, shard_request, shard_response};
+use roost_proto::peer::charge_budget::Mode;
+use roost_proto::peer::{ChargeBudget, shard_request, shard_response};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{FanOut, Outcome, Send, outcome};
 use roost_proto::v1::{Code, Error};
@@ -40,7 +40,7 @@ pub enum Caller {
     /// An authenticated user.
     User(UserId),
     /// An unauthenticated client.
-    Network(Origin),
+    Network(ClientNetwork),
     /// The cluster itself, an administrator, or the app's backend. Never charged.
     Trusted,
 }
@@ -237,7 +237,8 @@ impl Limiter {
     }
 
     /// Proposes a session's batch of messages from `user` to `to`. The session has already charged
-    /// for the frames. `is_restricted` is set while the user's lookup budget may be exhausted.
+    /// for the frames. `is_lookup_budget_exhausted` is set while the user's lookup budget may be
+    /// exhausted.
     ///
     /// The caller must await the result, because fan-out and lookups are charged after the proposal
     /// completes.
@@ -246,7 +247,7 @@ impl Limiter {
     /// Same as [`Limiter::propose`].
     pub(crate) async fn send(
         &self,
-        (user, is_restricted): (&UserId, &AtomicBool),
+        (user, is_lookup_budget_exhausted): (&UserId, &AtomicBool),
         (to, shard): (&UserId, ShardId),
         mut batch: Send,
         timeout: Duration,
@@ -262,9 +263,10 @@ impl Limiter {
             return Box::pin(self.rates.run_with_fan_out(user, Some(worst_case), submit)).await;
         }
         let mut lookup_check = Ok(());
-        if is_restricted.load(Ordering::Relaxed) {
-            lookup_check = Box::pin(self.check_recipient(user, is_restricted, to)).await;
-            batch.is_restricted = lookup_check.is_err();
+        if is_lookup_budget_exhausted.load(Ordering::Relaxed) {
+            lookup_check =
+                Box::pin(self.check_recipient(user, is_lookup_budget_exhausted, to)).await;
+            batch.hides_account_existence = lookup_check.is_err();
         }
         let outcome = self.submit(shard, Command::Send(batch), timeout).await;
         match &outcome {
@@ -273,7 +275,7 @@ impl Limiter {
                 ..
             }) if send_outcome.has_no_account => {
                 if Box::pin(self.charge_miss(user, to.as_str())).await? {
-                    is_restricted.store(true, Ordering::Relaxed);
+                    is_lookup_budget_exhausted.store(true, Ordering::Relaxed);
                 }
             }
             // Prefer the error from the lookup check, because only the sender's shard knows the
@@ -389,15 +391,21 @@ impl Caller {
     fn key(&self) -> Option<u64> {
         match self {
             Self::User(user) => Some(user_hash(user.as_str())),
-            Self::Network(origin) => origin.bucket(),
+            Self::Network(network) => network.bucket(),
             Self::Trusted => None,
         }
     }
 }
 
-fn charge_request(payer: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Charge {
-    Charge {
-        payer,
+fn charge_request(
+    payer: u64,
+    budget: Budget,
+    quota: Quota,
+    units: usize,
+    mode: Mode,
+) -> ChargeBudget {
+    ChargeBudget {
+        payer_hash: payer,
         budget: budget as u32,
         cost_us: quota.cost(units).as_micros() as u64,
         burst_us: quota.burst.as_micros() as u64,

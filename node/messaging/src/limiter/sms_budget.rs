@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use roost_base::admission_policy::Budget;
 use roost_base::ids::ShardId;
-use roost_base::rate_limits::Quota;
+use roost_base::rate_limiters::Quota;
 use roost_cluster::router::client_errors;
-use roost_proto::peer::charge::Mode;
+use roost_proto::peer::charge_budget::Mode;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error};
@@ -103,7 +103,10 @@ impl Limiter {
 
     async fn update_sms_ledger(&self, ledger: ShardId, is_refund: bool) -> Result<(), Error> {
         let request = rand::random();
-        let command = Command::ReserveSms(ReserveSms { request, is_refund });
+        let command = Command::ReserveSms(ReserveSms {
+            request_id: request,
+            is_refund,
+        });
         self.submit(ledger, command, LEDGER_TIMEOUT).await.map(drop)
     }
 
@@ -131,7 +134,7 @@ impl Limiter {
         mode: Mode,
     ) -> Result<Duration, Error> {
         let network = match caller {
-            Caller::Network(origin) if origin.is_limited => origin.network,
+            Caller::Network(network) if network.is_limited => network.hash,
             Caller::Network(_) | Caller::User(_) | Caller::Trusted => return Ok(Duration::ZERO),
         };
         let quota = quota(budget, self.router.context.settings().sms.per_day_max);

@@ -13,8 +13,8 @@ use roost_proto::storage::{DeviceOutcome, Done, Register, RequestPin};
 use super::*;
 
 fn network(address: &str) -> Caller {
-    let origin = Origin::from_address(address.parse().unwrap(), &ClusterSecret::default());
-    Caller::Network(origin)
+    let network = ClientNetwork::from_address(address.parse().unwrap(), &ClusterSecret::default());
+    Caller::Network(network)
 }
 
 /// Returns the limiter of a two-shard cluster that accepts every PIN. `leaderless_shard`, if given,

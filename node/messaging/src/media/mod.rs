@@ -20,7 +20,7 @@ pub use bucket::{Bucket, Usage, open_s3};
 use bytes::Bytes;
 use futures::future::join_all;
 use roost_base::ids::{NodeId, ShardId, UserId};
-use roost_base::rate_limits::{ByteThrottle, KeyedSemaphore};
+use roost_base::rate_limiters::{ByteThrottle, KeyedSemaphore};
 use roost_cluster::blobs::BlobId;
 use roost_cluster::context::NodeContext;
 use roost_cluster::listener::Connection;
@@ -31,7 +31,7 @@ use roost_proto::peer::{
     MediaRequest, MediaResponse, ReadAccount, ReadGroup, ReadMedia, Request, Response, request,
     response, shard_request, shard_response,
 };
-use roost_proto::storage::{self, ChangeMedia, DeviceName, change_media, command};
+use roost_proto::storage::{self, ChangeMedia, DeviceRef, change_media, command};
 use roost_proto::v1::{Code, Error};
 pub use signed_urls::Purpose;
 use transfer_limits::Transfers;
@@ -39,7 +39,7 @@ pub use transfer_limits::{BlockPermit, Transfer};
 pub use upload::Writer;
 
 use crate::accounts::Identity;
-use crate::limiter::{Caller, Limiter, Origin};
+use crate::limiter::{Caller, ClientNetwork, Limiter};
 
 /// Timeout for a node to store or read one block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -171,9 +171,9 @@ impl Media {
         owner: &str,
         connection: &Connection,
     ) -> Result<Transfer, Error> {
-        let origin = Origin::from_connection(connection, &self.router.placement().secret);
-        let client = if origin.is_limited {
-            format!("signed URLs from network {}", origin.network)
+        let network = ClientNetwork::from_connection(connection, &self.router.placement().secret);
+        let client = if network.is_limited {
+            format!("signed URLs from network {}", network.hash)
         } else {
             format!("signed URLs of {owner}")
         };
@@ -199,7 +199,7 @@ impl Media {
         actor: &Identity,
         new_file: NewFile,
     ) -> Result<String, Error> {
-        self.begin_upload_as(actor.caller(), &actor.without_device(), new_file)
+        self.begin_upload_as(actor.caller(), &actor.as_trusted(), new_file)
             .await
     }
 
@@ -274,11 +274,11 @@ impl Media {
     pub async fn release(&self, actor: &Identity, owner: &str, id: &str) -> Result<(), Error> {
         let owner = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
         let mut file = self.find(actor, owner.user.as_str(), id).await?;
-        let device = DeviceName {
+        let device = DeviceRef {
             user: actor.user.to_string(),
             device: actor.device,
         };
-        if !file.row.released.contains(&device) {
+        if !file.row.released_by.contains(&device) {
             let release = change_media::Step::Release(device);
             self.propose_change(&owner, id, release).await?;
             // Reread the row, so that if two devices release the file concurrently, the later one
@@ -312,7 +312,7 @@ impl Media {
         users.retain(|user_id| user_id != owner.as_str());
         users.push(owner.to_string());
         let has_released = |user_id: &str, device: Option<u32>| {
-            let mut releases = file.released.iter();
+            let mut releases = file.released_by.iter();
             releases.any(|release| {
                 release.user == user_id && device.is_none_or(|device| release.device == device)
             })
@@ -403,7 +403,7 @@ impl Media {
             id: id.to_owned(),
         });
         let result = match self.query(actor, shard, request).await? {
-            shard_response::Response::Media(result) => result.media,
+            shard_response::Response::MediaLookupResponse(result) => result.media,
             _ => None,
         };
         let row = result.ok_or_else(file_not_found)?;
@@ -428,7 +428,7 @@ impl Media {
         };
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_string(),
-            by: actor.user.to_string(),
+            requester: actor.user.to_string(),
         });
         match self
             .query(actor, self.router.shard_of(&group), request)

@@ -16,7 +16,7 @@ use roost_cluster::blobs::{BLOCK_BYTES, BlobId, Blobs};
 use roost_cluster::replica;
 use roost_cluster::replica::{Replica, reader};
 use roost_proto::peer::media_request::Step;
-use roost_proto::peer::{FindMedia, shard_request, shard_response};
+use roost_proto::peer::{FindRequiredMedia, shard_request, shard_response};
 use roost_proto::storage;
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
@@ -25,10 +25,11 @@ use super::{BLOCK_TIMEOUT, BlobKey, Media};
 use crate::limiter::Caller;
 
 /// After a round, the reconciler sleeps for this multiple of the round's duration, which limits the
-/// overhead on nodes with many files. The sleep is capped at `IDLE_INTERVALS_MAX`
-/// [intervals](interval), because files must be deleted and copied in time.
-const IDLE_FACTOR: u32 = 10;
-const IDLE_INTERVALS_MAX: u32 = 5;
+/// overhead on nodes with many files. The sleep is capped at `SLEEP_INTERVALS_MAX`
+/// [intervals](interval), so that deletions meet the purge deadline and missing copies are restored
+/// promptly.
+const SLEEP_TO_WORK_RATIO: u32 = 10;
+const SLEEP_INTERVALS_MAX: u32 = 5;
 
 /// Returns the interval between rounds: one minute by default.
 pub(super) fn interval(media: &Media) -> Duration {
@@ -61,7 +62,10 @@ pub(super) async fn run(media: Arc<Media>) {
     let mut last_duration = Duration::ZERO;
     loop {
         let interval = interval(&media);
-        sleep((last_duration * IDLE_FACTOR).clamp(interval, interval * IDLE_INTERVALS_MAX)).await;
+        sleep(
+            (last_duration * SLEEP_TO_WORK_RATIO).clamp(interval, interval * SLEEP_INTERVALS_MAX),
+        )
+        .await;
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
             tracing::warn!(%error, "failed to delete unreferenced media files");
@@ -157,11 +161,11 @@ async fn query_referenced(
     shard: ShardId,
     ids: &[BlobId],
 ) -> Option<BTreeSet<BlobId>> {
-    let request = shard_request::Request::FindMedia(FindMedia {
+    let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia {
         ids: ids.iter().map(ToString::to_string).collect(),
     });
     match media.limiter.query(&Caller::Trusted, shard, request).await {
-        Ok(shard_response::Response::Media(response)) => {
+        Ok(shard_response::Response::MediaLookupResponse(response)) => {
             let ids = response.ids.iter().filter_map(|id| BlobId::parse(id));
             Some(ids.collect())
         }

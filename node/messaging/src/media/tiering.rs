@@ -95,7 +95,7 @@ async fn move_page(
             user: owner,
             by_device: 0,
             id,
-            step: Some(change_media::Step::Move(true)),
+            step: Some(change_media::Step::MarkInBucket(true)),
         });
         if let Err(error) = replica.propose(change).await {
             tracing::debug!(

@@ -41,7 +41,7 @@ impl Media {
             .await
             .into_iter()
             .flatten()
-            .map(|response| response.stored.min(file.row.size - 1))
+            .map(|response| response.stored_bytes.min(file.row.size - 1))
             .collect();
         stored_sizes.sort_unstable_by(|a, b| b.cmp(a));
         let majority_index = nodes.len() / 2;
@@ -112,7 +112,7 @@ impl Writer {
         let responses = self.call_all(step, BLOCK_TIMEOUT).await;
         self.nodes = responses
             .into_iter()
-            .filter(|(_, response)| response.stored >= end)
+            .filter(|(_, response)| response.stored_bytes >= end)
             .map(|(node, _)| node)
             .collect();
         if self.nodes.len() < self.majority {
@@ -162,7 +162,7 @@ impl Writer {
 
     async fn seal(self) -> Result<(), Error> {
         let responses = self
-            .call_all(Step::Seal(self.file.row.size), SEAL_TIMEOUT)
+            .call_all(Step::FinishWrite(self.file.row.size), SEAL_TIMEOUT)
             .await;
         let digests = || responses.iter().map(|(_, response)| &response.digest);
         let majority_digest = digests().find(|digest| {

@@ -20,7 +20,7 @@ use roost_base::metrics;
 use roost_cluster::replica::ExternalJob;
 use roost_cluster::router::Router;
 use roost_proto::accounts::PushService;
-use roost_proto::storage::{PushTarget, Wake, job};
+use roost_proto::storage::{PushTarget, SendPush, job};
 
 use crate::jobs::http_client::SetupError;
 use crate::jobs::{AttemptOutcome, JobHandler};
@@ -205,7 +205,7 @@ impl PushHandler {
     }
 
     /// Makes one attempt to send the notification.
-    async fn send(&self, job: &ExternalJob, wake: &Wake) -> Result<(), Error> {
+    async fn send(&self, job: &ExternalJob, wake: &SendPush) -> Result<(), Error> {
         let target = wake.target.as_ref().ok_or(Error::InvalidToken)?;
         let remaining_ms = wake.expires_ms.saturating_sub(self.now_ms(job));
         let notification = Notification {
@@ -221,14 +221,14 @@ impl PushHandler {
 
 impl JobHandler for PushHandler {
     async fn attempt(&self, job: &ExternalJob) -> AttemptOutcome {
-        let Some(job::Job::Wake(wake)) = &job.job.job else {
+        let Some(job::Job::SendPush(wake)) = &job.job.job else {
             return AttemptOutcome::Finished;
         };
         let send_result = self.send(job, wake).await;
         let now_ms = self.now_ms(job);
         let (result, outcome) = match &send_result {
             Ok(()) => {
-                let delay_ms = now_ms.saturating_sub(wake.planned_ms);
+                let delay_ms = now_ms.saturating_sub(wake.scheduled_ms);
                 metrics::PUSH_DELAY
                     .handle()
                     .record(delay_ms as f64 / 1000.0);

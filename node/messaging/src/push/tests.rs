@@ -314,13 +314,13 @@ async fn retries_later_when_service_is_down() {
         },
         job: Job {
             failures: 0,
-            job: Some(job::Job::Wake(Wake {
+            job: Some(job::Job::SendPush(SendPush {
                 user: "+4915100000001".to_owned(),
                 target: Some(target(PushService::Webhook, "phone")),
                 urgent: false,
-                planned_ms: NOON_MS,
+                scheduled_ms: NOON_MS,
                 expires_ms: NOON_MS + 86_400_000,
-                repeats: 0,
+                resend_count: 0,
             })),
         },
     };

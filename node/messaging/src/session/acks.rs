@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use roost_base::ids::UserId;
 use roost_base::metrics;
 use roost_cluster::replica::Linger;
-use roost_cluster::replica::proposal::{encode, encode_lingering};
+use roost_cluster::replica::proposal_encoding::{encode, encode_lingering};
 use roost_cluster::router;
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, Outcome, command, outcome};
@@ -294,13 +294,13 @@ async fn propose_ack(
 }
 
 async fn propose_read_mark(context: &SessionContext, mark: ReadMark) -> ReadResponse {
-    let command = command::Command::Read(storage::Read {
+    let command = command::Command::MarkRead(storage::MarkRead {
         user: context.identity.user.to_string(),
         device: context.identity.device,
         from: mark.from.clone(),
         up_to: mark.up_to,
         message_ref: mark.message_ref,
-        copies: context.has_other_devices.load(Ordering::Relaxed),
+        has_other_devices: context.has_other_devices.load(Ordering::Relaxed),
     });
     let error = match context.propose(encode_lingering(command)).await {
         Ok(Outcome {

@@ -63,7 +63,7 @@ fn proposed_commands(peers: &MockPeers) -> Vec<String> {
             assert_eq!((ack.user.as_str(), ack.device), ("bob", 2));
             format!("ack {}", ack.cursor.unwrap().seq)
         }
-        command::Command::Read(read) => format!("read {}", read.up_to.unwrap().seq),
+        command::Command::MarkRead(read) => format!("read {}", read.up_to.unwrap().seq),
         command::Command::ReceiptAck(ack) => format!("receipts {}", ack.revision),
         other => panic!("unexpected command: {other:?}"),
     });

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roost_cluster::replica::proposal::encode_lingering;
+use roost_cluster::replica::proposal_encoding::encode_lingering;
 use roost_proto::peer::EphemeralRequest;
 use roost_proto::storage::{FanOut, TouchDevice, command};
 use roost_proto::v1::{EphemeralEvent, Error, Presence, ephemeral_event};
@@ -194,7 +194,7 @@ async fn record_last_seen(context: &SessionContext) {
     let touch = command::Command::TouchDevice(TouchDevice {
         user: context.identity.user.to_string(),
         device: context.identity.device,
-        has_left: true,
+        went_offline: true,
     });
     if let Err(error) = context.propose(encode_lingering(touch)).await {
         tracing::debug!(%error, "failed to record when a user was last seen");

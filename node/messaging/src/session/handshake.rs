@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::peer::Authenticated;
+use roost_proto::peer::AuthenticateResponse;
 use roost_proto::storage::{self, command, outcome};
 use roost_proto::v1::client_frame::Frame;
 use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome};
@@ -33,7 +33,7 @@ pub(super) struct Login {
     pub(super) mode: SessionMode,
     pub(super) has_other_devices: bool,
     /// Whether the user's lookup budget may be exhausted.
-    pub(super) is_restricted: bool,
+    pub(super) is_lookup_budget_exhausted: bool,
 }
 
 /// Waits for `Hello` and authenticates the device. Returns `None` if the client disconnects first.
@@ -103,8 +103,8 @@ async fn handle_hello(
     };
     // A session that defers attaching would not notice if the lookup budget ran out in the
     // meantime, so assume that it has.
-    let is_restricted =
-        authenticated.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
+    let is_lookup_budget_exhausted = authenticated.is_lookup_budget_exhausted
+        || attach.is_some_and(|attach| attach.on_first_frame);
     let mode = SessionMode {
         attach: hello
             .attach
@@ -136,13 +136,13 @@ async fn handle_hello(
         welcome,
         mode,
         has_other_devices: authenticated.has_other_devices,
-        is_restricted,
+        is_lookup_budget_exhausted,
     })
 }
 
 /// If a restore has discarded the newest entries that the client received, returns the cursor of
 /// the last entry that both the client and this cluster are known to have.
-fn last_shared_cursor(attach: &Attach, authenticated: &Authenticated) -> Option<Cursor> {
+fn last_shared_cursor(attach: &Attach, authenticated: &AuthenticateResponse) -> Option<Cursor> {
     let incarnation = authenticated.cursor?.incarnation;
     if attach
         .cursor
@@ -161,8 +161,8 @@ fn last_shared_cursor(attach: &Attach, authenticated: &Authenticated) -> Option<
     })
 }
 
-fn is_foreign(authenticated: &Authenticated, seq: u64) -> bool {
-    shard::is_foreign(&authenticated.lost, authenticated.newest_seq, seq)
+fn is_foreign(authenticated: &AuthenticateResponse, seq: u64) -> bool {
+    shard::is_foreign(&authenticated.lost_seqs, authenticated.newest_seq, seq)
 }
 
 /// Commits the cursor from `Hello` before anything is pushed. The cursor acts as an ack, because
@@ -255,14 +255,14 @@ mod tests {
                 seq,
             })
         };
-        let authenticated = Authenticated {
+        let authenticated = AuthenticateResponse {
             cursor: cursor_at(3),
-            lost: vec![roost_proto::v1::Range {
+            lost_seqs: vec![roost_proto::v1::Range {
                 first: 11,
                 last: own,
             }],
             newest_seq: own + 5,
-            ..Authenticated::default()
+            ..AuthenticateResponse::default()
         };
         let shared = |cursor, received_seqs: &[u64]| {
             let attach = Attach {

@@ -132,7 +132,7 @@ struct SessionContext {
     /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
     /// Whether the user's lookup budget may be exhausted. Updated each time the session attaches.
-    is_restricted: AtomicBool,
+    is_lookup_budget_exhausted: AtomicBool,
     /// Tracks work that outlives the session.
     tasks: TaskTracker,
 }
@@ -368,7 +368,7 @@ impl Sessions {
             limiter: Arc::clone(&self.limiter),
             identity: login.identity,
             has_other_devices: AtomicBool::new(login.has_other_devices),
-            is_restricted: AtomicBool::new(login.is_restricted),
+            is_lookup_budget_exhausted: AtomicBool::new(login.is_lookup_budget_exhausted),
             tasks: self.tasks.clone(),
         });
         Session::new(context, login.mode, outgoing)

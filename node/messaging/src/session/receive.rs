@@ -259,8 +259,9 @@ impl ReceiveState {
             None => {
                 let has_other_devices = &self.context.has_other_devices;
                 has_other_devices.store(response.has_other_devices, Ordering::Relaxed);
-                let is_restricted = &self.context.is_restricted;
-                is_restricted.store(response.is_restricted, Ordering::Relaxed);
+                let is_lookup_budget_exhausted = &self.context.is_lookup_budget_exhausted;
+                is_lookup_budget_exhausted
+                    .store(response.is_lookup_budget_exhausted, Ordering::Relaxed);
                 self.state = AttachState::Attached(stream);
                 self.grant_credits();
                 // Send `Watching` only once. A renewed attachment resumes after the last revision,
@@ -291,7 +292,7 @@ impl ReceiveState {
                 self.free_notice_credits(1);
                 Some(ReceiveEvent::Ephemeral(*event))
             }
-            Some(push::Push::Ended(ended)) => match ended.error {
+            Some(push::Push::AttachmentEnded(ended)) => match ended.error {
                 Some(error) => Some(ReceiveEvent::Closed(error)),
                 None => {
                     self.attach(Duration::ZERO);
@@ -323,16 +324,16 @@ impl ReceiveState {
             user: identity.user.to_string(),
             device: identity.device,
             cursor: self.window.as_ref().map(Window::sent_cursor),
-            receipts: self.receives_pushes(),
+            wants_receipts: self.receives_pushes(),
             window_entries: free_entries,
             window_bytes: free_bytes,
             epoch: self.window.as_ref().map(|window| window.options.epoch),
             receipts_after: self.receipts_after,
-            client: self
+            client_epoch: self
                 .window
                 .as_ref()
                 .map(|window| window.options.client_epoch),
-            window_notices: WINDOW_NOTICES,
+            window_notifications: WINDOW_NOTICES,
         };
         let context = Arc::clone(&self.context);
         self.state = AttachState::Attaching(Box::pin(async move {

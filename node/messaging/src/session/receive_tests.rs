@@ -3,7 +3,7 @@
 use futures::FutureExt as _;
 use roost_base::config::Config;
 use roost_cluster::testing::{MockPeers, router};
-use roost_proto::peer::Ended;
+use roost_proto::peer::AttachmentEnded;
 use roost_proto::v1::{Entry, Envelope, Receipt, Receipts};
 
 use super::*;
@@ -248,7 +248,7 @@ async fn deferred_session_attaches_on_first_client_frame() {
     settle(&mut receive).await;
     let attachments = peers.attachments();
     assert_eq!(attachments.len(), 1, "the session should attach only once");
-    let counters = (attachments[0].client, attachments[0].epoch);
+    let counters = (attachments[0].client_epoch, attachments[0].epoch);
     assert_eq!(
         (counters.0.unwrap().counter, counters.1.unwrap().counter),
         (2, 5)
@@ -261,7 +261,7 @@ async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
     let mut receive = attached_session(&peers).await;
     let (first, pushes) = peers.last_attachment();
     assert_eq!(
-        (first.window_notices, first.receipts_after),
+        (first.window_notifications, first.receipts_after),
         (WINDOW_NOTICES, None)
     );
     let quarter = WINDOW_NOTICES / 4;
@@ -300,11 +300,11 @@ async fn send_only_session_ends_when_device_is_removed() {
     peers.drop_attachments();
     settle(&mut receive).await;
     let (request, pushes) = peers.last_attachment();
-    assert_eq!((request.cursor, request.receipts), (None, false));
+    assert_eq!((request.cursor, request.wants_receipts), (None, false));
     let removal_error = client_errors::permanent(Code::Unauthenticated, "the device was removed");
-    let ended = push::Push::Ended(Ended {
+    let ended = push::Push::AttachmentEnded(AttachmentEnded {
         error: Some(removal_error.clone()),
-        ..Ended::default()
+        ..AttachmentEnded::default()
     });
     let push = Push {
         push: Some(ended),

@@ -251,8 +251,8 @@ impl Sends {
             device: self.context.identity.device,
             to: to.to_string(),
             items,
-            copies: self.context.has_other_devices.load(Ordering::Relaxed),
-            is_restricted: false,
+            has_other_devices: self.context.has_other_devices.load(Ordering::Relaxed),
+            hides_account_existence: false,
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
         if conversation.cancel.is_cancelled() {
@@ -425,7 +425,7 @@ async fn propose(
     batch: storage::Send,
 ) -> Result<Vec<SendResponse>, Error> {
     let item_count = batch.items.len();
-    let from = (&context.identity.user, &context.is_restricted);
+    let from = (&context.identity.user, &context.is_lookup_budget_exhausted);
     let limiter = &context.limiter;
     let outcome = limiter.send(from, (to, shard), batch, context.timeout());
     match outcome.await?.outcome {

@@ -8,7 +8,7 @@ use roost_cluster::testing::{
     MockPeers, failure_response, outcome_response, proposed_command, router, router_with_shards,
 };
 use roost_proto::peer::{
-    LookupState, Response, ShardRequest, ShardResponse, request, response, shard_request,
+    LookupBudget, Response, ShardRequest, ShardResponse, request, response, shard_request,
     shard_response,
 };
 use roost_proto::storage::{Done, SendOutcome, command};
@@ -163,7 +163,7 @@ async fn requests_copies_while_user_has_other_devices() {
         .proposed_commands()
         .into_iter()
         .map(|command| match command {
-            command::Command::Send(send) => send.copies,
+            command::Command::Send(send) => send.has_other_devices,
             other => panic!("expected a Send command, got {other:?}"),
         });
     assert_eq!(copies.collect::<Vec<_>>(), [false, true]);
@@ -428,13 +428,13 @@ fn cluster_without_accounts() -> Arc<MockPeers> {
     Arc::new(MockPeers::new(move |_, request| {
         let is_exhausted = || lookups.load(Ordering::Relaxed) >= 2;
         if let Some(request::Request::Shard(ShardRequest {
-            request: Some(shard_request::Request::ReadLookups(read)),
+            request: Some(shard_request::Request::ReadLookupBudget(read)),
             ..
         })) = &request.request
         {
-            let state = shard_response::Response::Lookups(LookupState {
+            let state = shard_response::Response::LookupBudget(LookupBudget {
                 wait_ms: if is_exhausted() { 60_000 } else { 0 },
-                unknown: read.peers.clone(),
+                new_recipients: read.recipients.clone(),
             });
             let response = Some(response::Response::Shard(ShardResponse {
                 response: Some(state),
@@ -442,7 +442,7 @@ fn cluster_without_accounts() -> Arc<MockPeers> {
             return Some(Response { response });
         }
         outcome_response(match proposed_command(request)? {
-            command::Command::Send(send) if send.is_restricted => {
+            command::Command::Send(send) if send.hides_account_existence => {
                 outcome::Outcome::Rejected(too_many_lookups(0))
             }
             command::Command::Send(send) => outcome::Outcome::Send(SendOutcome {
@@ -492,7 +492,7 @@ async fn disconnected_client_is_still_charged() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let last = peers.proposed_commands().pop();
     assert!(
-        matches!(last, Some(command::Command::LookUp(_))),
+        matches!(last, Some(command::Command::ChargeLookups(_))),
         "{last:?}"
     );
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use roost_base::ids::{UserId, user_hash};
 use roost_base::metrics;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 
 /// Maximum number of sessions per regular user. Each session can buffer megabytes for a stalled
 /// client.

@@ -48,7 +48,7 @@ impl SmsHandler {
         let context = &self.router.context;
         let SendPin {
             user,
-            request,
+            request_secret_hash: request,
             requested_ms,
         } = pin;
         let pin = context.placement().secret.pin(user, request, *requested_ms);

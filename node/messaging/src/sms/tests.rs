@@ -151,7 +151,7 @@ fn job(age_ms: u64, failures: u32) -> ExternalJob {
             failures,
             job: Some(job::Job::SendPin(SendPin {
                 user: PHONE.to_owned(),
-                request: bytes::Bytes::from_static(&[10; 32]),
+                request_secret_hash: bytes::Bytes::from_static(&[10; 32]),
                 requested_ms: NOON_MS - age_ms,
             })),
         },

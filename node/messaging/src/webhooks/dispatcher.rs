@@ -33,7 +33,7 @@ use super::backlog::Backlog;
 use super::local_session::LocalSession;
 use super::payload::{Batch, Reply};
 use super::ssrf_guard::{WebhookClients, validate_url};
-use crate::jobs::egress_proxy::EgressProxy;
+use crate::jobs::egress_proxy_config::EgressProxy;
 use crate::jobs::{AttemptOutcome, JobHandler, http_client};
 use crate::session::{LOCAL_WINDOW_MAX, Sessions};
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use roost_base::app_ids;
+use roost_base::app_id_mapping;
 use roost_base::ids::UserId;
 use roost_client::{message_file, message_text};
 use roost_proto::v1::{Envelope, Relation};
@@ -116,8 +116,8 @@ pub(super) fn chat_id(envelope: &Envelope) -> &str {
 fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
-        "from": app_ids::address(&envelope.from),
-        "chat": app_ids::address(chat_id(envelope)),
+        "from": app_id_mapping::address(&envelope.from),
+        "chat": app_id_mapping::address(chat_id(envelope)),
         "sent_at_ms": envelope.sent_at_ms,
     });
     let file = message_file(envelope);
@@ -142,7 +142,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     message["text"] = text.as_deref().unwrap_or_default().into();
     if let Some(reference) = &envelope.relates_to {
         let (from, seq) = (
-            app_ids::address(&reference.author),
+            app_id_mapping::address(&reference.author),
             reference.message_ref.unwrap_or_default().seq,
         );
         let id = Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty());

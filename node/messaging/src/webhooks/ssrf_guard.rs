@@ -20,7 +20,7 @@ use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 
 use super::proxy_tunnel;
-use crate::jobs::egress_proxy::EgressProxy;
+use crate::jobs::egress_proxy_config::EgressProxy;
 use crate::jobs::http_client;
 use crate::limiter::is_public;
 

@@ -15,8 +15,8 @@ use roost_base::ids::{UserId, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
-    ChangeService, RemoveAccount, RemoveDevice, ServiceChange, SetBlocked, SetLock, Suspend,
-    Webhook,
+    ChangeService, RemoveAccount, RemoveDevice, ServiceChange, SetBlocked, SetRegistrationLock,
+    Suspend, Webhook,
 };
 use roost_state::shard::read::Reader;
 
@@ -355,7 +355,7 @@ fn replay_command(
             user,
             suspended: line.command == Action::Suspend,
         }),
-        Action::Unlock => Command::SetLock(SetLock { user, ..SetLock::default() }),
+        Action::Unlock => Command::SetRegistrationLock(SetRegistrationLock { user, ..SetRegistrationLock::default() }),
         Action::Block => Command::SetBlocked(SetBlocked {
             user,
             by_device: 0,

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
-use roost_proto::storage::{BackupManifest, FileCopy, ListedFile};
+use roost_proto::storage::{BackupManifest, FileCopy, ManifestFile};
 
 use super::encryption::{Corruption, Decryptor};
 use super::repository::{Repository, file_object, shard_object};
@@ -134,7 +134,7 @@ impl<'r> Backup<'r> {
             let object = file_object(file);
             let result = match file.copy() {
                 FileCopy::Stored => verify_object(repository, object, file.size).await,
-                FileCopy::Released => Ok(()),
+                FileCopy::Deleted => Ok(()),
                 FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read this file")),
             };
             result.inspect_err(|_| file.set_copy(FileCopy::Missing))
@@ -157,7 +157,7 @@ impl<'r> Backup<'r> {
     ///
     /// # Errors
     /// Fails if the object is missing or corrupt.
-    pub async fn open_file(&self, file: &ListedFile) -> Result<Part> {
+    pub async fn open_file(&self, file: &ManifestFile) -> Result<Part> {
         Part::open(self.repository, file_object(file), file.size).await
     }
 }

@@ -17,7 +17,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message as _;
 use roost_cluster::blobs::BlobId;
 use roost_messaging::media::open_s3;
-use roost_proto::storage::{BackupManifest, ListedFile};
+use roost_proto::storage::{BackupManifest, ManifestFile};
 use tokio::io::AsyncWriteExt as _;
 
 use super::encryption::{Corruption, Decryptor, Encryptor, Key};
@@ -60,7 +60,7 @@ pub(super) fn unfinished_object(backup: &Name) -> String {
     format!("{BACKUPS}/{backup}/{UNFINISHED}")
 }
 
-pub(super) fn file_object(file: &ListedFile) -> String {
+pub(super) fn file_object(file: &ManifestFile) -> String {
     format!("{FILES}/{}/{}", file.shard, file.id)
 }
 

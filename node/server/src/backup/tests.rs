@@ -12,7 +12,7 @@ use futures::stream;
 use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
 use roost_base::config::Token;
-use roost_proto::storage::{BackupManifest, ListedFile};
+use roost_proto::storage::{BackupManifest, ManifestFile};
 use tokio::time::{sleep, timeout};
 
 use super::repository::{BACKUPS, FILES, file_object, manifest_object, shard_object};
@@ -53,11 +53,11 @@ async fn corrupt(repository: &Repository, object: &str) {
     repository.store.put(&object.into(), bytes).await.unwrap();
 }
 
-fn file(id: &str) -> ListedFile {
-    ListedFile {
+fn file(id: &str) -> ManifestFile {
+    ManifestFile {
         id: format!("{id:0>32}"),
         size: 5,
-        ..ListedFile::default()
+        ..ManifestFile::default()
     }
 }
 

@@ -18,7 +18,7 @@ use roost_client::Code;
 use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
-use roost_proto::storage::{BackupManifest, FileCopy, ListedFile, Media};
+use roost_proto::storage::{BackupManifest, FileCopy, ManifestFile, Media};
 use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
@@ -135,7 +135,8 @@ impl Writer<'_> {
             repository.progress.start("copying shards", None);
             let snapshot = self.admin.begin_backup().await?;
             ensure!(
-                snapshot.fingerprint == ClusterSecret::new(&last_manifest.secret).fingerprint(),
+                snapshot.secret_fingerprint
+                    == ClusterSecret::new(&last_manifest.secret).fingerprint(),
                 mismatch_message
             );
             let name = Name::new(sequence, snapshot.time_ms, &snapshot.cluster_id);
@@ -219,7 +220,7 @@ impl Writer<'_> {
         name: &Name,
         snapshot: &BackupSnapshot,
         shard: u32,
-        files: &RefCell<Vec<ListedFile>>,
+        files: &RefCell<Vec<ManifestFile>>,
     ) -> Result<u64> {
         let part = Part::Shard(ShardSnapshot {
             snapshot_id: snapshot.id,
@@ -258,7 +259,7 @@ impl Writer<'_> {
     /// in bytes. Marks the files that cannot be copied.
     async fn copy_files(
         &self,
-        files: &mut [ListedFile],
+        files: &mut [ManifestFile],
         last_manifest: &BackupManifest,
     ) -> Result<u64> {
         let repository = self.repository;
@@ -266,7 +267,7 @@ impl Writer<'_> {
             (repository.list(FILES).await?, missing_files(last_manifest));
         // A new file counts twice, because it is written and then read back.
         let pass_count =
-            |file: &ListedFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
+            |file: &ManifestFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
         let total = files.iter().map(|file| file.size * pass_count(file)).sum();
         repository
             .progress
@@ -295,7 +296,7 @@ impl Writer<'_> {
                     missing_count.update(|files| files + 1);
                     missing_in_bucket.update(|files| files + usize::from(file.is_in_bucket));
                 }
-                FileCopy::Released => {}
+                FileCopy::Deleted => {}
             }
             file.set_copy(copy);
             anyhow::Ok(())
@@ -307,7 +308,7 @@ impl Writer<'_> {
         Ok(bytes.get())
     }
 
-    async fn copy_file(&self, file: &ListedFile) -> Result<()> {
+    async fn copy_file(&self, file: &ManifestFile) -> Result<()> {
         let part = Part::File(OwnedFile {
             owner: file.owner.clone(),
             id: file.id.clone(),
@@ -380,7 +381,7 @@ fn rejection_code(error: &anyhow::Error) -> Option<Code> {
 fn classify(result: Result<()>) -> Result<FileCopy> {
     match result {
         Ok(()) => Ok(FileCopy::Stored),
-        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Released),
+        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Deleted),
         Err(error) if is_unreadable(&error) => Ok(FileCopy::Missing),
         Err(error) => Err(error),
     }
@@ -400,7 +401,7 @@ fn inspect_chunks(
 
 /// Appends the fully uploaded files in these rows to `files`. Incomplete uploads restart after a
 /// restore.
-fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> Result<()> {
+fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ManifestFile>) -> Result<()> {
     /// An arbitrary value, needed only to form complete keys.
     const STATE_PREFIX: StatePrefix = StatePrefix {
         replica: ReplicaId(0),
@@ -419,7 +420,7 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
         if let (Key::Media(_, owner, id), true) =
             (Key::decode(Column::State, &key)?, row.is_complete)
         {
-            files.push(ListedFile {
+            files.push(ManifestFile {
                 shard,
                 owner: owner.to_owned(),
                 id: id.to_owned(),

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::response::IntoResponse;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
-use roost_base::app_ids;
+use roost_base::app_id_mapping;
 use roost_base::ids::{UserId, validate_message_id};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
@@ -149,7 +149,7 @@ async fn put_user(
     body: Body,
 ) -> ApiResult {
     caller.authorize(Scope::Users).await?;
-    let user = app_ids::user(&id.map_err(invalid)?).map_err(invalid)?;
+    let user = app_id_mapping::user(&id.map_err(invalid)?).map_err(invalid)?;
     let UserChange { name, suspended } = read_json(body).await?;
     let accounts = &caller.sessions.accounts;
     accounts.put_app_user(&user, &name, suspended).await?;
@@ -162,10 +162,10 @@ async fn put_group(
     body: Body,
 ) -> ApiResult {
     let identity = caller.authorize(Scope::Groups).await?;
-    let group = app_ids::group(&id.map_err(invalid)?).map_err(invalid)?;
+    let group = app_id_mapping::group(&id.map_err(invalid)?).map_err(invalid)?;
     let GroupChange { name, add, remove } = read_json(body).await?;
     let users = |addresses: Vec<String>| {
-        let users = addresses.iter().map(|member| app_ids::parse(member));
+        let users = addresses.iter().map(|member| app_id_mapping::parse(member));
         let users = users.map(|user| user.map(|user| user.to_string()));
         users.collect::<Result<_, _>>().map_err(invalid)
     };
@@ -180,7 +180,7 @@ async fn put_group(
     let mut response = account_json(&group);
     response["not_added"] = not_added
         .iter()
-        .map(|member| app_ids::address(member))
+        .map(|member| app_id_mapping::address(member))
         .collect();
     Ok(response)
 }
@@ -199,7 +199,7 @@ async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, HttpError> {
 
 fn parse_recipient(address: &str, id: &str) -> Result<UserId, HttpError> {
     validate_message_id(id).map_err(invalid)?;
-    app_ids::parse(address).map_err(invalid)
+    app_id_mapping::parse(address).map_err(invalid)
 }
 
 fn message_json(to: &UserId, id: &str, response: &SendResponse) -> Json<Value> {
@@ -208,13 +208,13 @@ fn message_json(to: &UserId, id: &str, response: &SendResponse) -> Json<Value> {
         .status()
         .as_str_name()
         .trim_start_matches("STATUS_");
-    let to = app_ids::address(to.as_str());
+    let to = app_id_mapping::address(to.as_str());
     Json(json!({"id": id, "to": to, "status": status.to_lowercase(), "seq": seq}))
 }
 
 fn account_json(user: &UserId) -> Json<Value> {
     let user = user.as_str();
-    Json(json!({"address": app_ids::address(user), "roost_id": user}))
+    Json(json!({"address": app_id_mapping::address(user), "roost_id": user}))
 }
 
 fn invalid(error: impl ToString) -> HttpError {

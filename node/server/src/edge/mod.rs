@@ -4,7 +4,7 @@ pub mod accounts;
 pub mod admin;
 pub(crate) mod client_port;
 pub mod grpc_session;
-pub mod health;
+pub mod health_and_metrics;
 mod http_api;
 mod http_auth_and_errors;
 pub(crate) mod media;

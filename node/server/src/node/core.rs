@@ -15,10 +15,11 @@ use roost_cluster::replica::Replicas;
 use roost_cluster::router::peer_service::PeerService;
 use roost_cluster::router::{Router, outbox_relay};
 use roost_messaging::session::Sessions;
-use roost_proto::storage::Plan;
+use roost_proto::storage::BootstrapPlan;
 
-use super::shutdown::DRAIN_MAX;
-use super::supervisor::{self, Supervisor};
+use super::replica_supervisor;
+use super::replica_supervisor::Supervisor;
+use super::shutdown_watchdog::DRAIN_MAX;
 
 /// A node that belongs to a cluster but does not serve clients or peers yet.
 pub struct Core {
@@ -42,14 +43,14 @@ impl Core {
     pub async fn build(
         context: Arc<NodeContext>,
         links: Links,
-        plan: Plan,
+        plan: BootstrapPlan,
     ) -> anyhow::Result<Self> {
         let replicas = Replicas::new(Arc::clone(&context), Arc::new(links.clone()));
         let replicas = Arc::new(replicas);
         let router = Arc::new(Router::new(Arc::clone(&replicas)));
         let service = Arc::new(PeerService(Arc::clone(&router)));
         links.set_local_service(Arc::clone(&service) as Arc<_>);
-        supervisor::open_all(&replicas, &plan).await?;
+        replica_supervisor::open_all(&replicas, &plan).await?;
         context.spawn(outbox_relay::run(Arc::clone(&router)));
         tokio::spawn(Controller::new(Arc::clone(&router), plan).run());
         tokio::spawn(Supervisor::new(Arc::clone(&router)).run());

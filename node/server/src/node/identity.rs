@@ -43,7 +43,7 @@ pub(crate) fn update_file(
     let identity_file = IdentityFile {
         node: node_id.to_string(),
         cluster_id: cluster.cluster_id.clone(),
-        is_replaceable: cluster.all_shards().all(is_replaceable),
+        is_rebuildable: cluster.all_shards().all(is_replaceable),
     };
     if current.as_ref() != Some(&identity_file) {
         write(data_dir, &identity_file)?;
@@ -89,7 +89,7 @@ pub(crate) fn load_or_create(
     let identity = NodeIdentity {
         id: identity_file.map_or_else(new_node, |identity_file| identity_file.node.clone()),
         created_ms: system_wall_clock()(),
-        store: rand::random(),
+        store_id: rand::random(),
     };
     let mut batch = Batch::default();
     batch.put_row(&Key::Identity, &identity);
@@ -150,7 +150,7 @@ mod tests {
         let identity_file = IdentityFile {
             node: NodeId::from_random([7; 16]).to_string(),
             cluster_id: "c".to_owned(),
-            is_replaceable: true,
+            is_rebuildable: true,
         };
         // A crash may have left a partial temporary file.
         fs::write(dir.path().join(TEMP_FILE_NAME), "torn").unwrap();

@@ -34,7 +34,7 @@ use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::AdminService;
 use crate::edge::grpc_session::MessagingService;
-use crate::edge::{client_port, health, media, web_port, websocket};
+use crate::edge::{client_port, health_and_metrics, media, web_port, websocket};
 
 /// Maximum size of an admin request. These requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
@@ -68,7 +68,7 @@ pub(crate) struct Ports {
     /// Present only with a certificate, or behind a proxy that terminates TLS.
     xmpps: Option<Listener>,
     peer: Listener,
-    http: health::HealthPort,
+    http: health_and_metrics::HealthPort,
     admin: Listener,
 }
 
@@ -106,7 +106,9 @@ impl Ports {
             peer: bind("peer", listen.peer, fd_budget.peers)?,
             http: {
                 let (address, connections_max) = (listen.http, fd_budget.probes);
-                health::HealthPort::bind(move || bind("http", address, connections_max))?
+                health_and_metrics::HealthPort::bind(move || {
+                    bind("http", address, connections_max)
+                })?
             },
             admin: bind("admin", listen.admin, fd_budget.probes)?,
         })

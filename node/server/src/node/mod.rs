@@ -1,7 +1,7 @@
 //! Starts a node's components in dependency order and stops them in reverse order. [`run`]
 //! configures the process, opens the store, joins the cluster, serves and drains.
 
-mod admin_secrets;
+mod admin_secret_files;
 mod bootstrap;
 mod core;
 mod fd_budget;
@@ -13,9 +13,9 @@ mod preflight;
 mod rebuild;
 mod reload;
 mod replica_records;
+mod replica_supervisor;
 mod restore;
-mod shutdown;
-mod supervisor;
+mod shutdown_watchdog;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -91,7 +91,7 @@ pub async fn run(
     let fd_budget = FdBudget::allocate(config.session.sessions_max);
     let ports = Ports::bind(&config, &fd_budget)?;
     let drain_delay = Duration::from_millis(config.drain_after_ms);
-    let stop_requested = shutdown::listen(config.exit_with_stdin, drain_delay)
+    let stop_requested = shutdown_watchdog::listen(config.exit_with_stdin, drain_delay)
         .context("failed to install a signal handler")?;
 
     let Resources {
@@ -260,7 +260,7 @@ fn open(
     metrics: Option<Exposition>,
 ) -> anyhow::Result<Arc<Bootstrap>> {
     let identity = identity::load_or_create(&*store, identity_file.as_ref())?;
-    let sync_counts = SyncCounts::new(identity.store, rand::random(), Arc::clone(&store))?;
+    let sync_counts = SyncCounts::new(identity.store_id, rand::random(), Arc::clone(&store))?;
     let record = NodeRecord {
         sync_count: Some(sync_counts.at_open()),
         version: version.to_owned(),
@@ -329,7 +329,7 @@ async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
         links.unreachable_nodes(),
     ));
     context.spawn(identity::keep_updated(Arc::clone(context)));
-    context.spawn(admin_secrets::keep_updated(Arc::clone(context)));
+    context.spawn(admin_secret_files::keep_updated(Arc::clone(context)));
     let core = Core::build(Arc::clone(context), links, plan).await?;
     housekeeping::start(&core.replicas);
     Ok(core)

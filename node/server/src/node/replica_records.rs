@@ -24,10 +24,10 @@ pub(crate) fn active(shard: u32, replica: u64) -> LocalReplica {
     with_state(shard, replica, ReplicaState::Active)
 }
 
-/// Returns the row for a replica that was lost with its store.
+/// Returns the row for a replica that was lost along with the node's store.
 pub(crate) fn lost(shard: u32, replica: u64) -> LocalReplica {
     LocalReplica {
-        reason: "lost with its store".to_owned(),
+        reason: "lost along with the node's store".to_owned(),
         ..with_state(shard, replica, ReplicaState::Lost)
     }
 }

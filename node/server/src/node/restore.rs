@@ -26,7 +26,7 @@ use roost_messaging::media::Bucket;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    self, BackupManifest, ChangeMedia, FileCopy, ListedFile, Plan, outcome,
+    self, BackupManifest, BootstrapPlan, ChangeMedia, FileCopy, ManifestFile, outcome,
 };
 use roost_proto::v1::RestoreInfo;
 use roost_state::placement;
@@ -35,7 +35,7 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Store};
 use rustix::fs::Mode;
 
-use super::{admin_secrets, identity, rebuild, replica_records};
+use super::{admin_secret_files, identity, rebuild, replica_records};
 use crate::backup::Backup;
 use crate::backup::audit_log_replay::Replay;
 
@@ -149,7 +149,7 @@ async fn write_data_dir(
     batch.put_row(&Key::Plan, &plan);
     store.write(batch)?;
     replica_records::write(&*store, &[meta])?;
-    token.write_new_file(&admin_secrets::path(directory))?;
+    token.write_new_file(&admin_secret_files::path(directory))?;
     fs::remove_file(directory.join(IN_PROGRESS_MARKER))?;
     File::open(directory)?.sync_all()?;
     Ok(summary)
@@ -214,7 +214,7 @@ fn new_plan(
     node: String,
     token: &AdminToken,
     restores: Vec<RestoreInfo>,
-) -> Result<Plan> {
+) -> Result<BootstrapPlan> {
     let plan = placement::plan(
         uuid::Uuid::from_bytes(rand::random()).to_string(),
         vec![super::node_record(config, node)],
@@ -222,7 +222,7 @@ fn new_plan(
         backup.manifest.replication_factor,
         token.hash().as_bytes().to_vec().into(),
     )?;
-    Ok(Plan {
+    Ok(BootstrapPlan {
         secret: backup.manifest.secret.clone(),
         active_level: backup.manifest.active_level,
         restores,
@@ -230,7 +230,7 @@ fn new_plan(
     })
 }
 
-fn replica_of(plan: &Plan, shard: ShardId) -> Result<ReplicaId> {
+fn replica_of(plan: &BootstrapPlan, shard: ShardId) -> Result<ReplicaId> {
     let shard_placement = plan
         .placement
         .iter()
@@ -255,7 +255,7 @@ impl RestoredShard {
     async fn import(
         backup: &Backup<'_>,
         store: &Arc<dyn Store>,
-        plan: &Plan,
+        plan: &BootstrapPlan,
         shard: u32,
         leap: Leap,
     ) -> Result<Self> {
@@ -273,7 +273,7 @@ impl RestoredShard {
         let node = NodeId::parse(&plan.nodes[0].id)?;
         let (view, (term, index)) = import.finish(node, &machine, leap)?;
         ensure!(
-            reader(&view).applied()?.skipped_numbers <= SKIPPED_MAX,
+            reader(&view).applied()?.skipped_seq_count <= SKIPPED_MAX,
             "this cluster has been restored too many times: its sequence numbers are exhausted"
         );
         let position = |cluster: &str, term| Position {
@@ -343,8 +343,8 @@ impl RestoredShard {
         let totals = reader(&self.view).applied()?;
         let batch = storage::Batch {
             time_ms: totals.time_ms,
-            ahead_ms: totals.ahead_ms,
-            feature_level: totals.level,
+            time_ahead_ms: totals.time_ahead_ms,
+            feature_level: totals.feature_level,
             limits: Some(replica::limits(config)),
             commands: vec![storage::Command {
                 command: Some(command),
@@ -382,7 +382,7 @@ async fn restore_files(
 
 async fn restore_file(
     backup: &Backup<'_>,
-    file: &ListedFile,
+    file: &ManifestFile,
     blobs: &Arc<Blobs>,
     bucket: Option<&Bucket>,
 ) -> Result<()> {

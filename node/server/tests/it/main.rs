@@ -3,7 +3,7 @@
 //! detected, and that unbounded channels document their limits. They share one binary because
 //! linking is slow.
 
-mod determinism;
+mod log_replay_determinism;
 mod mutation_tests;
 mod simulation;
 mod unbounded_channels;

@@ -33,7 +33,7 @@ impl Generator<'_> {
             }
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
-            Content::Recovered(_) => (Content::Recovered(self.usually(0) as u32), to),
+            Content::RecoveredShard(_) => (Content::RecoveredShard(self.usually(0) as u32), to),
         };
         InboundItem {
             // Occasionally repeat the previous row number.
@@ -131,14 +131,14 @@ impl Generator<'_> {
             incarnation: 1,
             message_ref: self.number_below(self.message_count + 8),
             joined: vec![self.member()],
-            absent: vec![self.member()],
+            non_members: vec![self.member()],
         }
     }
 
     pub(super) fn group_receipt(&mut self) -> GroupReceipt {
         GroupReceipt {
             incarnation: 1,
-            member: self.member().number,
+            member: self.member().member_number,
             delivered: vec![self.range()],
             read: self.flag().then(|| self.range()),
             dropped: self.rarely_with(|generator| vec![generator.range()]),

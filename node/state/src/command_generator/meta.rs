@@ -15,7 +15,7 @@ impl Generator<'_> {
             } else {
                 number.to_string()
             },
-            feature_level: u32::from(self.byte() % 4),
+            feature_level_max: u32::from(self.byte() % 4),
             ..node(number)
         }
     }
@@ -32,7 +32,7 @@ impl Generator<'_> {
         SetNodeState {
             node: self.node().id,
             state: i32::from(self.byte() % 6),
-            accepts_loss: self.flag(),
+            allows_quorum_loss: self.flag(),
         }
     }
 
@@ -42,14 +42,14 @@ impl Generator<'_> {
             from: self.replica(),
             node: self.node().id,
             reason: String::new(),
-            store: self.number_below(2),
+            store_id: self.number_below(2),
         }
     }
 
     pub(super) fn cancel_move(&mut self) -> CancelMove {
         CancelMove {
             shard: self.shard(),
-            to: self.replica(),
+            new_replica: self.replica(),
         }
     }
 
@@ -59,7 +59,7 @@ impl Generator<'_> {
             from: self.replica(),
             to: self.replica(),
             cancelled: self.flag(),
-            was_cancelled: self.flag(),
+            saw_cancel_request: self.flag(),
         }
     }
 
@@ -70,10 +70,10 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn raise_level(&mut self) -> RaiseLevel {
-        RaiseLevel {
+    pub(super) fn raise_level(&mut self) -> RaiseFeatureLevel {
+        RaiseFeatureLevel {
             level: u32::from(self.byte() % 3),
-            waits: self.flag(),
+            is_delayed: self.flag(),
         }
     }
 
@@ -106,7 +106,7 @@ fn node(number: u8) -> NodeRecord {
 }
 
 /// Returns the plan for a single-node cluster with two shards.
-pub(super) fn plan() -> Plan {
+pub(super) fn plan() -> BootstrapPlan {
     let placement = (0..2).map(|shard| ShardPlacement {
         shard,
         replicas: vec![ReplicaPlacement {
@@ -115,13 +115,13 @@ pub(super) fn plan() -> Plan {
         }],
         is_outdated: false,
     });
-    Plan {
+    BootstrapPlan {
         cluster_id: "cluster".to_owned(),
         shards: 2,
         replication_factor: 3,
         nodes: vec![node(0)],
         next_replica: 3,
         placement: placement.collect(),
-        ..Plan::default()
+        ..BootstrapPlan::default()
     }
 }

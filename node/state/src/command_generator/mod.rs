@@ -1,5 +1,6 @@
 //! Generates commands of every kind from arbitrary bytes, for the state machine tests: the
-//! `commands` fuzz target, the property tests for `shard`, and `tests/it/determinism.rs`.
+//! `commands` fuzz target, the property tests for `shard`, and
+//! `tests/it/log_replay_determinism.rs`.
 //!
 //! Most generated commands are valid, because a rejected command exercises little code. A new
 //! command kind or field causes a compile error until this module generates it.
@@ -147,7 +148,7 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
     });
     Some(Batch {
         time_ms,
-        ahead_ms: 0,
+        time_ahead_ms: 0,
         limits: Some(LIMITS),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands.collect(),
@@ -194,7 +195,7 @@ fn initial_commands() -> Vec<Kind> {
     };
     let group = Kind::ChangeGroup(ChangeGroup {
         group: "group.a".to_owned(),
-        by: "alice".to_owned(),
+        requester: "alice".to_owned(),
         action: Some(change_group::Action::Create(GroupEdit {
             add: vec!["bob".to_owned(), PHONE.to_owned()],
             ..GroupEdit::default()
@@ -314,7 +315,7 @@ impl Generator<'_> {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
             user: USERS[index].to_owned(),
-            number: self.usually(index as u64 + 1),
+            member_number: self.usually(index as u64 + 1),
             joined_at: self.rarely_with(Self::cursor),
         }
     }
@@ -342,8 +343,8 @@ impl Generator<'_> {
         }
     }
 
-    fn device_name(&mut self) -> DeviceName {
-        DeviceName {
+    fn device_name(&mut self) -> DeviceRef {
+        DeviceRef {
             user: self.account(),
             device: self.device(),
         }
@@ -417,7 +418,7 @@ impl Generator<'_> {
         match self.choose(&KINDS) {
             Kind::Send(_) => Kind::Send(self.send()),
             Kind::Ack(_) => Kind::Ack(self.ack()),
-            Kind::Read(_) => Kind::Read(self.read()),
+            Kind::MarkRead(_) => Kind::MarkRead(self.read()),
             Kind::ReceiptAck(_) => Kind::ReceiptAck(self.receipt_ack()),
             Kind::AddDevice(_) => Kind::AddDevice(self.add_device()),
             Kind::RemoveDevice(_) => Kind::RemoveDevice(self.remove_device()),
@@ -430,26 +431,28 @@ impl Generator<'_> {
             }),
             Kind::Inbound(_) => Kind::Inbound(self.inbound()),
             Kind::OutboxTrim(_) => Kind::OutboxTrim(self.outbox_trim()),
-            Kind::SweepIds(SweepIds {}) => Kind::SweepIds(SweepIds {}),
+            Kind::SweepDedupEntries(SweepDedupEntries {}) => {
+                Kind::SweepDedupEntries(SweepDedupEntries {})
+            }
             Kind::RequestPin(_) => Kind::RequestPin(self.request_pin()),
             Kind::ReserveSms(_) => Kind::ReserveSms(ReserveSms {
-                request: 1 + self.number_below(4),
+                request_id: 1 + self.number_below(4),
                 is_refund: self.rarely(),
             }),
-            Kind::LookUp(_) => Kind::LookUp(LookUp {
+            Kind::ChargeLookups(_) => Kind::ChargeLookups(ChargeLookups {
                 user: self.account(),
-                peers: {
+                recipient_hashes: {
                     let first = 1_000 * self.number_below(4);
                     (first..first + self.choose(&[0, 1, 1_100])).collect()
                 },
-                has_happened: self.flag(),
+                force: self.flag(),
             }),
             Kind::Register(_) => Kind::Register(self.register()),
-            Kind::CreateLink(_) => Kind::CreateLink(self.create_link()),
+            Kind::CreateLinkCode(_) => Kind::CreateLinkCode(self.create_link()),
             Kind::RenameDevice(_) => Kind::RenameDevice(self.rename_device()),
             Kind::TouchDevice(_) => Kind::TouchDevice(self.touch_device()),
             Kind::SetBlocked(_) => Kind::SetBlocked(self.set_blocked()),
-            Kind::SetLock(_) => Kind::SetLock(self.set_lock()),
+            Kind::SetRegistrationLock(_) => Kind::SetRegistrationLock(self.set_lock()),
             Kind::Suspend(_) => Kind::Suspend(Suspend {
                 user: self.account(),
                 suspended: self.rarely(),
@@ -462,7 +465,7 @@ impl Generator<'_> {
             Kind::Publish(_) => Kind::Publish(self.publish()),
             Kind::Retract(_) => Kind::Retract(self.retract()),
             Kind::ChangeGroup(_) => Kind::ChangeGroup(self.change_group()),
-            Kind::SetPush(_) => Kind::SetPush(self.set_push()),
+            Kind::SetPushTarget(_) => Kind::SetPushTarget(self.set_push()),
             Kind::WakeDevices(_) => Kind::WakeDevices(WakeDevices {
                 devices: vec![self.device_name(), self.device_name()],
             }),
@@ -491,7 +494,7 @@ impl Generator<'_> {
             Kind::CheckConsistency(CheckConsistency {}) => {
                 Kind::CheckConsistency(CheckConsistency {})
             }
-            Kind::RaiseLevel(_) => Kind::RaiseLevel(self.raise_level()),
+            Kind::RaiseFeatureLevel(_) => Kind::RaiseFeatureLevel(self.raise_level()),
             Kind::RecordBackup(_) => Kind::RecordBackup(RecordBackup {
                 backup_ms: self.now_ms,
             }),

@@ -19,8 +19,8 @@ impl Generator<'_> {
             from,
             device,
             to,
-            copies: self.flag(),
-            is_restricted: self.rarely(),
+            has_other_devices: self.flag(),
+            hides_account_existence: self.rarely(),
         }
     }
 
@@ -71,7 +71,7 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn read(&mut self) -> Read {
+    pub(super) fn read(&mut self) -> MarkRead {
         let (user, device) = (self.account(), self.device());
         let acked_seqs = self
             .user_row
@@ -79,13 +79,13 @@ impl Generator<'_> {
             .iter()
             .map(|device_row| device_row.cursor_seq);
         let up_to = self.own_cursor(acked_seqs.min().unwrap_or(0));
-        Read {
+        MarkRead {
             user,
             device,
             from: self.user_or_group(),
             up_to,
             message_ref: self.cursor(),
-            copies: self.flag(),
+            has_other_devices: self.flag(),
         }
     }
 
@@ -121,7 +121,7 @@ impl Generator<'_> {
         RemoveAccount {
             user: self.account(),
             by_device: self.by_device(),
-            current_hash: self.optional_hash(),
+            current_lock_hash: self.optional_hash(),
         }
     }
 
@@ -138,9 +138,9 @@ impl Generator<'_> {
         self.pin_requests.push((request.clone(), self.now_ms));
         RequestPin {
             user: PHONE.to_owned(),
-            request,
+            request_secret_hash: request,
             network: self.number_below(4),
-            call: self.number_below(4),
+            call_id: self.number_below(4),
         }
     }
 
@@ -150,8 +150,8 @@ impl Generator<'_> {
         let pin = secret.pin(PHONE, &request, self.usually(requested_ms));
         Register {
             user: PHONE.to_owned(),
-            request,
-            attempt: self.number_below(9),
+            request_secret_hash: request,
+            attempt_hash: self.number_below(9),
             pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
             lock_hash: self.optional_hash(),
             name: self.name(),
@@ -160,8 +160,8 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn create_link(&mut self) -> CreateLink {
-        CreateLink {
+    pub(super) fn create_link(&mut self) -> CreateLinkCode {
+        CreateLinkCode {
             user: self.account(),
             by_device: self.by_device(),
             code_hash: self.hash(),
@@ -181,7 +181,7 @@ impl Generator<'_> {
         TouchDevice {
             user: self.account(),
             device: self.device(),
-            has_left: self.flag(),
+            went_offline: self.flag(),
         }
     }
 
@@ -194,12 +194,12 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn set_lock(&mut self) -> SetLock {
-        SetLock {
+    pub(super) fn set_lock(&mut self) -> SetRegistrationLock {
+        SetRegistrationLock {
             user: self.account(),
             by_device: self.by_device(),
             lock_hash: self.optional_hash(),
-            current_hash: self.optional_hash(),
+            current_lock_hash: self.optional_hash(),
         }
     }
 
@@ -257,7 +257,7 @@ impl Generator<'_> {
             options: self.flag().then(|| TopicOptions {
                 access: i32::from(self.byte() % 5),
                 items_max: u32::from(self.byte() % 4),
-                is_quiet: self.flag(),
+                skips_last_item_on_connect: self.flag(),
             }),
         }
     }
@@ -274,12 +274,12 @@ impl Generator<'_> {
     pub(super) fn change_group(&mut self) -> ChangeGroup {
         ChangeGroup {
             group: self.group(),
-            by: self.account(),
+            requester: self.account(),
             action: Some(match self.byte() % 16 {
                 0 | 1 => change_group::Action::Create(self.group_edit()),
                 2 => change_group::Action::Invite(self.hash()),
                 3 => change_group::Action::Join(self.hash()),
-                4..=7 => change_group::Action::Manage(self.group_edit()),
+                4..=7 => change_group::Action::EditAsService(self.group_edit()),
                 _ => change_group::Action::Edit(self.group_edit()),
             }),
         }
@@ -340,8 +340,8 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn set_push(&mut self) -> SetPush {
-        SetPush {
+    pub(super) fn set_push(&mut self) -> SetPushTarget {
+        SetPushTarget {
             user: self.account(),
             by_device: self.device(),
             service: i32::from(self.byte() % 5),
@@ -360,7 +360,7 @@ impl Generator<'_> {
                 Step::Delete(_) => Step::Delete(true),
                 Step::Share(_) => Step::Share(self.user_or_group()),
                 Step::Release(_) => Step::Release(self.device_name()),
-                Step::Move(_) => Step::Move(true),
+                Step::MarkInBucket(_) => Step::MarkInBucket(true),
             }),
         }
     }
@@ -378,9 +378,9 @@ impl Generator<'_> {
             is_complete: false,
             expires_ms: 0,
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS]),
-            released: Vec::new(),
+            released_by: Vec::new(),
             is_in_bucket: false,
-            sent_in: Bytes::new(),
+            conversation_hash: Bytes::new(),
             sent_seq: 0,
         }
     }

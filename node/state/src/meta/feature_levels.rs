@@ -2,7 +2,7 @@
 //! support newer ones.
 
 use roost_base::versions;
-use roost_proto::storage::{ClusterState, NodeRecord, NodeState, Outcome, RaiseLevel};
+use roost_proto::storage::{ClusterState, NodeRecord, NodeState, Outcome, RaiseFeatureLevel};
 use roost_proto::v1::Code;
 
 use crate::shard::{done, rejected};
@@ -13,14 +13,14 @@ pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
 /// Rejects a node whose binary does not support the active level.
 pub(super) fn check_supported(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
-    let (min, max) = (node.feature_level_min, node.feature_level);
+    let (min, max) = (node.feature_level_min, node.feature_level_max);
     let result = versions::check_active_level(cluster.active_level, min, max);
     result.map_err(|reason| rejected(Code::Forbidden, &reason))
 }
 
 /// Raises the active level, either immediately or after [`AUTO_RAISE_DELAY_MS`]. `now_ms` is shard
 /// time.
-pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64) -> Outcome {
+pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseFeatureLevel, now_ms: u64) -> Outcome {
     if raise.level <= cluster.active_level {
         return done(false);
     }
@@ -33,12 +33,17 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
         );
         return rejected(Code::Forbidden, &reason);
     }
-    if raise.waits && cluster.upgraded_ms == 0 {
-        cluster.upgraded_ms = now_ms;
+    if raise.is_delayed && cluster.all_upgraded_since_ms == 0 {
+        cluster.all_upgraded_since_ms = now_ms;
         cluster.epoch += 1;
-    } else if !raise.waits || now_ms >= cluster.upgraded_ms.saturating_add(AUTO_RAISE_DELAY_MS) {
+    } else if !raise.is_delayed
+        || now_ms
+            >= cluster
+                .all_upgraded_since_ms
+                .saturating_add(AUTO_RAISE_DELAY_MS)
+    {
         cluster.active_level = raise.level;
-        cluster.upgraded_ms = 0;
+        cluster.all_upgraded_since_ms = 0;
         cluster.epoch += 1;
     }
     done(false)
@@ -49,7 +54,7 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
 pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
     let next_level = cluster.active_level.saturating_add(1);
     if !lagging_nodes(cluster, next_level).is_empty() {
-        cluster.upgraded_ms = 0;
+        cluster.all_upgraded_since_ms = 0;
     }
 }
 
@@ -59,7 +64,7 @@ fn lagging_nodes(cluster: &ClusterState, level: u32) -> Vec<&str> {
     let members = cluster.nodes.iter();
     let live_members = members.filter(|member| member.state() != NodeState::Lost);
     let records = live_members.filter_map(|member| member.record.as_ref());
-    let lagging_records = records.filter(|node| node.feature_level < level);
+    let lagging_records = records.filter(|node| node.feature_level_max < level);
     lagging_records.map(|node| node.name.as_str()).collect()
 }
 
@@ -77,7 +82,7 @@ mod tests {
             name: format!("n{number}"),
             peer_address: format!("n{number}:7500"),
             feature_level_min: 1,
-            feature_level,
+            feature_level_max: feature_level,
             ..NodeRecord::default()
         }
     }
@@ -109,7 +114,10 @@ mod tests {
     }
 
     fn raise(waits: bool) -> Kind {
-        Kind::RaiseLevel(RaiseLevel { level: 2, waits })
+        Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: 2,
+            is_delayed: waits,
+        })
     }
 
     #[test]
@@ -137,7 +145,7 @@ mod tests {
         let mark_lost = Kind::SetNodeState(SetNodeState {
             node: node(3).to_string(),
             state: NodeState::Lost.into(),
-            accepts_loss: false,
+            allows_quorum_loss: false,
         });
         assert_eq!(apply(&mut cluster, mark_lost, NOON_MS), None);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);

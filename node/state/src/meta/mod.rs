@@ -17,7 +17,7 @@ pub use feature_levels::AUTO_RAISE_DELAY_MS;
 use roost_base::auth::AdminToken;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{
-    Applied, Batch, Bootstrap, ClusterState, Command, Outcome, RotateAdminToken,
+    AppliedState, Batch, Bootstrap, ClusterState, Command, Outcome, RotateAdminToken,
 };
 use roost_proto::v1::Code;
 
@@ -34,10 +34,11 @@ pub struct MetaShard;
 
 impl Machine for MetaShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let (applied_key, cluster_key) = (Key::Applied(txn.prefix()), Key::Cluster(txn.prefix()));
-        let mut applied: Applied = txn.hot(&applied_key)?.unwrap_or_default();
+        let (applied_key, cluster_key) =
+            (Key::AppliedState(txn.prefix()), Key::Cluster(txn.prefix()));
+        let mut applied: AppliedState = txn.hot(&applied_key)?.unwrap_or_default();
         applied.time_ms = applied.time_ms.max(batch.time_ms);
-        applied.level = level_after(&applied, batch)?;
+        applied.feature_level = level_after(&applied, batch)?;
         txn.put_hot(&applied_key, applied.clone());
 
         let old_cluster: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
@@ -146,7 +147,7 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::PreferLeader(command)) => moves::prefer_leader(cluster, command),
         Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
         Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
-        Some(Kind::RaiseLevel(command)) => feature_levels::raise(cluster, command, now_ms),
+        Some(Kind::RaiseFeatureLevel(command)) => feature_levels::raise(cluster, command, now_ms),
         Some(Kind::RecordBackup(command)) => record_backup(cluster, command.backup_ms),
         Some(Kind::RotateAdminToken(command)) => rotate_admin_token(cluster, command),
         Some(Kind::CheckConsistency(_)) => done(false),

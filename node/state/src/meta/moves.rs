@@ -27,8 +27,8 @@ pub(super) fn start(cluster: &mut ClusterState, start: &StartMove) -> Outcome {
         to,
         node: start.node.clone(),
         reason: start.reason.clone(),
-        store: start.store,
-        cancelled: false,
+        store_id: start.store_id,
+        cancel_requested: false,
     });
     move_outcome(to)
 }
@@ -48,13 +48,13 @@ fn update_existing(cluster: &mut ClusterState, index: usize, start: &StartMove) 
             .iter()
             .any(|existing| existing.replica == start.from);
     let existing = &mut cluster.moves[index];
-    let is_same_target = existing.node == start.node && !existing.cancelled;
+    let is_same_target = existing.node == start.node && !existing.cancel_requested;
     match (is_same_target, start.from) {
         (true, from) if from == existing.from => move_outcome(existing.to),
         (true, from) if from == existing.to => {
             let to = allocate_replica_id(cluster);
             cluster.moves[index].to = to;
-            cluster.moves[index].store = start.store;
+            cluster.moves[index].store_id = start.store_id;
             move_outcome(to)
         }
         (true, from) if existing.from == 0 && is_replaceable => {
@@ -105,10 +105,11 @@ fn validate(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, 
 /// different target replica.
 pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome {
     let mut moves = cluster.moves.iter_mut();
-    let active_move =
-        moves.find(|active_move| (active_move.shard, active_move.to) == (cancel.shard, cancel.to));
-    if let Some(active_move) = active_move.filter(|active_move| !active_move.cancelled) {
-        active_move.cancelled = true;
+    let active_move = moves.find(|active_move| {
+        (active_move.shard, active_move.to) == (cancel.shard, cancel.new_replica)
+    });
+    if let Some(active_move) = active_move.filter(|active_move| !active_move.cancel_requested) {
+        active_move.cancel_requested = true;
         cluster.epoch += 1;
     }
     done(false)
@@ -117,8 +118,12 @@ pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome
 pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome {
     let index = find_move(cluster, finish.shard);
     let matches_report = |active_move: &Move| {
-        let report = (finish.from, finish.to, finish.was_cancelled);
-        (active_move.from, active_move.to, active_move.cancelled) == report
+        let report = (finish.from, finish.to, finish.saw_cancel_request);
+        (
+            active_move.from,
+            active_move.to,
+            active_move.cancel_requested,
+        ) == report
     };
     // Nothing to do: the move has finished, never started, was canceled after the report was sent,
     // or has switched to a different target replica.
@@ -246,5 +251,5 @@ fn allocate_replica_id(cluster: &mut ClusterState) -> u64 {
 }
 
 fn move_outcome(to: u64) -> Outcome {
-    Outcome::from(outcome::Outcome::Move(MoveOutcome { to }))
+    Outcome::from(outcome::Outcome::Move(MoveOutcome { new_replica: to }))
 }

@@ -22,7 +22,7 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     if NodeId::parse(&node.id).is_err() {
         return rejected(Code::Invalid, "invalid node id");
     }
-    if cluster.retired.contains(&node.id) {
+    if cluster.retired_nodes.contains(&node.id) {
         return rejected(
             Code::Forbidden,
             "this node has left the cluster, and its id cannot be reused",
@@ -107,7 +107,7 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
         return rejected(Code::Forbidden, DISK_LOST);
     }
     if state == NodeState::Lost
-        && !set.accepts_loss
+        && !set.allows_quorum_loss
         && let Some(shard) = shard_losing_majority(cluster, &set.node)
     {
         let reason = format!(
@@ -127,7 +127,7 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
 /// Permanently removes a leaving or lost node once all its replicas have moved away.
 pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome {
     let id = &retire.node;
-    if cluster.retired.contains(id) {
+    if cluster.retired_nodes.contains(id) {
         return done(false);
     }
     match member_mut(cluster, id).map(|item| item.state()) {
@@ -145,7 +145,7 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     cluster
         .nodes
         .retain(|member| member.record.as_ref().is_none_or(|node| node.id != *id));
-    cluster.retired.push(id.clone());
+    cluster.retired_nodes.push(id.clone());
     cluster.epoch += 1;
     done(false)
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use roost_base::ids::{NodeId, ReplicaId};
 use roost_proto::storage::{
-    CancelMove, FinishMove, JoinNode, NodeRecord, NodeState, PauseMoves, Plan, PreferLeader,
-    RecoverShard, ReplicaPlacement, RetireNode, SetNodeState, StartMove, UpdateNode, outcome,
+    BootstrapPlan, CancelMove, FinishMove, JoinNode, NodeRecord, NodeState, PauseMoves,
+    PreferLeader, RecoverShard, ReplicaPlacement, RetireNode, SetNodeState, StartMove, UpdateNode,
+    outcome,
 };
 
 use super::*;
@@ -33,7 +34,7 @@ fn record(seed: u8) -> NodeRecord {
     }
 }
 
-fn bootstrap_plan(cluster: &str, nodes: u8) -> Plan {
+fn bootstrap_plan(cluster: &str, nodes: u8) -> BootstrapPlan {
     let nodes = (1..=nodes).map(record).collect();
     plan(cluster.to_owned(), nodes, 2, 3, bytes::Bytes::new()).unwrap()
 }
@@ -97,7 +98,7 @@ fn set_state(seed: u8, state: NodeState) -> Kind {
     Kind::SetNodeState(SetNodeState {
         node: node_id(seed),
         state: state.into(),
-        accepts_loss: false,
+        allows_quorum_loss: false,
     })
 }
 
@@ -114,12 +115,15 @@ fn start_move(from: u64, to_node: u8) -> Kind {
         from,
         node: node_id(to_node),
         reason: "test".to_owned(),
-        store: 100,
+        store_id: 100,
     })
 }
 
 fn cancel_move(to: u64) -> Kind {
-    Kind::CancelMove(CancelMove { shard: 0, to })
+    Kind::CancelMove(CancelMove {
+        shard: 0,
+        new_replica: to,
+    })
 }
 
 fn finish_move(from: u64, to: u64, cancelled: bool) -> Kind {
@@ -128,7 +132,7 @@ fn finish_move(from: u64, to: u64, cancelled: bool) -> Kind {
         from,
         to,
         cancelled,
-        was_cancelled: cancelled,
+        saw_cancel_request: cancelled,
     })
 }
 
@@ -318,7 +322,7 @@ fn empty_node_is_retired_permanently() {
     meta.apply_expect_change(finish_move(from, to, true));
     let cluster = meta.apply_expect_change(retire(4));
     assert_eq!(
-        (cluster.nodes.len(), cluster.retired),
+        (cluster.nodes.len(), cluster.retired_nodes),
         (3, vec![node_id(4)])
     );
     assert_eq!(meta.apply_expect_no_change(retire(4)), None);
@@ -363,7 +367,7 @@ fn losing_majority_requires_accepting_loss() {
     let accept_loss = SetNodeState {
         node: node_id(2),
         state: NodeState::Lost.into(),
-        accepts_loss: true,
+        allows_quorum_loss: true,
     };
     meta.apply_expect_change(Kind::SetNodeState(accept_loss));
 }
@@ -559,7 +563,7 @@ fn canceled_move_remains_until_leader_reports() {
         None,
         "canceling another move must be a no-op"
     );
-    assert!(meta.apply_expect_change(cancel_move(to)).moves[0].cancelled);
+    assert!(meta.apply_expect_change(cancel_move(to)).moves[0].cancel_requested);
     assert_eq!(meta.apply_expect_no_change(cancel_move(to)), None);
     assert_eq!(
         meta.apply_expect_no_change(start_move(from, 4)),
@@ -629,11 +633,11 @@ proptest! {
         for (command, finishes_move) in commands {
             let (outcome, _) = meta.apply(command);
             if let outcome::Outcome::Move(started_move) = outcome {
-                let is_known = before.moves.iter().any(|existing| existing.to == started_move.to);
-                prop_assert!(is_known || started_move.to >= before.next_replica);
+                let is_known = before.moves.iter().any(|existing| existing.to == started_move.new_replica);
+                prop_assert!(is_known || started_move.new_replica >= before.next_replica);
             }
             if let Some(existing) = meta.state().moves.first().filter(|_| finishes_move) {
-                meta.apply(finish_move(existing.from, existing.to, existing.cancelled));
+                meta.apply(finish_move(existing.from, existing.to, existing.cancel_requested));
             }
             let current = meta.state();
             prop_assert!(
@@ -643,7 +647,7 @@ proptest! {
             let is_lost = |id: &String| queries::is_lost(&current, id);
             for node in before.nodes.iter().filter_map(|member| member.record.as_ref()) {
                 let was_lost = queries::is_lost(&before, &node.id);
-                prop_assert!(!was_lost || is_lost(&node.id) || current.retired.contains(&node.id));
+                prop_assert!(!was_lost || is_lost(&node.id) || current.retired_nodes.contains(&node.id));
             }
             for shard in &current.placement {
                 prop_assert!(
@@ -657,7 +661,7 @@ proptest! {
                     shard.replicas.iter().all(|existing| existing.replica < current.next_replica)
                 );
                 for node in nodes {
-                    prop_assert!(!current.retired.contains(node));
+                    prop_assert!(!current.retired_nodes.contains(node));
                 }
             }
             before = current;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use roost_base::ids::NodeId;
-use roost_proto::storage::{ClusterState, Member, NodeRecord, NodeState, Plan};
+use roost_proto::storage::{BootstrapPlan, ClusterState, Member, NodeRecord, NodeState};
 
 use super::planner::{Node, initial_placement};
 
@@ -37,7 +37,7 @@ pub fn plan(
     shards: u32,
     replication_factor: u32,
     admin_token_hash: Bytes,
-) -> Result<Plan, PlanError> {
+) -> Result<BootstrapPlan, PlanError> {
     if !shards.is_power_of_two() {
         return Err(PlanError::Shards(shards));
     }
@@ -59,8 +59,8 @@ pub fn plan(
     let placement = initial_placement(&planner_nodes, shards, replication_factor);
     let replicas = placement.iter().flat_map(|shard| &shard.replicas);
     let last_replica = replicas.map(|replica| replica.replica).max();
-    let levels = nodes.iter().map(|node| node.feature_level);
-    Ok(Plan {
+    let levels = nodes.iter().map(|node| node.feature_level_max);
+    Ok(BootstrapPlan {
         active_level: levels.min().unwrap_or_default(),
         restores: Vec::new(),
         cluster_id,
@@ -77,7 +77,7 @@ pub fn plan(
 /// Returns the state of a cluster newly created from `plan`. Its epoch is 0 because the meta shard
 /// has not recorded it yet.
 #[must_use]
-pub fn initial_state(plan: &Plan) -> ClusterState {
+pub fn initial_state(plan: &BootstrapPlan) -> ClusterState {
     let member = |node: &NodeRecord| Member {
         record: Some(node.clone()),
         state: NodeState::Serving.into(),
@@ -93,11 +93,11 @@ pub fn initial_state(plan: &Plan) -> ClusterState {
         placement: plan.placement.clone(),
         next_replica: plan.next_replica,
         moves: Vec::new(),
-        retired: Vec::new(),
+        retired_nodes: Vec::new(),
         moves_paused: false,
         recoveries: Vec::new(),
         active_level: plan.active_level,
-        upgraded_ms: 0,
+        all_upgraded_since_ms: 0,
         backup_ms: plan.restores.last().map_or(0, |last| last.backup_ms),
         restores: plan.restores.clone(),
         admin_token: String::new(),
@@ -115,7 +115,11 @@ mod tests {
         }
     }
 
-    fn make_plan(nodes: Vec<NodeRecord>, shards: u32, factor: u32) -> Result<Plan, PlanError> {
+    fn make_plan(
+        nodes: Vec<NodeRecord>,
+        shards: u32,
+        factor: u32,
+    ) -> Result<BootstrapPlan, PlanError> {
         plan("c".to_owned(), nodes, shards, factor, Bytes::new())
     }
 

@@ -2,7 +2,7 @@
 
 /// Returns the voters among a shard's intended replicas. All replicas vote, except when there are
 /// exactly two: if both voted, the shard would stall whenever either node restarted. With two
-/// replicas, only the first votes, and the second cannot lead.
+/// replicas, only the first is a voter, and the second cannot lead.
 #[must_use]
 pub fn voters<C>(replicas: &[C]) -> &[C] {
     match replicas {

@@ -22,7 +22,7 @@ mod tests;
 pub use accounts::app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
 pub use accounts::lookup_budget::{lookup_hash, lookup_wait_ms, too_many_lookups};
 pub use accounts::pubsub::{
-    DEVICE_MESSAGE_IDS, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE,
+    ITEMS_MAX, MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC, TOPIC_DEFAULT, TOPIC_PRIVATE,
 };
 pub use accounts::push_eligibility::required_push;
 pub use accounts::push_targets_and_jobs::TOKEN_BYTES_MAX;

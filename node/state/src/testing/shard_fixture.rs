@@ -63,7 +63,7 @@ impl Shard {
     pub fn apply(&mut self, commands: Vec<command::Command>) -> Vec<Outcome> {
         let batch = Batch {
             time_ms: self.now_ms,
-            ahead_ms: self.ahead_ms,
+            time_ahead_ms: self.ahead_ms,
             limits: Some(self.limits),
             feature_level: 1,
             commands: commands
@@ -182,7 +182,7 @@ impl Shard {
 
     /// Runs the dedup sweep to completion.
     pub fn sweep(&mut self) {
-        while self.execute(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
+        while self.execute(command::Command::SweepDedupEntries(SweepDedupEntries {})) == Ok(true) {}
     }
 
     pub fn receipts(&self, name: &str) -> Vec<Receipt> {
@@ -339,19 +339,19 @@ pub fn ack(user: &str, device: u32, incarnation: u64, seq: u64) -> command::Comm
 }
 
 pub fn read(user: &str, device: u32, from: &str, seq: u64) -> command::Command {
-    command::Command::Read(Read {
+    command::Command::MarkRead(MarkRead {
         user: user.into(),
         device,
         from: from.into(),
         up_to: cursor_at(seq),
-        ..Read::default()
+        ..MarkRead::default()
     })
 }
 
 pub fn in_group(group: &str, by: &str, action: change_group::Action) -> command::Command {
     command::Command::ChangeGroup(ChangeGroup {
         group: group.into(),
-        by: by.into(),
+        requester: by.into(),
         action: Some(action),
     })
 }
@@ -368,13 +368,13 @@ pub fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
 
 /// Builds a member's read mark, up to `seq` in the member's queue and `group_seq` in [`GROUP`].
 pub fn read_in_group(user: &str, seq: u64, group_seq: u64) -> command::Command {
-    command::Command::Read(Read {
+    command::Command::MarkRead(MarkRead {
         user: user.into(),
         device: 1,
         from: GROUP.into(),
         up_to: cursor_at(seq),
         message_ref: cursor_at(group_seq),
-        copies: true,
+        has_other_devices: true,
     })
 }
 

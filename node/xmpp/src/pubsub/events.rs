@@ -6,7 +6,7 @@
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
 use roost_messaging::accounts::pubsub::PROFILE_TOPIC;
-use roost_proto::peer::{Published, PublishedItem, ReadPublished};
+use roost_proto::peer::{PublishedItem, PublishedItems, ReadPublishedItems};
 use roost_proto::v1::PubsubEvent;
 use roost_state::shard::TOPIC_DEFAULT;
 use uuid::Uuid;
@@ -27,7 +27,7 @@ pub(crate) async fn latest_item_events(
     if topics.is_empty() {
         return Vec::new();
     }
-    let request = ReadPublished {
+    let request = ReadPublishedItems {
         items_max: 1,
         topics: topics.to_vec(),
         ..profile::summary_request()
@@ -35,18 +35,18 @@ pub(crate) async fn latest_item_events(
     let result = match accounts(xmpp) {
         Ok(accounts) => {
             accounts
-                .read_published(&caller.without_device(), publisher, request)
+                .read_published(&caller.as_trusted(), publisher, request)
                 .await
         }
         Err(_) => return Vec::new(),
     };
-    let Published {
+    let PublishedItems {
         topics: published,
         profile,
     } = result.unwrap_or_default();
     let notifying_topics = published.into_iter().filter(|topic| {
         let options = topic.options.unwrap_or(TOPIC_DEFAULT);
-        !options.is_quiet && !topic.items.is_empty()
+        !options.skips_last_item_on_connect && !topic.items.is_empty()
     });
     let profile = profile.unwrap_or_default();
     let profile_events = topics.iter().filter_map(|topic| {
@@ -86,7 +86,7 @@ pub(crate) async fn translate_event(
     let Ok(accounts) = accounts(xmpp) else {
         return Vec::new();
     };
-    let caller = &caller.without_device();
+    let caller = &caller.as_trusted();
     let items = load_items(
         accounts,
         caller,

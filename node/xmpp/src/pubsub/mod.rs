@@ -13,7 +13,7 @@ use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::Item;
 use roost_messaging::accounts::{Accounts, Identity};
 use roost_proto::accounts::{ChangeGroupRequest, Profile};
-use roost_proto::peer::{PublishedItem, ReadPublished};
+use roost_proto::peer::{PublishedItem, ReadPublishedItems};
 use roost_proto::storage::{Access, TopicOptions};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use uuid::Uuid;
@@ -194,7 +194,7 @@ async fn list_topics(
     address: &str,
 ) -> Result<Element, Failure> {
     let result = accounts
-        .read_published(caller, publisher, ReadPublished::default())
+        .read_published(caller, publisher, ReadPublishedItems::default())
         .await;
     let names = result.map_err(to_failure)?.topics.into_iter();
     let names = names.map(|topic| topic.name);
@@ -379,11 +379,11 @@ async fn load_items(
     if profile::is_profile_topic(topic) {
         return profile::load_items(accounts, caller, publisher, topic, &ids).await;
     }
-    let request = ReadPublished {
+    let request = ReadPublishedItems {
         topics: vec![topic.to_owned()],
         items: ids,
         items_max,
-        ..ReadPublished::default()
+        ..ReadPublishedItems::default()
     };
     let published = accounts
         .read_published(caller, publisher, request)
@@ -496,7 +496,7 @@ mod tests {
         let expected = TopicOptions {
             access: Access::Public.into(),
             items_max: ITEMS_MAX,
-            is_quiet: true,
+            skips_last_item_on_connect: true,
         };
         assert_eq!(options, expected);
         assert_eq!(

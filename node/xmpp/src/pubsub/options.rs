@@ -34,7 +34,7 @@ pub(super) fn parse_options(
             MAX_ITEMS_FIELD => {
                 options.items_max = value.parse().unwrap_or(ITEMS_MAX).clamp(1, ITEMS_MAX)
             }
-            SEND_LAST_ITEM => options.is_quiet = value == "never",
+            SEND_LAST_ITEM => options.skips_last_item_on_connect = value == "never",
             _ => {}
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn form(options: TopicOptions) -> Element {
         Access::Contacts => "presence",
         Access::Owner | Access::Unspecified => "whitelist",
     };
-    let send_last = if options.is_quiet {
+    let send_last = if options.skips_last_item_on_connect {
         "never"
     } else {
         "on_sub_and_presence"

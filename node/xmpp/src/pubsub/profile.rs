@@ -8,7 +8,7 @@ use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::PROFILE_TOPIC;
 use roost_messaging::accounts::{Accounts, Identity};
 use roost_proto::accounts::Profile;
-use roost_proto::peer::{ProfileSummary, PublishedItem, ReadPublished};
+use roost_proto::peer::{ProfileSummary, PublishedItem, ReadPublishedItems};
 use roost_proto::storage::{Access, TopicOptions};
 
 use super::{published_item, topic_not_found};
@@ -139,12 +139,12 @@ pub(super) async fn load_summary(
 }
 
 /// Builds a request that reads only the profile summary.
-pub(super) fn summary_request() -> ReadPublished {
-    ReadPublished {
+pub(super) fn summary_request() -> ReadPublishedItems {
+    ReadPublishedItems {
         // An empty list would request the names of all topics.
         topics: vec![PROFILE_TOPIC.to_owned()],
         with_profile: true,
-        ..ReadPublished::default()
+        ..ReadPublishedItems::default()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use roost_base::ids::UserId;
 use roost_client::{EphemeralEvent, Presence, Subscription, ephemeral_event};
-use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
+use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 use tokio::time::timeout;
 
 use super::{Outcome, Stream, close_reason};
@@ -109,8 +109,8 @@ impl Stream {
                 .filter(|_| is_initial_presence);
             let (receipts_note, ids_note) = match accounts {
                 Some(accounts) => tokio::join!(
-                    accounts.get_device_note(&caller, DEVICE_NOTES),
-                    accounts.get_device_note(&caller, DEVICE_MESSAGE_IDS)
+                    accounts.get_device_note(&caller, PENDING_RECEIPTS_TOPIC),
+                    accounts.get_device_note(&caller, MESSAGE_IDS_TOPIC)
                 ),
                 None => (Ok(String::new()), Ok(String::new())),
             };

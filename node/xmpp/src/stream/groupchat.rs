@@ -40,7 +40,7 @@ impl Stream {
                 return self.send_to_group(stanza, group, outgoing).await;
             }
             ParsedMessage::Displayed(id) => {
-                let (source, up_to) = self.inbox.find_readable(group.as_str(), &id);
+                let (source, up_to) = self.inbox.find_message_to_mark_read(group.as_str(), &id);
                 self.receipts.mark_read(source, up_to);
             }
             ParsedMessage::Typing(_) | ParsedMessage::Ignored => {}

@@ -35,10 +35,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::{Failure, Xmpp, normalize_jid};
 use crate::group_sequencer::GroupMessage;
+use crate::inbound_stanza_tracker::{PENDING_STANZAS_MAX, PendingStanzas};
 use crate::login::Login;
-use crate::pending_stanzas::{PENDING_STANZAS_MAX, PendingStanzas};
 use crate::queue_to_stanzas::{ContactChange, Inbox};
-use crate::receipts::{ReceiptTracker, SentMessage};
+use crate::receipt_tracker::{ReceiptTracker, SentMessage};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::unacked::Unacked;
@@ -341,7 +341,7 @@ impl Stream {
     /// Retains the stream for resumption after its connection is lost, or closes it if it is not
     /// resumable. Runs in a separate task, so that the connection's permit is released immediately.
     pub(super) fn detach(mut self: Box<Self>) {
-        tokio::spawn(self.save_notes());
+        tokio::spawn(self.save_device_state());
         let resumable = Arc::clone(&self.resumable);
         let resumption = self.resumption.as_ref();
         let resumption = resumption.filter(|_| self.unacked.can_resume());
@@ -405,7 +405,9 @@ impl Stream {
                 }
             },
             (ns::CLIENT, "presence") => self.handle_presence(transport, element).await,
-            (ns::SM, name) => self.handle_stream_management(transport, name, &element),
+            (ns::STREAM_MANAGEMENT, name) => {
+                self.handle_stream_management(transport, name, &element)
+            }
             (ns::CLIENT, _) => {
                 let reason = "a stanza must be a message, presence or iq";
                 Err(CloseReason::error("unsupported-stanza-type", reason))

@@ -8,18 +8,18 @@ use futures::future::join;
 use roost_base::ids::UserId;
 use roost_client::{Code, SendHandle, SendOptions, SendResult, ServerError, Status};
 use roost_proto::v1::Envelope;
-use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
+use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 
 use super::{Outcome, Stream, close_reason};
 use crate::message_translation::{Outgoing, ParsedMessage};
-use crate::receipts::{SentMessage, StatusUpdate};
+use crate::receipt_tracker::{SentMessage, StatusUpdate};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, http_upload, message_translation, ns, replies_and_edits};
 
-/// Time to live of a call proposal. Callers rarely wait longer, and the callee's app would ring no
-/// matter how late the proposal arrived.
+/// Time to live of a voice or video call invitation. Callers rarely wait longer, and the callee's
+/// app would ring no matter how late the invitation arrived.
 const CALL_TTL: Duration = Duration::from_secs(2 * 60);
 
 impl Stream {
@@ -48,7 +48,7 @@ impl Stream {
             (Ok(to), _) => match self.parse_message(transport, stanza, &to).await? {
                 ParsedMessage::Message(message) => return self.send_to_user(&to, message).await,
                 ParsedMessage::Displayed(id) => {
-                    let (source, up_to) = self.inbox.find_readable(to.as_str(), &id);
+                    let (source, up_to) = self.inbox.find_message_to_mark_read(to.as_str(), &id);
                     self.receipts.mark_read(source, up_to);
                     None
                 }
@@ -140,8 +140,8 @@ impl Stream {
             relates_to: outgoing.relates_to.map(Box::new),
             ..Envelope::default()
         };
-        // This does not block for long, because the client's limit on pending messages equals the
-        // stream's limit on pending stanzas.
+        // This does not block for long, because `roost_client`'s limit on pending messages equals
+        // the stream's limit on pending stanzas.
         let send_future = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
@@ -222,13 +222,13 @@ impl Stream {
     }
 
     /// Saves the pending receipts and the latest message ids for the device's next stream.
-    pub(crate) fn save_notes(&mut self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn save_device_state(&mut self) -> impl Future<Output = ()> + Send + use<> {
         let (receipts, ids_note) = (
             self.receipts.take_note(),
             self.inbox.message_ids.take_note(),
         );
-        let receipts = self.save_note(DEVICE_NOTES, receipts);
-        join(receipts, self.save_note(DEVICE_MESSAGE_IDS, ids_note)).map(drop)
+        let receipts = self.save_note(PENDING_RECEIPTS_TOPIC, receipts);
+        join(receipts, self.save_note(MESSAGE_IDS_TOPIC, ids_note)).map(drop)
     }
 
     /// Replaces the device's note under `topic`. Does nothing if `note` is `None`.

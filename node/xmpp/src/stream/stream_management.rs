@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use roost_client::Cursor;
-use roost_state::shard::{DEVICE_MESSAGE_IDS, DEVICE_NOTES};
+use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
@@ -47,7 +47,9 @@ impl Stream {
         match name {
             "enable" if self.unacked.is_enabled() => {
                 let condition = Element::new(ns::STANZA_ERRORS, "unexpected-request");
-                transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
+                transport.write_element(
+                    &Element::new(ns::STREAM_MANAGEMENT, "failed").with_child(condition),
+                );
             }
             "enable" => {
                 let is_resumable = element.attribute("resume");
@@ -55,7 +57,7 @@ impl Stream {
                     is_resumable.is_some_and(|resume| ["true", "1"].contains(&resume));
                 self.unacked.enable(is_resumable);
                 self.pending.start_counting();
-                let mut enabled = Element::new(ns::SM, "enabled");
+                let mut enabled = Element::new(ns::STREAM_MANAGEMENT, "enabled");
                 if is_resumable {
                     let id = Uuid::new_v4().to_string();
                     enabled = enabled
@@ -97,7 +99,8 @@ impl Stream {
 
     pub(super) fn send_ack(&self, transport: &mut impl Transport) {
         transport.write_element(
-            &Element::new(ns::SM, "a").with("h", self.pending.handled_count().to_string()),
+            &Element::new(ns::STREAM_MANAGEMENT, "a")
+                .with("h", self.pending.handled_count().to_string()),
         );
     }
 
@@ -139,7 +142,7 @@ impl Stream {
             self.pending.mark_handled(*number);
         }
         let id = request.attribute("previd").unwrap_or_default().to_owned();
-        let resumed = Element::new(ns::SM, "resumed")
+        let resumed = Element::new(ns::STREAM_MANAGEMENT, "resumed")
             .with("h", self.pending.handled_count().to_string())
             .with("previd", &*id);
         transport.write_element(&resumed);
@@ -174,7 +177,7 @@ impl Stream {
         self.ack_requested_at = Some(Instant::now());
         self.bytes_before_request = std::mem::take(&mut self.bytes_since_request);
         if self.unacked.is_enabled() {
-            transport.write_element(&Element::new(ns::SM, "r"));
+            transport.write_element(&Element::new(ns::STREAM_MANAGEMENT, "r"));
             return;
         }
         let ping = Element::new(ns::CLIENT, "iq")
@@ -223,11 +226,11 @@ impl Stream {
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if is_due(self.receipts.save_deadline()) {
             let note = self.receipts.take_note();
-            tokio::spawn(self.save_note(DEVICE_NOTES, note));
+            tokio::spawn(self.save_note(PENDING_RECEIPTS_TOPIC, note));
         }
         if is_due(self.inbox.message_ids.save_deadline()) {
             let note = self.inbox.message_ids.take_note();
-            tokio::spawn(self.save_note(DEVICE_MESSAGE_IDS, note));
+            tokio::spawn(self.save_note(MESSAGE_IDS_TOPIC, note));
         }
         if self.idle_deadline() > now {
             return Ok(());

@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(header.attribute("to"), Some("localhost"));
         assert!(message.is(ns::CLIENT, "message"));
         assert_eq!(message.child(ns::CLIENT, "body").unwrap().text(), "<b>");
-        assert!(request.is(ns::SM, "r"));
+        assert!(request.is(ns::STREAM_MANAGEMENT, "r"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-import { Code, isStoreFull, ServerError, SignedOutError } from 'roost-client'
+import { Code, DeviceRemovedError, isStoreFull, ServerError } from 'roost-client'
 import { formatRelativeTime, strings } from '.'
 
 /** Returns the user-facing message for a server or store error. */
@@ -10,7 +10,7 @@ export function errorMessage(error: unknown): string {
   )
     return strings.retryIn(formatRelativeTime(error.retryAfterMs))
   if (error instanceof ServerError) return errorCodeMessage(error.code)
-  if (error instanceof SignedOutError) return strings.signedOut
+  if (error instanceof DeviceRemovedError) return strings.signedOut
   if (isStoreFull(error)) return strings.storageFull
   return error instanceof DOMException ? strings.storageFailed : errorCodeMessage(Code.UNAVAILABLE)
 }

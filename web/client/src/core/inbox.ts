@@ -131,8 +131,8 @@ export async function storeCursor(
   if (!oldCursor || Math.abs(cursor.seq - oldCursor.seq) < JUMP_SEQS_MIN) return
   setMetadata(
     tx,
-    'seqsBeforeJumps',
-    [oldCursor.seq, ...((await getMetadata(tx, 'seqsBeforeJumps')) ?? [])].slice(0, JUMPS_MAX),
+    'seqsBeforeGaps',
+    [oldCursor.seq, ...((await getMetadata(tx, 'seqsBeforeGaps')) ?? [])].slice(0, JUMPS_MAX),
   )
 }
 

@@ -40,8 +40,8 @@ export class NotSentYetError extends Error {
 }
 
 /** Thrown when sending from a device that was removed from its account. Sign in again first. */
-export class SignedOutError extends Error {
-  override name = 'SignedOutError'
+export class DeviceRemovedError extends Error {
+  override name = 'DeviceRemovedError'
   constructor() {
     super('this device was removed from its account')
   }
@@ -81,7 +81,7 @@ export async function enqueueMessage(
   nowMs: number,
 ): Promise<void> {
   if (to === SYSTEM_CHAT) throw new Error('SYSTEM_CHAT is read-only')
-  if (await getMetadata(tx, 'isRemoved')) throw new SignedOutError()
+  if (await getMetadata(tx, 'isRemoved')) throw new DeviceRemovedError()
   const chat = await getOrCreateChat(tx, to, nowMs)
   const sortKey = nextSortKey(chat, nowMs)
   if (draft.type !== 'text' && draft.type !== 'file') {

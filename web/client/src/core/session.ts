@@ -71,8 +71,8 @@ export interface SessionParams {
   device: number
   key: Uint8Array
   cursor?: Cursor
-  /** See `Metadata.seqsBeforeJumps`. */
-  seqsBeforeJumps?: number[]
+  /** See `Metadata.seqsBeforeGaps`. */
+  seqsBeforeGaps?: number[]
   /** The epoch of this client's first session. */
   epoch?: Epoch
 }
@@ -164,8 +164,8 @@ export class Session {
 
   /** Returns the first frame of the session. */
   hello(): Effect {
-    const { user, device, key, cursor, seqsBeforeJumps = [], epoch } = this.#params
-    const receivedSeqs = cursor ? [cursor.seq, ...seqsBeforeJumps].map(BigInt) : []
+    const { user, device, key, cursor, seqsBeforeGaps = [], epoch } = this.#params
+    const receivedSeqs = cursor ? [cursor.seq, ...seqsBeforeGaps].map(BigInt) : []
     return write({
       case: 'hello',
       value: {

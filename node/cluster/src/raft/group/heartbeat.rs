@@ -50,7 +50,7 @@ impl RaftGroup {
             leader_info if leader_info.role == Role::Leader => leader_info.term,
             _ => return Some(Vec::new()),
         };
-        if let Some(index) = self.state.needed_from() {
+        if let Some(index) = self.state.min_retained_index() {
             self.contact.set_needed_from(index);
         }
         let due_members = self
@@ -70,13 +70,13 @@ impl RaftGroup {
         if !is_healthy || self.has_effects_on_all_replicas {
             return None;
         }
-        let needed_from = self.contact.needed_from();
+        let min_retained_index = self.contact.min_retained_index();
         let heartbeats = due_members.into_iter().map(|(target, node)| {
             let heartbeat = Heartbeat {
                 replica: target.0,
                 term,
                 leader: self.replica.0,
-                needed_from,
+                min_retained_index,
             };
             (node, heartbeat)
         });

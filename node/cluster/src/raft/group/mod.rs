@@ -428,7 +428,7 @@ impl RaftGroup {
         let body = match request.body {
             Some(Body::Append(bytes)) => {
                 self.follower
-                    .handle_append(bytes, request.needed_from)
+                    .handle_append(bytes, request.min_retained_index)
                     .await
             }
             Some(Body::Vote(bytes)) => self.voter.handle_vote(bytes).await,

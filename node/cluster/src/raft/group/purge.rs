@@ -48,10 +48,10 @@ impl RaftGroup {
     async fn purge(&self, retention: Option<LogRetention>) -> Result<Option<u64>, storage::Error> {
         self.snapshots.discard_stalled().await?;
         self.generations.sweep()?;
-        let (extent, needed_from) = (self.log.extent(), self.contact.needed_from());
+        let (extent, min_retained_index) = (self.log.extent(), self.contact.min_retained_index());
         let target = {
             let mut tracker = self.purge_tracker.lock();
-            tracker.target(extent, needed_from, retention, Instant::now())
+            tracker.target(extent, min_retained_index, retention, Instant::now())
         };
         // Only applied entries can be purged. A group that has not applied anything does not have a
         // snapshot either.

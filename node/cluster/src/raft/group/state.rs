@@ -226,7 +226,7 @@ impl StateWatch {
 
     /// Leader only: returns the index of the first log entry that another replica is not known to
     /// have.
-    pub(super) fn needed_from(&self) -> Option<u64> {
+    pub(super) fn min_retained_index(&self) -> Option<u64> {
         let metrics = self.metrics.borrow();
         let replication = metrics.replication.as_ref()?;
         let members = metrics.membership_config.membership().nodes();

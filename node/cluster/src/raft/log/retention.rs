@@ -71,12 +71,12 @@ impl PurgeTracker {
     }
 
     /// Returns the index up to which the log should be purged, given that other replicas may still
-    /// need the entries from `needed_from` onward. If `retention` is `None`, all of those entries
-    /// are kept.
+    /// need the entries from `min_retained_index` onward. If `retention` is `None`, all of those
+    /// entries are kept.
     pub(crate) fn target(
         &mut self,
         extent: Extent,
-        needed_from: u64,
+        min_retained_index: u64,
         retention: Option<LogRetention>,
         now: Instant,
     ) -> Option<u64> {
@@ -85,8 +85,8 @@ impl PurgeTracker {
             retention.and_then(|retention| self.last_expired(extent, retention, now));
         // Keep the last entry even if all replicas have it. It lets a reopened leader discover that
         // all followers are up to date; without it, the leader would start by sending snapshots.
-        let needed_from = needed_from.min(extent.last.unwrap_or_default());
-        let target = last_expired.max(needed_from.checked_sub(1));
+        let min_retained_index = min_retained_index.min(extent.last.unwrap_or_default());
+        let target = last_expired.max(min_retained_index.checked_sub(1));
         target.filter(|_| target > extent.purged)
     }
 

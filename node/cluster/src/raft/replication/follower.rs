@@ -56,7 +56,7 @@ impl Follower {
     pub(crate) async fn handle_append(
         &self,
         bytes: Bytes,
-        needed_from: u64,
+        min_retained_index: u64,
     ) -> Result<Bytes, Failure> {
         let Ok(_permit) = self.append_permits.try_acquire() else {
             return Err(failure(Reason::Overloaded, "too many pending appends"));
@@ -66,7 +66,7 @@ impl Follower {
         self.known_committed.fetch_max(committed, Ordering::Relaxed);
         if self.is_from_leader(request.vote) {
             self.local.contact.record_leader_contact();
-            self.local.contact.set_needed_from(needed_from);
+            self.local.contact.set_needed_from(min_retained_index);
         }
         let response = self.local.raft.append_entries(request).await;
         Ok(encode_message(&response.map_err(stopped_failure)?))
@@ -91,7 +91,9 @@ impl Follower {
             server_metrics.has_changed().is_ok() && server_metrics.borrow().vote == vote;
         if is_following {
             self.local.contact.record_leader_contact();
-            self.local.contact.set_needed_from(heartbeat.needed_from);
+            self.local
+                .contact
+                .set_needed_from(heartbeat.min_retained_index);
         }
         is_following
             && self.known_committed() > 0

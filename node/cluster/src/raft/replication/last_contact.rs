@@ -32,7 +32,7 @@ struct ContactState {
     /// Time of the last contact from a leader, or from a candidate that this replica voted for.
     leader_contact: Instant,
     members: Arc<StoredMembership>,
-    needed_from: u64,
+    min_retained_index: u64,
 }
 
 impl LastContact {
@@ -44,7 +44,7 @@ impl LastContact {
             core_responses: BTreeMap::new(),
             leader_contact: opened_at,
             members: Arc::default(),
-            needed_from: 0,
+            min_retained_index: 0,
         };
         Self {
             local_replica,
@@ -92,13 +92,13 @@ impl LastContact {
     /// Sets the index before which the log is durable on all replicas. The leader computes it and
     /// reports it to its followers.
     pub(crate) fn set_needed_from(&self, index: u64) {
-        self.state.lock().needed_from = index;
+        self.state.lock().min_retained_index = index;
     }
 
     /// Returns the index of the first log entry that another replica may still need, or 0 if
     /// unknown.
-    pub(crate) fn needed_from(&self) -> u64 {
-        self.state.lock().needed_from
+    pub(crate) fn min_retained_index(&self) -> u64 {
+        self.state.lock().min_retained_index
     }
 
     pub(crate) fn has_recent_response(&self, replica: ReplicaId, window: Duration) -> bool {

@@ -76,7 +76,7 @@ impl Remote {
             request: Some(request::Request::Raft(RaftRequest {
                 replica: self.replica.0,
                 body: Some(body),
-                needed_from: self.contact.needed_from(),
+                min_retained_index: self.contact.min_retained_index(),
             })),
         };
         let response = self.peers.call(self.node, lane, deadline, request).await?;

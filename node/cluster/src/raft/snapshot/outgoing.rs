@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_base::metrics;
-use roost_base::rate_limits::ByteThrottle;
+use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::raft_request;
 use roost_state::storage;
 use tokio::time::Instant;

@@ -7,7 +7,7 @@
 //! retries later with a newer view. A snapshot that timed out at the shared rate is retried with
 //! its own, higher rate; otherwise it would never complete.
 
-use roost_base::rate_limits::ByteThrottle;
+use roost_base::rate_limiters::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of snapshots that a node sends concurrently; additional snapshots wait. With two,

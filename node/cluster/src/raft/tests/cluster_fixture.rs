@@ -12,7 +12,7 @@ use prost::Message as _;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::versions::FEATURE_LEVEL;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Grant, Request, Response, request, response,
+    AttachRequest, AttachResponse, Detach, GrantCredits, Request, Response, request, response,
 };
 use roost_proto::storage::{Batch, DeviceOutcome, Outcome, outcome};
 use roost_state::shard::{BatchOutcome, Effects, Machine, Txn};
@@ -39,15 +39,15 @@ impl Machine for Counter {
         txn: &mut Txn<'_>,
         batch: &Batch,
     ) -> Result<BatchOutcome, roost_state::storage::Error> {
-        let total_key = Key::Applied(txn.prefix()).encode();
+        let total_key = Key::AppliedState(txn.prefix()).encode();
         let previous = match txn.get(&total_key)? {
             Some(value) => {
-                value::decode::<roost_proto::storage::Applied>("total", &total_key, value)?
+                value::decode::<roost_proto::storage::AppliedState>("total", &total_key, value)?
             }
-            None => roost_proto::storage::Applied::default(),
+            None => roost_proto::storage::AppliedState::default(),
         };
         let accounts = previous.accounts + 1;
-        let updated = roost_proto::storage::Applied {
+        let updated = roost_proto::storage::AppliedState {
             accounts,
             ..previous
         };
@@ -185,7 +185,7 @@ impl Peers for NetPeers {
         async move { Err(peer::Error::Unreachable(node)) }.boxed()
     }
 
-    fn grant(&self, _: NodeId, _: Grant) {}
+    fn grant(&self, _: NodeId, _: GrantCredits) {}
 
     fn detach(&self, _: NodeId, _: Detach) {}
 

@@ -6,7 +6,7 @@ use prost::Message as _;
 use roost_proto::storage::{Batch, EncodedBatch, command};
 
 use crate::raft::types::{AppendRequest, BatchBytes, Entry, LogId, Payload, Vote, codec};
-use crate::replica::proposal;
+use crate::replica::proposal_encoding;
 use crate::testing::{count_instructions, messages};
 
 const COMMANDS: usize = 256;
@@ -37,7 +37,7 @@ fn encode(commands: Vec<command::Command>) -> Bytes {
     let commands = commands.into_iter();
     let batch = EncodedBatch {
         commands: commands
-            .map(|command| proposal::encode(command).command)
+            .map(|command| proposal_encoding::encode(command).command)
             .collect(),
         ..EncodedBatch::default()
     };

@@ -526,7 +526,7 @@ async fn corruption_stops_replica() {
         .unwrap();
     cluster.wait_for_catch_up(corrupt_node).await;
     let prefix = cluster.group(corrupt_node).view().prefix();
-    let total_key = Key::Applied(prefix).encode();
+    let total_key = Key::AppliedState(prefix).encode();
     cluster
         .disk(corrupt_node)
         .flip_bit(Column::State, &total_key);

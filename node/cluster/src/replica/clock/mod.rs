@@ -1,13 +1,13 @@
-//! Timekeeping on a shard's leader. Clients see civil (real-world) time; expiry and the dedup
-//! window use shard time.
+//! Timekeeping on a shard's leader. Clients see agreed time, which a majority of the nodes
+//! confirms; expiry and the dedup window use shard time.
 //!
-//! Civil time advances with the leader's monotonic clock, and follows the leader's wall clock in
-//! steps of at most [`UNCONFIRMED_STEP_MS`]. A larger jump, for example after hours without a
-//! leader, must be confirmed by a majority of the shard's nodes, so a single wrong clock can never
-//! make queued messages expire. Civil time can go backward if most clocks were ahead and have been
-//! corrected.
+//! Agreed time advances with the leader's monotonic clock, and snaps to the leader's wall clock
+//! whenever the two are within [`UNCONFIRMED_STEP_MS`]. A larger jump, for example after hours
+//! without a leader, must be confirmed by a majority of the shard's nodes, so a jump in a single
+//! clock cannot make queued messages expire. Agreed time can go backward if most clocks were ahead
+//! and have been corrected.
 //!
-//! Shard time equals civil time, except that it never goes backward. While shard time is ahead, it
+//! Shard time equals agreed time, except that it never goes backward. While shard time is ahead, it
 //! runs at half speed until the two agree.
 
 mod peer_health;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::context::WallClock;
 
-/// Largest difference between civil time and the leader's wall clock that is accepted without
+/// Largest difference between agreed time and the leader's wall clock that is accepted without
 /// confirmation, in milliseconds.
 pub const UNCONFIRMED_STEP_MS: u64 = 5_000;
 
@@ -37,7 +37,7 @@ fn millis(duration: Duration) -> u64 {
 pub struct Time {
     /// Shard time, in milliseconds since the Unix epoch.
     pub shard_ms: u64,
-    /// Amount by which shard time is ahead of civil time, in milliseconds.
+    /// Amount by which shard time is ahead of agreed time, in milliseconds.
     pub ahead_ms: u64,
 }
 
@@ -52,26 +52,26 @@ impl Time {
 /// The last reading of a [`ShardClock`].
 #[derive(Clone, Copy)]
 struct ClockState {
-    civil_ms: u64,
+    agreed_ms: u64,
     read_at: Instant,
-    /// Amount by which shard time was ahead of civil time, in half milliseconds. Decreases by one
-    /// for each millisecond that civil time advances.
+    /// Amount by which shard time was ahead of agreed time, in half milliseconds. Decreases by one
+    /// for each millisecond that agreed time advances.
     ahead_half_ms: u64,
 }
 
 impl ClockState {
-    /// Sets civil time to `civil_ms`. If civil time goes backward, shard time stays unchanged.
-    fn advance(self, civil_ms: u64, now: Instant) -> Self {
-        let backward_ms = self.civil_ms.saturating_sub(civil_ms);
-        let elapsed_ms = civil_ms.saturating_sub(self.civil_ms);
-        // A forward jump in civil time does not count as elapsed time, so it does not advance shard
-        // time while shard time is ahead.
+    /// Sets agreed time to `agreed_ms`. If agreed time goes backward, shard time stays unchanged.
+    fn advance(self, agreed_ms: u64, now: Instant) -> Self {
+        let backward_ms = self.agreed_ms.saturating_sub(agreed_ms);
+        let elapsed_ms = agreed_ms.saturating_sub(self.agreed_ms);
+        // A forward jump in agreed time does not count as elapsed time, so it does not advance
+        // shard time while shard time is ahead.
         let jumped_ms = elapsed_ms.saturating_sub(millis(now.duration_since(self.read_at)) + 1);
         Self {
-            civil_ms,
-            // Keep the old instant until civil time changes, so that fractions of a millisecond
+            agreed_ms,
+            // Keep the old instant until agreed time changes, so that fractions of a millisecond
             // accumulate no matter how often the clock is read.
-            read_at: if civil_ms == self.civil_ms {
+            read_at: if agreed_ms == self.agreed_ms {
                 self.read_at
             } else {
                 now
@@ -84,7 +84,7 @@ impl ClockState {
     fn time(self) -> Time {
         let ahead_ms = self.ahead_half_ms.div_ceil(2);
         Time {
-            shard_ms: self.civil_ms + ahead_ms,
+            shard_ms: self.agreed_ms + ahead_ms,
             ahead_ms,
         }
     }
@@ -118,15 +118,15 @@ impl ShardClock {
     /// shard.
     pub fn begin_term(&self, stored_time: Time) {
         *self.last_reading.lock() = Some(ClockState {
-            civil_ms: stored_time.shard_ms.saturating_sub(stored_time.ahead_ms),
+            agreed_ms: stored_time.shard_ms.saturating_sub(stored_time.ahead_ms),
             read_at: Instant::now(),
             ahead_half_ms: 2 * stored_time.ahead_ms,
         });
         self.settled.store(false, Ordering::Relaxed);
     }
 
-    /// Whether civil time has matched the wall clock in this term. In a new cluster, or after a
-    /// period without a leader, civil time may still jump forward until it does. That jump would
+    /// Whether agreed time has matched the wall clock in this term. In a new cluster, or after a
+    /// period without a leader, agreed time may still jump forward until it does. That jump would
     /// expire the messages accepted before it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
@@ -141,17 +141,17 @@ impl ShardClock {
         self.now().shard_ms
     }
 
-    /// Returns the current shard time and how far it is ahead of civil time.
+    /// Returns the current shard time and how far it is ahead of agreed time.
     #[must_use]
     pub fn now(&self) -> Time {
         let (wall_ms, read_at) = ((self.wall_clock)(), Instant::now());
         let mut last = self.last_reading.lock();
         let previous = last.unwrap_or(ClockState {
-            civil_ms: 0,
+            agreed_ms: 0,
             read_at,
             ahead_half_ms: 0,
         });
-        let monotonic_ms = previous.civil_ms + millis(read_at.duration_since(previous.read_at));
+        let monotonic_ms = previous.agreed_ms + millis(read_at.duration_since(previous.read_at));
         let follows_wall_clock = wall_ms.abs_diff(monotonic_ms) <= UNCONFIRMED_STEP_MS
             || (self.is_confirmed)(wall_ms)
             || failpoints::is_enabled(Failpoint::AnyClock);

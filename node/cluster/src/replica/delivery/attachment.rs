@@ -3,7 +3,9 @@
 
 use roost_base::ids::{DeviceId, NodeId, UserId};
 use roost_base::metrics;
-use roost_proto::peer::{AttachRequest, Ended, EphemeralRequest, Grant, Push, push};
+use roost_proto::peer::{
+    AttachRequest, AttachmentEnded, EphemeralRequest, GrantCredits, Push, push,
+};
 use roost_proto::storage::Entry;
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::shard::read::Reader;
@@ -66,7 +68,7 @@ impl Rank {
         }
         let session = request.epoch.unwrap_or_default();
         Self {
-            client: sort_key(request.client.unwrap_or(session)),
+            client: sort_key(request.client_epoch.unwrap_or(session)),
             session: sort_key(session),
         }
     }
@@ -94,8 +96,8 @@ impl Attachment {
             rank: Rank::from_request(request),
             pushes: target.pushes,
             queue,
-            receipts_after: request.receipts.then_some(receipts_after),
-            notice_credits: i64::from(request.window_notices),
+            receipts_after: request.wants_receipts.then_some(receipts_after),
+            notice_credits: i64::from(request.window_notifications),
         }
     }
 
@@ -121,8 +123,8 @@ impl Attachment {
         !self.is_watch() && !other.is_watch() && self.device == other.device
     }
 
-    pub(super) fn grant(&mut self, grant: &Grant) {
-        self.notice_credits += i64::from(grant.notices);
+    pub(super) fn grant(&mut self, grant: &GrantCredits) {
+        self.notice_credits += i64::from(grant.notifications);
         if let Some(queue) = &mut self.queue {
             queue.entry_credits += i64::from(grant.entries);
             queue.byte_credits += i64::try_from(grant.bytes).unwrap_or(i64::MAX);
@@ -132,7 +134,10 @@ impl Attachment {
     /// Sends the final push. If there is no error, the session reattaches.
     pub(super) fn close(&self, error: Option<v1::Error>, leader: Option<NodeId>) {
         let leader = leader.map(|node| node.to_string()).unwrap_or_default();
-        self.push(push::Push::Ended(Ended { error, leader }));
+        self.push(push::Push::AttachmentEnded(AttachmentEnded {
+            error,
+            leader,
+        }));
     }
 
     /// Pushes one page of entries. Returns true if there may be more.

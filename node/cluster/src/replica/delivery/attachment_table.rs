@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use roost_base::ids::{DeviceId, UserId};
-use roost_base::rate_limits;
-use roost_proto::peer::Grant;
+use roost_base::rate_limiters;
+use roost_proto::peer::GrantCredits;
 use roost_proto::v1::{self, Code};
 
 use super::attachment::{Attachment, rejection};
@@ -87,7 +87,7 @@ impl Attachments {
         let replaced_count = user_attachments()
             .filter(|other| attachment.conflicts_with(other))
             .count();
-        let share = rate_limits::FairShare {
+        let share = rate_limiters::FairShare {
             max: max as u64,
             used: (self.user_by_id.len() - replaced_count) as u64,
         };
@@ -175,7 +175,7 @@ impl Attachments {
     }
 
     /// Adds credits to an attachment. Returns false if the attachment does not exist.
-    pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
+    pub(super) fn grant(&mut self, link: LinkId, grant: &GrantCredits) -> bool {
         let Some(user) = self.user_by_id.get(&(link, grant.attachment)).cloned() else {
             return false;
         };

@@ -18,7 +18,7 @@ use attachment_table::Attachments;
 use parking_lot::Mutex;
 use roost_base::ids::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
 use roost_base::metrics;
-use roost_proto::peer::{AttachRequest, EphemeralRequest, Grant};
+use roost_proto::peer::{AttachRequest, EphemeralRequest, GrantCredits};
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::storage;
 use tokio::sync::Notify;
@@ -126,7 +126,7 @@ impl Delivery {
     }
 
     /// Adds credits to a session's window.
-    pub fn grant(&self, link: LinkId, grant: &Grant) {
+    pub fn grant(&self, link: LinkId, grant: &GrantCredits) {
         let is_granted = self.table.lock().grant(link, grant);
         if is_granted {
             self.work_available.notify_one();

@@ -73,7 +73,7 @@ impl TestSession {
 
     async fn close_reason(&mut self) -> Option<Code> {
         match self.next().await {
-            push::Push::Ended(ended) => ended.error.map(|error| error.code()),
+            push::Push::AttachmentEnded(ended) => ended.error.map(|error| error.code()),
             other => panic!("expected the final push, got {other:?}"),
         }
     }
@@ -102,7 +102,7 @@ fn attach_at(
     let request = AttachRequest {
         attachment: 1,
         device: 1,
-        receipts: true,
+        wants_receipts: true,
         ..request
     };
     let target = DeliveryTarget {
@@ -122,7 +122,7 @@ fn queue_request(entries: u32, bytes: u64) -> AttachRequest {
         }),
         window_entries: entries,
         window_bytes: bytes,
-        window_notices: 9,
+        window_notifications: 9,
         ..AttachRequest::default()
     }
 }
@@ -151,11 +151,11 @@ async fn pushes_stop_at_window_and_resume_on_grant() {
     result.unwrap();
     assert_eq!(receiver.seqs().await, [1, 2]);
     assert!(receiver.receives_nothing().await);
-    let grant = |entries, bytes| Grant {
+    let grant = |entries, bytes| GrantCredits {
         attachment: 1,
         entries,
         bytes,
-        ..Grant::default()
+        ..GrantCredits::default()
     };
     delivery.grant(LinkId(8), &grant(9, 9));
     assert!(
@@ -301,7 +301,7 @@ async fn most_recently_started_client_wins() {
     let (_group, delivery) = delivery().await;
     let [first, second, reconnect] = [(); 3].map(|()| delivery.next_epoch(1, ReplicaId(1)));
     let request_for = |client: Epoch, epoch: Epoch| AttachRequest {
-        client: Some(client),
+        client_epoch: Some(client),
         ..session_request(epoch)
     };
     let (_, mut first_receiver) = attach(&delivery, "bob", 1, request_for(first, first));
@@ -360,7 +360,7 @@ fn wake(delivery: &Delivery, name: &str) {
 
 fn watch_request(window_notices: u32) -> AttachRequest {
     AttachRequest {
-        window_notices,
+        window_notifications: window_notices,
         ..AttachRequest::default()
     }
 }
@@ -403,10 +403,10 @@ async fn receipts_respect_flow_control() {
         watch.receives_nothing().await,
         "pushes should stop after the watch has used its two credits"
     );
-    let grant = Grant {
+    let grant = GrantCredits {
         attachment: 1,
-        notices: 9,
-        ..Grant::default()
+        notifications: 9,
+        ..GrantCredits::default()
     };
     delivery.grant(LinkId(1), &grant);
     assert_eq!(watch.revisions().await, [3, 4, 5]);
@@ -428,10 +428,10 @@ async fn slow_watch_is_notified_of_missed_receipts() {
     });
     propose(&group, vec![ack]).await;
     add_receipts_for_alice(&group, 4..=4).await;
-    let grant = Grant {
+    let grant = GrantCredits {
         attachment: 1,
-        notices: 9,
-        ..Grant::default()
+        notifications: 9,
+        ..GrantCredits::default()
     };
     delivery.grant(LinkId(1), &grant);
     let push::Push::Receipts(page) = watch.next().await else {
@@ -448,7 +448,7 @@ async fn slow_watch_is_notified_of_missed_receipts() {
 async fn pushes_of_only_expired_entries_require_credit() {
     let (group, delivery) = delivery().await;
     let request = AttachRequest {
-        window_notices: 0,
+        window_notifications: 0,
         ..queue_request(9, 999)
     };
     let (_, mut receiver) = attach_at(&delivery, "bob", 1, request, 0);
@@ -468,10 +468,10 @@ async fn pushes_of_only_expired_entries_require_credit() {
         receiver.receives_nothing().await,
         "the deletion of entry 6 should not be reported without a credit"
     );
-    let grant = Grant {
+    let grant = GrantCredits {
         attachment: 1,
-        notices: 1,
-        ..Grant::default()
+        notifications: 1,
+        ..GrantCredits::default()
     };
     delivery.grant(LinkId(1), &grant);
     assert_eq!(receiver.seqs().await, [0; 0]);

@@ -4,7 +4,7 @@
 use roost_cluster::listener::Connection;
 use roost_cluster::testing::{count_instructions, outcome_response, router};
 use roost_proto::peer::{
-    Authenticated, Request, Response, ShardRequest, ShardResponse, request, response,
+    AuthenticateResponse, Request, Response, ShardRequest, ShardResponse, request, response,
     shard_request, shard_response,
 };
 use roost_proto::storage::{SendOutcome, outcome};
@@ -82,8 +82,8 @@ pub(super) fn respond(request: &Request) -> Option<Response> {
         })),
         _ => Some(Response {
             response: Some(response::Response::Shard(ShardResponse {
-                response: Some(shard_response::Response::Authenticated(
-                    Authenticated::default(),
+                response: Some(shard_response::Response::AuthenticateResponse(
+                    AuthenticateResponse::default(),
                 )),
             })),
         }),

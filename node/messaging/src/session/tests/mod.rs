@@ -9,7 +9,7 @@ use roost_base::config::Config;
 use roost_base::ids::{ReplicaId, UserId};
 use roost_cluster::replica::clock::HealthReading;
 use roost_cluster::testing::{MockPeers, SHARD, node, replicas, router};
-use roost_proto::peer::{Authenticated, Response, ShardResponse, response, shard_response};
+use roost_proto::peer::{AuthenticateResponse, Response, ShardResponse, response, shard_response};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::{self, Hello, Ping, Send};
@@ -36,7 +36,7 @@ pub(super) fn context(
             has_password: false,
         },
         has_other_devices: AtomicBool::new(false),
-        is_restricted: AtomicBool::new(false),
+        is_lookup_budget_exhausted: AtomicBool::new(false),
         tasks: TaskTracker::new(),
     })
 }
@@ -112,8 +112,8 @@ async fn rate_limited_messages_get_retry_delay() {
 fn authenticated_response() -> Response {
     Response {
         response: Some(response::Response::Shard(ShardResponse {
-            response: Some(shard_response::Response::Authenticated(
-                Authenticated::default(),
+            response: Some(shard_response::Response::AuthenticateResponse(
+                AuthenticateResponse::default(),
             )),
         })),
     }

@@ -37,7 +37,7 @@ pub(super) async fn list_shard(
         if !page.more {
             return Ok(());
         }
-        after = page.last;
+        after = page.last_scanned_user;
     }
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn export(
     loop {
         let request = shard_request::Request::ExportUser(ExportUser {
             user: user.to_string(),
-            from: start_key,
+            page_token: start_key,
         });
         let response = router
             .request(router.shard_of(user), request, REQUEST_TIMEOUT)
@@ -65,10 +65,10 @@ pub(super) async fn export(
                 return Ok(());
             }
         }
-        if page.next.is_empty() {
+        if page.next_page_token.is_empty() {
             return Ok(());
         }
-        start_key = page.next;
+        start_key = page.next_page_token;
     }
 }
 

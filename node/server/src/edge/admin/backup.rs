@@ -55,7 +55,7 @@ pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Err
             .map(|response| response.node)
             .collect(),
         cluster_id: placement.cluster_id.clone(),
-        fingerprint: placement.secret.fingerprint(),
+        secret_fingerprint: placement.secret.fingerprint(),
         active_level: placement.active_level,
         replication_factor: placement.replication_factor,
         restores: placement.restores.clone(),
@@ -71,7 +71,7 @@ async fn run_phase(
     let requests = router.placement().user_shards().map(|shard| async move {
         let request = shard_request::Request::PrepareBackup(PrepareBackup {
             snapshot_id,
-            freeze,
+            take_snapshot: freeze,
         });
         match router.request(shard, request, PHASE_TIMEOUT).await {
             Ok(shard_response::Response::PrepareBackup(response)) if !response.node.is_empty() => {
@@ -98,7 +98,7 @@ pub(super) fn stream_shard(router: Arc<Router>, snapshot: &ShardSnapshot) -> Res
             ReadSnapshotChunk {
                 shard,
                 snapshot_id,
-                number,
+                chunk_index: number,
             },
         )
         .await?;

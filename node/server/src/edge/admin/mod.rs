@@ -223,15 +223,15 @@ impl Admin for AdminService {
         request: Request<UnlockAccountRequest>,
     ) -> Result<Response<UnlockAccountResponse>, Status> {
         let user = parse_user(&self.authorize(request).await?.user)?;
-        let command = storage::SetLock {
+        let command = storage::SetRegistrationLock {
             user: user.to_string(),
-            ..storage::SetLock::default()
+            ..storage::SetRegistrationLock::default()
         };
         self.change_account(
             Action::Unlock,
             &user,
             "",
-            command::Command::SetLock(command),
+            command::Command::SetRegistrationLock(command),
         )
         .await?;
         Ok(Response::new(UnlockAccountResponse {}))
@@ -395,11 +395,11 @@ impl Admin for AdminService {
                 .feature_levels()
                 .fold(placement.active_level, u32::max),
         };
-        let raise_level = storage::RaiseLevel {
+        let raise_level = storage::RaiseFeatureLevel {
             level,
-            waits: false,
+            is_delayed: false,
         };
-        self.change_cluster(command::Command::RaiseLevel(raise_level))
+        self.change_cluster(command::Command::RaiseFeatureLevel(raise_level))
             .await?;
         Ok(Response::new(FinishUpgradeResponse {
             active_level: level,

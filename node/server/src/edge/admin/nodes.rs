@@ -57,7 +57,7 @@ pub(super) async fn set_node_state(
     let set_state = SetNodeState {
         node: node.to_string(),
         state: request.state,
-        accepts_loss: false,
+        allows_quorum_loss: false,
     };
     let result = propose_change(
         router,

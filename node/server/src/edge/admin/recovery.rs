@@ -38,18 +38,21 @@ pub(super) async fn recover(
     let placement = refresh_result.unwrap_or_else(|_| router.placement());
     // Accept unknown node ids, because a recovered meta shard may have no record of a node that
     // joined recently and then died.
-    let lost_nodes = request.lost.iter().map(|name| match NodeId::parse(name) {
-        Ok(id) => Ok(id),
-        Err(_) => resolve_node(&placement, name),
-    });
+    let lost_nodes = request
+        .lost_nodes
+        .iter()
+        .map(|name| match NodeId::parse(name) {
+            Ok(id) => Ok(id),
+            Err(_) => resolve_node(&placement, name),
+        });
     let lost_nodes: Vec<NodeId> = lost_nodes.collect::<Result<_, _>>()?;
     let recover_request = RecoverRequest {
         shard: shard.0,
-        lost: lost_nodes.iter().map(NodeId::to_string).collect(),
+        lost_nodes: lost_nodes.iter().map(NodeId::to_string).collect(),
         dry_run: true,
     };
     let responses = query_replicas(router, &placement, &recover_request).await;
-    for (node, name) in lost_nodes.iter().zip(&request.lost) {
+    for (node, name) in lost_nodes.iter().zip(&request.lost_nodes) {
         if responses.contains_key(node) {
             return Err(reject(&format!(
                 "node {name} is still responding, so it is not lost. If it is running but has \
@@ -144,7 +147,7 @@ fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
     if replica.is_leader {
         return "loses nothing, because it still has a leader".to_owned();
     }
-    let end = UNIX_EPOCH + Duration::from_millis(replica.newest_ms);
+    let end = UNIX_EPOCH + Duration::from_millis(replica.last_command_time_ms);
     let end = humantime::format_rfc3339_seconds(end);
     format!(
         "loses everything accepted after {end}, which is where the log of the replica on {node} \
@@ -204,7 +207,7 @@ async fn record_lost(router: &Router, lost_nodes: &[NodeId]) -> Result<(), Statu
         let set_state = command::Command::SetNodeState(SetNodeState {
             node: node.to_string(),
             state: NodeState::Lost.into(),
-            accepts_loss: true,
+            allows_quorum_loss: true,
         });
         let result = propose_change(router, set_state, REQUEST_TIMEOUT).await;
         result.map_err(|error| to_status(&error))?;

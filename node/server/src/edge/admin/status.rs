@@ -35,13 +35,13 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         address: node.client_address.clone(),
         ready: responses[id].as_ref().is_some_and(|status| status.ready),
         feature_level_min: node.feature_level_min,
-        feature_level: node.feature_level,
+        feature_level_max: node.feature_level_max,
         load: responses[id].as_ref().and_then(|status| status.load),
         version: node.version.clone(),
         zone: node.zone.clone(),
         state: placement.node_state(*id).unwrap_or_default().into(),
         blocked_reason: nodes::blocked_reason(&placement, &view, *id).unwrap_or_default(),
-        waits_for: nodes::wait_reasons(&placement, &responses, *id),
+        wait_reasons: nodes::wait_reasons(&placement, &responses, *id),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -76,7 +76,7 @@ fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::Rep
     responses.iter().flat_map(|(node, status)| {
         let replicas = status.iter().flat_map(|status| &status.replicas);
         replicas
-            .filter(|replica| replica.leader)
+            .filter(|replica| replica.is_leader)
             .map(move |replica| (*node, replica))
     })
 }
@@ -86,7 +86,7 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
     let leader = leaders(responses)
         .filter(|(_, replica)| replica.shard == shard.0)
         .max_by_key(|(_, replica)| replica.term);
-    let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
+    let last_log = leader.map_or(0, |(_, replica)| replica.last_log_index);
     let replicas = placement.replicas(shard).iter().map(|(id, node)| {
         let replica_status = responses
             .get(node)
@@ -101,8 +101,9 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
             node: node.to_string(),
             role: replica_status
                 .map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
-            lag_entries: replica_status
-                .map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
+            lag_entries: replica_status.map_or(last_log, |replica| {
+                last_log.saturating_sub(replica.applied_index)
+            }),
             replica: id.0,
             snapshot_bytes: replica_status.and_then(|replica| replica.snapshot_bytes),
         }
@@ -121,7 +122,7 @@ fn queue_totals(responses: &NodeStatuses) -> Queues {
     for (_, replica) in leaders(responses) {
         queues.entries += replica.queued_entries;
         queues.bytes += replica.queued_bytes;
-        queues.oldest_ms = queues.oldest_ms.max(replica.oldest_ms);
+        queues.oldest_entry_age_ms = queues.oldest_entry_age_ms.max(replica.oldest_entry_age_ms);
     }
     queues
 }

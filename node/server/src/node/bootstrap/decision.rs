@@ -7,7 +7,7 @@ use roost_base::auth::AdminToken;
 use roost_base::{config, versions};
 use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
-use roost_proto::storage::{ClusterState, NodeRecord, Plan};
+use roost_proto::storage::{BootstrapPlan, ClusterState, NodeRecord};
 
 /// The decision after one round.
 pub(super) enum Decision {
@@ -22,7 +22,7 @@ pub(super) enum Decision {
 /// The data that a cluster member sends to a joining node.
 pub(super) struct JoinInfo {
     /// The cluster's bootstrap plan.
-    pub(super) plan: Plan,
+    pub(super) plan: BootstrapPlan,
     /// The current cluster state.
     pub(super) cluster: ClusterState,
     pub(super) token: AdminToken,
@@ -128,7 +128,7 @@ fn decide_join(
         }))),
         None => wait(format!(
             "joining cluster {peer_cluster_id}: {}",
-            response.waits_for
+            response.join_blocked_reason
         )),
     }
 }
@@ -234,5 +234,5 @@ pub(super) fn check_not_cloned(
 /// Fails with a description of the mismatch if they do not.
 pub(super) fn check_versions(other: &Introduction) -> Result<(), String> {
     let node = other.node.clone().unwrap_or_default();
-    versions::check_levels(node.feature_level_min, node.feature_level)
+    versions::check_levels(node.feature_level_min, node.feature_level_max)
 }

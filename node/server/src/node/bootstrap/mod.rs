@@ -41,14 +41,14 @@ use roost_cluster::peer::server::AdmissionPolicy;
 use roost_cluster::rocks::disk_step_hooks;
 use roost_cluster::tls::peer_mtls::ClusterTls;
 use roost_proto::peer::Introduction;
-use roost_proto::storage::{ClusterState, IdentityFile, NodeRecord, Plan, SyncCount};
+use roost_proto::storage::{BootstrapPlan, ClusterState, IdentityFile, NodeRecord, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, value};
 use roost_state::{placement, storage};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{admin_secrets, identity, replica_records};
+use super::{admin_secret_files, identity, replica_records};
 
 /// Interval between rounds of introductions.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -68,7 +68,7 @@ pub(crate) struct Bootstrap {
     pub(crate) trust: ClusterTls,
     /// Contents of the identity file, if the node has ever belonged to a cluster.
     identity_file: Option<IdentityFile>,
-    plan: watch::Sender<Option<Plan>>,
+    plan: watch::Sender<Option<BootstrapPlan>>,
     admin_token: Mutex<Option<AdminToken>>,
     /// Addresses announced by other cluster members since this process started, at most one per
     /// node.
@@ -89,7 +89,7 @@ impl Bootstrap {
         identity_file: Option<IdentityFile>,
     ) -> anyhow::Result<Arc<Self>> {
         let data_dir = &context.config.data_dir;
-        let plan: Option<Plan> = value::get(&*context.store, &Key::Plan)?;
+        let plan: Option<BootstrapPlan> = value::get(&*context.store, &Key::Plan)?;
         if let Some(identity_file) = &identity_file {
             let is_other_cluster = plan
                 .as_ref()
@@ -104,7 +104,7 @@ impl Bootstrap {
                 );
             }
         }
-        let path = admin_secrets::path(data_dir);
+        let path = admin_secret_files::path(data_dir);
         let admin_token = match plan {
             Some(_) => {
                 Some(AdminToken::read(&path).context("failed to read the cluster's admin token")?)
@@ -211,7 +211,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// Fails on irreconcilable settings, a copied data directory, or data from another cluster.
-    pub(crate) async fn wait_for_cluster(&self) -> anyhow::Result<Plan> {
+    pub(crate) async fn wait_for_cluster(&self) -> anyhow::Result<BootstrapPlan> {
         let (mut rounds, started_at) = (0u32, Instant::now());
         loop {
             if let Some(plan) = &*self.plan.borrow() {
@@ -290,7 +290,7 @@ impl Bootstrap {
             admin_token: String::new(),
             wire_version: PEER_WIRE_VERSION,
             cluster_id: self.cluster_id(),
-            epoch: self.context.placement().epoch,
+            cluster_epoch: self.context.placement().epoch,
             ..Introduction::default()
         }
     }
@@ -319,7 +319,7 @@ impl Bootstrap {
     /// Generates the admin token for a new cluster. After a crash between writing the token and
     /// writing the plan, the file holds a token that no cluster uses yet, so that token is reused.
     fn load_or_generate_admin_token(&self) -> anyhow::Result<AdminToken> {
-        let path = admin_secrets::path(&self.context.config.data_dir);
+        let path = admin_secret_files::path(&self.context.config.data_dir);
         if path.exists() {
             Ok(AdminToken::read(&path)?)
         } else {
@@ -327,7 +327,11 @@ impl Bootstrap {
         }
     }
 
-    fn new_plan(&self, nodes: Vec<NodeRecord>, token: &AdminToken) -> anyhow::Result<Plan> {
+    fn new_plan(
+        &self,
+        nodes: Vec<NodeRecord>,
+        token: &AdminToken,
+    ) -> anyhow::Result<BootstrapPlan> {
         let (shards, replication_factor) = self.context.config.cluster.bootstrap_params();
         let plan = placement::plan(
             uuid::Uuid::from_bytes(rand::random()).to_string(),
@@ -337,7 +341,7 @@ impl Bootstrap {
             token.hash().as_bytes().to_vec().into(),
         )?;
         let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec().into();
-        Ok(Plan { secret, ..plan })
+        Ok(BootstrapPlan { secret, ..plan })
     }
 
     /// Makes the plan and this node's initial replicas durable before any other node learns of
@@ -345,12 +349,12 @@ impl Bootstrap {
     /// not open them. `cluster` is the current state if the cluster already exists.
     pub(super) fn adopt(
         &self,
-        plan: Plan,
+        plan: BootstrapPlan,
         cluster: Option<ClusterState>,
         token: AdminToken,
     ) -> anyhow::Result<()> {
         let (store, data_dir) = (&self.context.store, &self.context.config.data_dir);
-        let path = admin_secrets::path(data_dir);
+        let path = admin_secret_files::path(data_dir);
         if !path.exists() {
             token.write_new_file(&path)?;
         } else if self.identity_file.is_none() && AdminToken::read(&path)?.hash() != token.hash() {
@@ -402,7 +406,7 @@ impl Bootstrap {
 
 /// Publishes the latest cluster state on disk, provided that this binary and its settings are
 /// compatible with it.
-fn load_placement(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
+fn load_placement(context: &NodeContext, plan: &BootstrapPlan) -> anyhow::Result<()> {
     let placement = Placement::from_state(&load_cluster_state(context, plan)?)?;
     let result = context.check_feature_level(placement.active_level);
     result.map_err(anyhow::Error::msg)?;
@@ -415,7 +419,10 @@ fn load_placement(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
 }
 
 /// Returns the latest cluster state on disk, which is initially derived from the bootstrap plan.
-fn load_cluster_state(context: &NodeContext, plan: &Plan) -> Result<ClusterState, storage::Error> {
+fn load_cluster_state(
+    context: &NodeContext,
+    plan: &BootstrapPlan,
+) -> Result<ClusterState, storage::Error> {
     let cached: Option<ClusterState> = value::get(&*context.store, &Key::ClusterCache)?;
     Ok(cached.unwrap_or_else(|| placement::initial_state(plan)))
 }
@@ -466,7 +473,7 @@ impl AdmissionPolicy for Bootstrap {
         self.warn_if_foreign(&record.peer_address, Some(&requester.cluster_id));
         let own_cluster_id = &introduction.cluster_id;
         let is_compatible = own_cluster_id.is_empty() || *own_cluster_id == requester.cluster_id;
-        if is_compatible && requester.epoch > introduction.epoch {
+        if is_compatible && requester.cluster_epoch > introduction.cluster_epoch {
             *self.newer_peer.lock() = Some(record.peer_address.clone());
         }
         if self.is_member(node) {
@@ -476,7 +483,8 @@ impl AdmissionPolicy for Bootstrap {
                 let rotated_token = self.context.placement().admin_token.clone();
                 let token = rotated_token.as_ref().unwrap_or(token);
                 introduction.admin_token = token.reveal();
-                let is_older = requester.epoch == 0 || requester.epoch < introduction.epoch;
+                let is_older = requester.cluster_epoch == 0
+                    || requester.cluster_epoch < introduction.cluster_epoch;
                 introduction.cluster = is_older.then(|| self.latest_cluster_state()).flatten();
             }
         } else if self.context.placement().has_left(node) {
@@ -489,7 +497,7 @@ impl AdmissionPolicy for Bootstrap {
                 .check_immutable(placement.shards, placement.replication_factor)
                 .is_ok()
             {
-                introduction.waits_for = self.context.join_requests.submit(node, record);
+                introduction.join_blocked_reason = self.context.join_requests.submit(node, record);
             }
         }
         introduction

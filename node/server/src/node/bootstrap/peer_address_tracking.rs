@@ -2,7 +2,7 @@
 //!
 //! The meta shard records every node's addresses, and a node whose address changed updates its
 //! record (`controller`). To do that, the node must first be reachable, and all nodes may have
-//! moved at once. So on startup, before opening any replica, a node introduces itself at every
+//! moved at once. So on startup, before opening any replica, a node sends an introduction to every
 //! candidate address: the recorded ones and those in `cluster.initial_nodes`. If both sides belong
 //! to this cluster, each records the other's address. The node repeats this until it has been in
 //! contact with every other node.
@@ -27,7 +27,7 @@ use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
-use roost_proto::storage::Plan;
+use roost_proto::storage::BootstrapPlan;
 use roost_state::storage;
 use tokio::sync::watch;
 
@@ -125,7 +125,8 @@ impl Bootstrap {
     /// # Errors
     /// [`storage::Error::Corrupt`] if the response shows that this node's store was rolled back.
     fn handle_response(&self, address: &str, response: &Introduction) -> anyhow::Result<()> {
-        let cluster = |plan: &Option<Plan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
+        let cluster =
+            |plan: &Option<BootstrapPlan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
         if cluster(&response.plan) != cluster(&self.plan.borrow()) {
             return Ok(());
         }

@@ -64,7 +64,7 @@ fn open(config: &Config) -> Arc<Bootstrap> {
 }
 
 /// Returns a cluster state with the given members.
-fn cluster_state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
+fn cluster_state(plan: &BootstrapPlan, epoch: u64, nodes: &[&Node]) -> ClusterState {
     let member = |node: &&Node| Member {
         record: Some(node.record()),
         ..Member::default()
@@ -120,7 +120,7 @@ async fn stale_node_discovers_current_members() {
     let (stale, former, current) = (Node::start(), Node::start(), Node::start());
     let plan = stale.bootstrap.wait_for_cluster().await.unwrap();
     let token = || {
-        AdminToken::read(&admin_secrets::path(
+        AdminToken::read(&admin_secret_files::path(
             &stale.bootstrap.context.config.data_dir,
         ))
     };

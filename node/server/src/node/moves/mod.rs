@@ -64,7 +64,7 @@ impl Moves {
 
     /// Returns the id of this node's store. Only replicas assigned to this store are opened.
     fn store_id(&self) -> u64 {
-        self.router.context.sync_counts.at_open().store
+        self.router.context.sync_counts.at_open().store_id
     }
 
     /// Stops the replicas that the cluster no longer needs here, and deletes their data.
@@ -110,7 +110,7 @@ impl Moves {
         // different new replica.
         let must_wait = placement
             .move_of(shard)
-            .is_some_and(|existing| existing.to != local.replica || existing.cancelled);
+            .is_some_and(|existing| existing.to != local.replica || existing.cancel_requested);
         if must_wait || !placement.needs_replica(shard, ReplicaId(local.replica)) {
             return Ok(());
         }
@@ -119,7 +119,7 @@ impl Moves {
             from: local.replica,
             node: self.router.context.node_id.to_string(),
             reason: local.reason.clone(),
-            store: self.store_id(),
+            store_id: self.store_id(),
         };
         let command = command::Command::StartMove(start);
         let response = self.router.propose(ShardId::META, command, META_TIMEOUT);
@@ -128,7 +128,7 @@ impl Moves {
                 tracing::info!(
                     %shard,
                     old = local.replica,
-                    new = new_move.to,
+                    new = new_move.new_replica,
                     "replica replacement scheduled"
                 );
             }
@@ -156,7 +156,7 @@ impl Moves {
         rows: &[LocalReplica],
     ) -> Option<LocalReplica> {
         let is_for_this_store = replica_move.node == self.router.context.node_id.to_string()
-            && replica_move.store == self.store_id();
+            && replica_move.store_id == self.store_id();
         let is_known = rows.iter().any(|row| row.replica == replica_move.to);
         // A replica of the same shard that moved away earlier must be closed first.
         let is_free = self
@@ -164,7 +164,7 @@ impl Moves {
             .replicas
             .get(ShardId(replica_move.shard))
             .is_none();
-        (is_for_this_store && !is_known && is_free && !replica_move.cancelled)
+        (is_for_this_store && !is_known && is_free && !replica_move.cancel_requested)
             .then(|| replica_records::active(replica_move.shard, replica_move.to))
     }
 
@@ -315,7 +315,7 @@ async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: R
         from: lagging.0,
         node: replica_move.node.clone(),
         reason: replica_move.reason.clone(),
-        store: replica_move.store,
+        store_id: replica_move.store_id,
     };
     let command = command::Command::StartMove(start);
     let response = router.propose(ShardId::META, command, META_TIMEOUT).await;
@@ -351,7 +351,7 @@ fn target_replicas(
         return (without_incoming(assigned_replicas.to_vec()), false);
     };
     let (from, to) = (ReplicaId(replica_move.from), ReplicaId(replica_move.to));
-    if !replica_move.cancelled || voters.contains(&to) {
+    if !replica_move.cancel_requested || voters.contains(&to) {
         let desired = DesiredReplicas {
             replicas: replicas_after_move(assigned_replicas, replica_move),
             incoming: Some(to),
@@ -396,7 +396,7 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
         from: replica_move.from,
         to: replica_move.to,
         cancelled,
-        was_cancelled: replica_move.cancelled,
+        saw_cancel_request: replica_move.cancel_requested,
     };
     let command = command::Command::FinishMove(finish);
     let proposal = router.propose(ShardId::META, command, META_TIMEOUT);

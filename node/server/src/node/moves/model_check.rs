@@ -116,7 +116,7 @@ impl World {
             name: number.to_string(),
             peer_address: number.to_string(),
             sync_count: Some(SyncCount {
-                store: 1,
+                store_id: 1,
                 ..SyncCount::default()
             }),
             ..NodeRecord::default()
@@ -432,7 +432,7 @@ impl World {
             let replica_move = self.placement().move_of(obsolete.shard).cloned().unwrap();
             let cancel = CancelMove {
                 shard: replica_move.shard,
-                to: replica_move.to,
+                new_replica: replica_move.to,
             };
             self.apply(command::Command::CancelMove(cancel));
         } else if let Some((planned, reason)) = planner::next_moves(&input).first() {
@@ -451,10 +451,10 @@ impl World {
         let is_free =
             local.all(|entry| matches!(entry.1, ReplicaData::Lost | ReplicaData::Deleted));
         let is_assigned_here =
-            replica_move.node == node_id.to_string() && replica_move.store == store;
+            replica_move.node == node_id.to_string() && replica_move.store_id == store;
         if is_assigned_here
             && is_free
-            && !replica_move.cancelled
+            && !replica_move.cancel_requested
             && !self.replicas.contains_key(&replica_move.to)
         {
             self.replicas
@@ -487,7 +487,7 @@ impl World {
             .map(|(id, _)| id.0);
         let incoming = replica_move
             .filter(|replica_move| {
-                replica_move.node == node_id.to_string() && replica_move.store != store
+                replica_move.node == node_id.to_string() && replica_move.store_id != store
             })
             .map(|replica_move| replica_move.to);
         let is_lost = |id: &u64| {
@@ -498,7 +498,7 @@ impl World {
         let Some(lost) = assigned.chain(incoming).find(is_lost) else {
             return;
         };
-        if replica_move.is_some_and(|entry| entry.to != lost || entry.cancelled) {
+        if replica_move.is_some_and(|entry| entry.to != lost || entry.cancel_requested) {
             return;
         }
         self.apply(command::Command::StartMove(StartMove {
@@ -506,7 +506,7 @@ impl World {
             from: lost,
             node: node_id.to_string(),
             reason: String::new(),
-            store,
+            store_id: store,
         }));
     }
 
@@ -533,7 +533,7 @@ impl World {
                 from: replica_move.from,
                 to: replica_move.to,
                 cancelled,
-                was_cancelled: replica_move.cancelled,
+                was_cancelled: replica_move.cancel_requested,
             });
             if replica_move.is_some() || !self.membership_matches(&desired.replicas) {
                 self.target = Some(MembershipTarget {
@@ -626,7 +626,7 @@ impl World {
                 from: lagging.0,
                 node: replica_move.node.clone(),
                 reason: String::new(),
-                store: replica_move.store,
+                store_id: replica_move.store_id,
             }));
         }
     }
@@ -638,7 +638,7 @@ impl World {
                 from: report.from,
                 to: report.to,
                 cancelled: report.cancelled,
-                was_cancelled: report.was_cancelled,
+                saw_cancel_request: report.was_cancelled,
             }));
         }
     }

@@ -56,7 +56,7 @@ pub(crate) fn open(
         .and_then(|error| error.corruption());
     let store = match (&identity_file, corruption_reason) {
         (Some(identity_file), Some(reason)) => {
-            if !identity_file.is_replaceable {
+            if !identity_file.is_rebuildable {
                 bail!(
                     "the store in {} is corrupt: {reason}. When this node last ran, some shards \
                      did not have a majority without it, so the node does not replace the store \
@@ -164,7 +164,7 @@ pub(crate) fn find_lost_replicas(
     let incoming = placement.moves().iter();
     let incoming = incoming
         .filter(|replica_move| {
-            replica_move.node == node_id.to_string() && replica_move.store != store_id
+            replica_move.node == node_id.to_string() && replica_move.store_id != store_id
         })
         .map(|replica_move| (replica_move.shard, replica_move.to));
     assigned

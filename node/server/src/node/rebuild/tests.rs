@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use roost_base::auth::AdminToken;
 use roost_cluster::rocks::disk_step_hooks;
-use roost_proto::storage::{ClusterState, NodeRecord, Plan};
+use roost_proto::storage::{BootstrapPlan, ClusterState, NodeRecord};
 use roost_state::placement;
 use roost_state::storage::{Batch, Column};
 use tempfile::TempDir;
@@ -63,7 +63,7 @@ fn token() -> AdminToken {
     AdminToken::from_random([7; 32])
 }
 
-fn plan(node_id: NodeId) -> Plan {
+fn plan(node_id: NodeId) -> BootstrapPlan {
     let ids = [
         node_id,
         NodeId::from_random([1; 16]),
@@ -80,7 +80,7 @@ fn plan(node_id: NodeId) -> Plan {
 }
 
 /// Returns the meta shard's placement, unchanged since bootstrap.
-fn placement(plan: &Plan) -> Placement {
+fn placement(plan: &BootstrapPlan) -> Placement {
     let state = ClusterState {
         epoch: 1,
         ..placement::initial_state(plan)
@@ -89,15 +89,18 @@ fn placement(plan: &Plan) -> Placement {
 }
 
 /// Starts a node, up to the point where it has identified its lost replicas.
-fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
+fn start(config: &Config, plan: &BootstrapPlan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
     let (store, identity_file) = open(config, OPEN_FILES_MAX).unwrap();
     let bootstrap = node::open(config, "test", Arc::clone(&store), identity_file, None).unwrap();
-    if value::get::<Plan>(&*store, &Key::Plan).unwrap().is_none() {
+    if value::get::<BootstrapPlan>(&*store, &Key::Plan)
+        .unwrap()
+        .is_none()
+    {
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
     }
     let (node_id, store_id) = (
         bootstrap.context.node_id,
-        bootstrap.context.sync_counts.at_open().store,
+        bootstrap.context.sync_counts.at_open().store_id,
     );
     let local_rows = replica_records::all(&*store).unwrap();
     let lost = find_lost_replicas(node_id, store_id, &placement(plan), &local_rows);
@@ -110,7 +113,7 @@ struct CorruptNode {
     dir: TempDir,
     node_id: NodeId,
     store_id: u64,
-    plan: Plan,
+    plan: BootstrapPlan,
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
@@ -123,7 +126,7 @@ impl CorruptNode {
             node::open(&config, "test", Arc::clone(&store), identity_file, None).unwrap();
         let (node_id, store_id) = (
             bootstrap.context.node_id,
-            bootstrap.context.sync_counts.at_open().store,
+            bootstrap.context.sync_counts.at_open().store_id,
         );
         let plan = plan(node_id);
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
@@ -155,7 +158,7 @@ impl CorruptNode {
         let (store, bootstrap) = start(&config, &self.plan);
         assert_eq!(bootstrap.context.node_id, self.node_id, "{label}");
         assert_ne!(
-            bootstrap.context.sync_counts.at_open().store,
+            bootstrap.context.sync_counts.at_open().store_id,
             self.store_id,
             "{label}"
         );
@@ -246,7 +249,7 @@ async fn corrupt_store_is_quarantined_only_if_replaceable() {
     };
     bootstrap.context.update_placement(&state).unwrap();
     let becomes_replaceable = async {
-        while !identity::read(dir.path()).unwrap().unwrap().is_replaceable {
+        while !identity::read(dir.path()).unwrap().unwrap().is_rebuildable {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 /// Maximum number of frames in flight to a node.
 const FRAMES_MAX: usize = 1024;

@@ -20,8 +20,8 @@ use roost_cluster::router::Router;
 use roost_cluster::syncer::Syncer;
 use roost_messaging::session::Sessions;
 use roost_proto::storage::{
-    ClusterState, JoinNode, LocalReplica, NodeRecord, Plan, ReplicaState, StartMove, command,
-    outcome,
+    BootstrapPlan, ClusterState, JoinNode, LocalReplica, NodeRecord, ReplicaState, StartMove,
+    command, outcome,
 };
 use roost_server::node::Core;
 use roost_state::storage::keys::Key;
@@ -60,7 +60,7 @@ pub(super) struct Cluster {
     pub(super) network: Network,
     pub(super) observer: RefCell<Observer>,
     pub(super) truncations: Arc<AtomicU64>,
-    plan: Plan,
+    plan: BootstrapPlan,
     /// The instant at which the wall clock started.
     start: Instant,
     nodes: RefCell<Vec<Node>>,
@@ -170,7 +170,7 @@ impl Cluster {
             from: assigned_replicas.get(replica)?.0.0,
             node: target.id.to_string(),
             reason: "for a test".to_owned(),
-            store: target.store_id,
+            store_id: target.store_id,
         })
     }
 
@@ -577,7 +577,7 @@ fn node_record(id: NodeId) -> NodeRecord {
         id: id.to_string(),
         name: id.to_string(),
         peer_address: id.to_string(),
-        feature_level: roost_base::versions::FEATURE_LEVEL,
+        feature_level_max: roost_base::versions::FEATURE_LEVEL,
         ..NodeRecord::default()
     }
 }

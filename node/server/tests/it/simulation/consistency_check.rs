@@ -7,7 +7,7 @@ use roost_base::ids::ShardId;
 use tokio::time::sleep;
 
 use super::cluster::NODES;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);

@@ -37,7 +37,7 @@ pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> 
                     .expect("a listed membership has a row");
                 second_side.insert(describe_membership(
                     name,
-                    row.number,
+                    row.member_number,
                     (&group, row.incarnation),
                     &row.name,
                 ));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::NODES;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 /// Time allowed from the node's start until it has a replica of every shard again.
@@ -15,8 +15,8 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node opens its new replicas as soon as they are assigned, not whenever it next happens to read
-/// the placement. Each node is wiped in turn, because the location of the meta shard's leader
-/// matters.
+/// the placement. Each node is wiped in turn, to cover both the meta shard's leader and its
+/// followers.
 #[test]
 fn wiped_node_regains_replicas_within_seconds() {
     run::runtime().block_on(async {

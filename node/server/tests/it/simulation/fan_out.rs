@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::group_workload::GroupWorkload;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 /// Number of messages per writer.

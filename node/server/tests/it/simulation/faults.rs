@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::cluster::{NODES, SHARDS};
 use super::run::FaultBias;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 const FAULT_COUNT: usize = 12;
 /// Minimum number of crashes. Faults continue until it is reached.
@@ -213,16 +213,19 @@ impl FaultInjector<'_> {
             self.restart(node).await;
         }
         if rng.random_bool(0.2) {
-            self.record_fault(format!("the move to replica {} is cancelled", new_move.to));
+            self.record_fault(format!(
+                "the move to replica {} is cancelled",
+                new_move.new_replica
+            ));
             let command = command::Command::CancelMove(CancelMove {
                 shard: shard.0,
-                to: new_move.to,
+                new_replica: new_move.new_replica,
             });
             // On failure, the move may continue, which is fine for this test.
             let _ = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
         }
         sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
-        if cluster.is_placed(shard, new_move.to) {
+        if cluster.is_placed(shard, new_move.new_replica) {
             self.scenario.count_event("moved replica");
         }
     }

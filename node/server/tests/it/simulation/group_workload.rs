@@ -19,7 +19,7 @@ use roost_proto::v1::{
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{self, Account, ClientConnection, to_message_ref};
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 /// The group's users. The last one is the guest, who repeatedly joins and leaves.
 pub(super) const MEMBERS: [&str; 4] = [
@@ -189,7 +189,7 @@ impl<'a> GroupWorkload<'a> {
         let group = UserId::parse(GROUP).expect("the group id is valid");
         let command = command::Command::ChangeGroup(ChangeGroup {
             group: GROUP.to_owned(),
-            by: MEMBERS[0].to_owned(),
+            requester: MEMBERS[0].to_owned(),
             action: Some(action),
         });
         let proposal = router.propose(router.shard_of(&group), command, CHANGE_TIMEOUT);

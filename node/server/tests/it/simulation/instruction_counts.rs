@@ -7,7 +7,7 @@ use roost_proto::v1::server_frame::Frame as FromServer;
 use roost_proto::v1::{Ack, Attach, Cursor, Hello, Kind, ReceiptAck, Send, Status};
 
 use super::client::{self, Account, ClientConnection};
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 const MESSAGES: u64 = 512;

@@ -7,9 +7,9 @@ use roost_base::ids::ShardId;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::SHARDS;
-use super::partial_partition::message;
+use super::partial_partition::message_to_unknown_user;
 use super::plan;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Duration of the partition, many times the timeout of a proposal.
@@ -49,7 +49,9 @@ fn leader_log_does_not_grow_without_quorum() {
         let callers = leaders.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("the node is running");
             while Instant::now() < isolated_until {
-                let response = router.propose(*shard, message(), REQUEST_TIMEOUT).await;
+                let response = router
+                    .propose(*shard, message_to_unknown_user(), REQUEST_TIMEOUT)
+                    .await;
                 assert!(response.is_err(), "{response:?}");
             }
         });
@@ -64,7 +66,9 @@ fn leader_log_does_not_grow_without_quorum() {
         cluster.network.heal();
         let requests = leaders.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("the node is running");
-            let response = router.propose(*shard, message(), REQUEST_TIMEOUT).await;
+            let response = router
+                .propose(*shard, message_to_unknown_user(), REQUEST_TIMEOUT)
+                .await;
             assert!(response.is_ok(), "{response:?}");
         });
         join_all(requests).await;

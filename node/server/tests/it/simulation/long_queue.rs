@@ -8,7 +8,7 @@ use roost_proto::v1::{Ack, Cursor, Status};
 use tokio::time::timeout;
 
 use super::instruction_counts::{connect, message};
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 /// Number of queued messages, many times the size of the session window used here.

@@ -33,12 +33,12 @@ mod node_absence;
 mod partial_partition;
 pub(crate) mod process_per_seed;
 mod raft_invariants;
-mod receipts;
+mod receipt_watermarks;
 mod receiver;
 mod recorder;
 mod replica_equality;
 pub(crate) mod run;
-mod scenario;
+mod scenario_driver;
 mod sender;
 mod shard_rollback;
 

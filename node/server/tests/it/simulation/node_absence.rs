@@ -9,7 +9,7 @@ use roost_proto::storage::{NodeRecord, NodeState, StartMove, command};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, NODES, REPLACE_AFTER};
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 use super::{plan, run};
 
 const SHARD: ShardId = ShardId(0);
@@ -42,7 +42,7 @@ async fn move_to(cluster: &Cluster, router: &Router, node: usize) {
         shard: SHARD.0,
         from: from.0,
         node: cluster.node_id(node).to_string(),
-        store: 1,
+        store_id: 1,
         ..StartMove::default()
     };
     let start = command::Command::StartMove(start);

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, NODES, SHARDS};
 use super::plan;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 /// Time to let the cluster settle: longer than it takes for links to time out and leaders to be
 /// elected.
@@ -69,7 +69,7 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
             Instant::now(),
         );
         let response = router
-            .propose(ShardId(shard), message(), REQUEST_TIMEOUT)
+            .propose(ShardId(shard), message_to_unknown_user(), REQUEST_TIMEOUT)
             .await;
         let label = format!("node {node}, shard {shard}");
         assert!(response.is_ok(), "{label}: {response:?}");
@@ -79,7 +79,7 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
 }
 
 /// Returns a message to a nonexistent user, which the shard's leader rejects.
-pub(super) fn message() -> Command {
+pub(super) fn message_to_unknown_user() -> Command {
     let item = SendItem {
         id: "m1".to_owned(),
         producer_id: 1,

@@ -15,7 +15,7 @@ use roost_proto::v1::{
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{self, Account, ClientConnection, to_message_ref};
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 /// Maximum number of sessions per client.
 const SESSIONS_MAX: usize = 3;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::metrics_capture::Counters;
 use super::recorder;
-use super::scenario::Scenario;
+use super::scenario_driver::Scenario;
 
 /// The kind of fault that dominates a run, for guarantees that matter only under that fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

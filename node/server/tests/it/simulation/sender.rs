@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{self, Account, ClientConnection, to_message_ref};
 use super::cluster::{BODY_BYTES_MAX, CLOCK_ERROR_MAX_MS};
-use super::receipts::Watermarks;
-use super::scenario::{MESSAGES_PER_DEVICE, Scenario};
+use super::receipt_watermarks::Watermarks;
+use super::scenario_driver::{MESSAGES_PER_DEVICE, Scenario};
 
 /// Number of clients that a device runs, one after another, to send its messages.
 const CLIENTS: usize = 2;

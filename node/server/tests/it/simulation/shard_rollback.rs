@@ -179,7 +179,7 @@ impl World {
                 group,
                 Command::ChangeGroup(ChangeGroup {
                     group: group.to_owned(),
-                    by,
+                    requester: by,
                     action: Some(action),
                 }),
             )
@@ -305,7 +305,7 @@ impl World {
                 command: Some(command),
             }],
             feature_level: roost_base::versions::FEATURE_LEVEL,
-            ahead_ms: 0,
+            time_ahead_ms: 0,
         };
         let store = &self.stores[shard.0 as usize];
         let mut txn = Txn::new(store, STATE_PREFIX);

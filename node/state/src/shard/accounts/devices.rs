@@ -77,7 +77,7 @@ pub(crate) fn add_to_account(
     // An additional device receives only undelivered entries. The first device receives everything
     // that was retained.
     if !user.devices.is_empty() {
-        device.cursor_seq = user.delivered_seq.max(user.done_seq);
+        device.cursor_seq = user.delivered_seq.max(user.trimmable_seq);
         device.receipt_revision = user.next_revision - 1;
     }
     let outcome = device_outcome(&user, &device);
@@ -175,7 +175,7 @@ pub(crate) fn rename(
 /// Records that a device connected today, that it reconnected after a push notification, or that
 /// its user just went offline.
 pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Result<Outcome, Error> {
-    if touch.has_left && ctx.device(&touch.user, touch.device)?.is_some() {
+    if touch.went_offline && ctx.device(&touch.user, touch.device)?.is_some() {
         let row = AccountSettings {
             last_seen_ms: ctx.now(),
             ..settings::load(ctx, &touch.user)?
@@ -184,7 +184,7 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
     }
     let today = ctx.today();
     if let Some((mut user, index)) = ctx.device(&touch.user, touch.device)?
-        && (user.devices[index].last_seen_day < today || user.devices[index].wake_job.is_some())
+        && (user.devices[index].last_seen_day < today || user.devices[index].push_job.is_some())
     {
         user.devices[index].last_seen_day = today;
         push_eligibility::reset(ctx, &mut user.devices[index]);
@@ -199,7 +199,7 @@ pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Resu
     let Some(mut user) = ctx.account(user_id)? else {
         return Ok(());
     };
-    user.device_check = None;
+    user.idle_device_job = None;
     let recency = |device: &Device| (device.last_seen_day, device.device);
     let newest = user.devices.iter().map(recency).max();
     let is_idle = |device: &Device| {
@@ -299,7 +299,7 @@ fn finish_removal(
         settings::record_last_device_removed(ctx, user_id)?;
     }
     acks::settle(ctx, user_id, &mut user)?;
-    let first_pending_seq = user.done_seq + 1;
+    let first_pending_seq = user.trimmable_seq + 1;
     acks::remove_copies(ctx, user_id, &mut user, first_pending_seq)?;
     receipt_inbox::start_trim(ctx, user_id, &mut user)?;
     store(ctx, user_id, user)
@@ -318,7 +318,7 @@ fn new_device(
         device,
         name: name.to_owned(),
         key_hash: key_hash.clone(),
-        cursor_seq: user.done_seq,
+        cursor_seq: user.trimmable_seq,
         last_seen_day: ctx.today(),
         ..Device::default()
     }
@@ -352,10 +352,10 @@ pub(crate) fn store(
 /// Schedules the idle device check if the user has multiple devices. The caller stores `user`.
 fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     let is_needed = user.devices.len() > 1;
-    match user.device_check {
+    match user.idle_device_job {
         Some(job) if !is_needed => {
             timers::remove(ctx, job);
-            user.device_check = None;
+            user.idle_device_job = None;
         }
         None if is_needed => {
             let deadlines = user
@@ -364,16 +364,16 @@ fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut
                 .map(|device| idle_deadline_ms(ctx, device));
             let tomorrow_ms = ctx.now().saturating_add(DAY_MS);
             let due_ms = deadlines.min().unwrap_or(0).max(tomorrow_ms);
-            let job = job::Job::CheckDevices(user_id.to_owned());
-            user.device_check = Some(timers::add(ctx, due_ms, job));
+            let job = job::Job::RemoveIdleDevices(user_id.to_owned());
+            user.idle_device_job = Some(timers::add(ctx, due_ms, job));
         }
         _ => {}
     }
 }
 
 /// Returns the time at which a device becomes idle unless it connects first. Time before
-/// `Applied.resumed_ms` does not count, because the shard cannot know whether the device was in use
-/// then.
+/// `AppliedState.resumed_ms` does not count, because the shard cannot know whether the device was
+/// in use then.
 fn idle_deadline_ms(ctx: &ApplyContext<'_, '_>, device: &Device) -> u64 {
     let seen_until_ms = (u64::from(device.last_seen_day) + 1) * DAY_MS;
     let seen_until_ms = seen_until_ms.max(ctx.applied.resumed_ms);

@@ -30,7 +30,7 @@ pub(crate) fn erase(
         incarnation: user.incarnation,
         next_device: user.next_device,
         next_revision: user.next_revision,
-        lookups_full_ms: account.map_or(0, |account| account.lookups_full_ms),
+        lookup_budget_refilled_ms: account.map_or(0, |account| account.lookup_budget_refilled_ms),
     };
     let key = Key::FormerAccount(prefix, ctx.user_hash(user_id));
     ctx.txn.put_row(&key, &tombstone);
@@ -48,12 +48,12 @@ pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<bo
 /// the tombstone.
 pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<User, Error> {
     let tombstone = load_tombstone(ctx, user_id)?.unwrap_or_default();
-    let skipped_numbers = ctx.applied.skipped_numbers;
+    let skipped_numbers = ctx.applied.skipped_seq_count;
     Ok(User {
         incarnation: tombstone.incarnation.max(skipped_numbers) + 1,
         next_device: tombstone
             .next_device
-            .max(ctx.applied.skipped_devices)
+            .max(ctx.applied.skipped_device_count)
             .max(1),
         next_seq: 1,
         // Revisions do not restart at 1, because receipt acks do not include the incarnation.
@@ -72,11 +72,11 @@ pub(crate) fn clear_tombstone(
         return Ok(());
     }
     let lookups_full_ms =
-        load_tombstone(ctx, user_id)?.map_or(0, |tombstone| tombstone.lookups_full_ms);
+        load_tombstone(ctx, user_id)?.map_or(0, |tombstone| tombstone.lookup_budget_refilled_ms);
     if lookups_full_ms > ctx.now() {
         let key = Key::AccountSettings(ctx.prefix(), user_id);
         let account = AccountSettings {
-            lookups_full_ms,
+            lookup_budget_refilled_ms: lookups_full_ms,
             ..ctx.txn.row(&key)?.unwrap_or_default()
         };
         ctx.txn.put_row(&key, &account);

@@ -60,7 +60,7 @@ pub(crate) fn remove_account(
         return Ok(rejected_with(rejection));
     }
     if remove.by_device != 0 {
-        let code = &remove.current_hash;
+        let code = &remove.current_lock_hash;
         let verification =
             settings::verify_lock(ctx, &remove.user, &user, code, LockPurpose::Change)?;
         if let Err(rejection) = verification {
@@ -84,12 +84,12 @@ pub(crate) fn remove(
     if let Some(job) = settings::load(ctx, user_id)?.media_job {
         timers::remove(ctx, job);
     }
-    if let Some(job) = user.device_check.take() {
+    if let Some(job) = user.idle_device_job.take() {
         timers::remove(ctx, job);
     }
     webhooks::cancel(ctx, &mut user);
     user.removed = true;
-    user.done_seq = user.next_seq - 1;
+    user.trimmable_seq = user.next_seq - 1;
     ctx.applied.accounts -= 1;
     cleanup_schedule::clear_expiry(ctx, user_id, &mut user);
     if run_cleanup(ctx, user_id, &mut user)? == CleanupStatus::Done {

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use roost_base::admission_policy::LOOKUPS;
 use roost_base::auth::ClusterSecret;
-use roost_base::rate_limits::Gcra;
-use roost_proto::storage::{AccountSettings, LookUp, Lookups, Outcome};
+use roost_base::rate_limiters::Gcra;
+use roost_proto::storage::{AccountSettings, ChargeLookups, ChargedLookups, Outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings;
@@ -51,15 +51,15 @@ pub fn too_many_lookups(wait_ms: u64) -> Rejection {
 /// Charges the user for each peer that they have not been charged for yet.
 pub(crate) fn charge_lookups(
     ctx: &mut ApplyContext<'_, '_>,
-    lookup: &LookUp,
+    lookup: &ChargeLookups,
 ) -> Result<Outcome, Error> {
     if ctx.account(&lookup.user)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
     let key = Key::Lookups(ctx.prefix(), &lookup.user);
-    let mut row: Lookups = ctx.txn.row(&key)?.unwrap_or_default();
-    let mut new_peers: BTreeSet<u64> = lookup.peers.iter().copied().collect();
-    for peer in &row.peers {
+    let mut row: ChargedLookups = ctx.txn.row(&key)?.unwrap_or_default();
+    let mut new_peers: BTreeSet<u64> = lookup.recipient_hashes.iter().copied().collect();
+    for peer in &row.recipient_hashes {
         new_peers.remove(peer);
     }
     let mut account = settings::load(ctx, &lookup.user)?;
@@ -67,16 +67,16 @@ pub(crate) fn charge_lookups(
     if !new_peers.is_empty() {
         let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new_peers.len()));
         let now = Duration::from_millis(ctx.now());
-        if lookup.has_happened {
+        if lookup.force {
             budget.charge(now, cost);
         } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
             return Ok(rejected_with(too_many_lookups(wait.as_millis() as u64)));
         }
-        account.lookups_full_ms = budget.0.as_millis() as u64;
+        account.lookup_budget_refilled_ms = budget.0.as_millis() as u64;
         settings::put(ctx, &lookup.user, &account);
-        row.peers.extend(new_peers);
-        let excess = row.peers.len().saturating_sub(CHARGED_PEERS_MAX);
-        row.peers.drain(..excess);
+        row.recipient_hashes.extend(new_peers);
+        let excess = row.recipient_hashes.len().saturating_sub(CHARGED_PEERS_MAX);
+        row.recipient_hashes.drain(..excess);
         ctx.txn.put_row(&key, &row);
     }
     let wait_ms = lookup_wait_ms(&account, ctx.now());
@@ -84,7 +84,7 @@ pub(crate) fn charge_lookups(
         // Make the user's sessions reattach, which is how they learn that they are restricted.
         ctx.reattach(&lookup.user);
     }
-    Ok(if wait_ms > 0 && lookup.has_happened {
+    Ok(if wait_ms > 0 && lookup.force {
         rejected_with(too_many_lookups(wait_ms))
     } else {
         done(false)
@@ -92,5 +92,5 @@ pub(crate) fn charge_lookups(
 }
 
 fn budget(account: &AccountSettings) -> Gcra<Duration> {
-    Gcra(Duration::from_millis(account.lookups_full_ms))
+    Gcra(Duration::from_millis(account.lookup_budget_refilled_ms))
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use roost_base::ids::UserHash;
 use roost_proto::storage::change_media::Step as Change;
 use roost_proto::storage::{
-    AccountSettings, ChangeMedia, DeviceName, Media, Outcome, SentFile, job,
+    AccountSettings, ChangeMedia, DeviceRef, Media, Outcome, SentFile, job,
 };
 use roost_proto::v1::{Code, Envelope, Relation};
 
@@ -59,7 +59,7 @@ pub(crate) fn change(
             let media = Media {
                 is_complete: false,
                 expires_ms: ctx.now().saturating_add(UPLOAD_MAX_MS),
-                released: vec![DeviceName {
+                released_by: vec![DeviceRef {
                     user: user.clone(),
                     device: change.by_device,
                 }],
@@ -96,13 +96,13 @@ pub(crate) fn change(
             ctx.txn.put_row(&key, &media);
         }
         (Some(Change::Release(device)), Some(mut stored_media))
-            if !stored_media.released.contains(device)
-                && stored_media.released.len() < RELEASED_MAX =>
+            if !stored_media.released_by.contains(device)
+                && stored_media.released_by.len() < RELEASED_MAX =>
         {
-            stored_media.released.push(device.clone());
+            stored_media.released_by.push(device.clone());
             ctx.txn.put_row(&key, &stored_media);
         }
-        (Some(Change::Move(_)), Some(stored_media)) if stored_media.is_complete => {
+        (Some(Change::MarkInBucket(_)), Some(stored_media)) if stored_media.is_complete => {
             let media = Media {
                 is_in_bucket: true,
                 ..stored_media
@@ -130,10 +130,10 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
     }
     let mut account = settings::load(ctx, user)?;
     account.media_job = None;
-    if account.media_after.is_empty() {
-        account.media_next_ms = 0;
+    if account.last_scanned_media_id.is_empty() {
+        account.next_media_expiry_ms = 0;
     }
-    let range = keys::media_of(ctx.prefix(), user, &account.media_after);
+    let range = keys::media_of(ctx.prefix(), user, &account.last_scanned_media_id);
     let rows = ctx.txn.scan(range).take(PASS_FILES_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let is_last_page = rows.len() < PASS_FILES_MAX;
@@ -141,7 +141,7 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
         let Key::Media(_, _, id) = Key::decode(Column::State, &key)? else {
             continue;
         };
-        id.clone_into(&mut account.media_after);
+        id.clone_into(&mut account.last_scanned_media_id);
         let media: Media = value::decode("file", &key, bytes)?;
         if media.expires_ms <= ctx.now() {
             account.media_bytes = subtract(account.media_bytes, charged_bytes(&media));
@@ -152,7 +152,7 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
         }
     }
     if is_last_page {
-        account.media_after.clear();
+        account.last_scanned_media_id.clear();
         schedule_expiry(ctx, user, &mut account);
     } else {
         let job = job::Job::ExpireFiles(user.to_owned());
@@ -185,7 +185,7 @@ pub(crate) fn record_sent(
     delete_sent_index(ctx, user, &stored_media);
     let conversation = message_index::conversation_hash(ctx.secret, envelope);
     let media = Media {
-        sent_in: Bytes::copy_from_slice(&conversation.0),
+        conversation_hash: Bytes::copy_from_slice(&conversation.0),
         sent_seq: envelope.message_ref.unwrap_or_default().seq,
         ..stored_media
     };
@@ -220,7 +220,7 @@ pub(crate) fn delete_for_message(
 }
 
 fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) {
-    if let Ok(conversation) = <[u8; 16]>::try_from(&media.sent_in[..]) {
+    if let Ok(conversation) = <[u8; 16]>::try_from(&media.conversation_hash[..]) {
         let index_key = Key::SentFile(ctx.prefix(), user, UserHash(conversation), media.sent_seq);
         ctx.txn.delete_row(&index_key);
     }
@@ -246,7 +246,7 @@ fn track_expiry(
 }
 
 fn update_next_expiry(account: &mut AccountSettings, expires_ms: u64) {
-    account.media_next_ms = match account.media_next_ms {
+    account.next_media_expiry_ms = match account.next_media_expiry_ms {
         0 => expires_ms,
         current_ms => current_ms.min(expires_ms),
     };
@@ -254,11 +254,11 @@ fn update_next_expiry(account: &mut AccountSettings, expires_ms: u64) {
 
 /// Schedules the job for the next file expiry, unless it is already scheduled earlier.
 fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut AccountSettings) {
-    if account.media_next_ms == 0 {
+    if account.next_media_expiry_ms == 0 {
         return;
     }
     let rounding_ms = ROUNDING_MS * (1 + (account.media_bytes >> 20)).min(ROUNDING_SECONDS_MAX);
-    let due_ms = account.media_next_ms.div_ceil(rounding_ms);
+    let due_ms = account.next_media_expiry_ms.div_ceil(rounding_ms);
     let due_ms = due_ms.saturating_mul(rounding_ms);
     match account.media_job {
         Some(job) if job.due_ms <= due_ms => return,

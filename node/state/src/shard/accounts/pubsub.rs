@@ -14,13 +14,13 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Topic where devices store private notes, keyed by device number.
-pub const DEVICE_NOTES: &str = "roost:notes";
+/// Topic where devices store their pending XMPP receipts as private notes, keyed by device number.
+pub const PENDING_RECEIPTS_TOPIC: &str = "roost:notes";
 
 /// A second topic of private device notes, which holds the ids and message refs of the latest
-/// messages of XMPP clients. It is separate from `DEVICE_NOTES` because it changes at different
-/// times.
-pub const DEVICE_MESSAGE_IDS: &str = "roost:names";
+/// messages of XMPP clients. It is separate from `PENDING_RECEIPTS_TOPIC` because it changes at
+/// different times.
+pub const MESSAGE_IDS_TOPIC: &str = "roost:names";
 
 /// Maximum number of topics per user. Legacy OMEMO needs one topic for every device that the user
 /// has ever had.
@@ -36,14 +36,14 @@ const BYTES_MAX: u64 = 1 << 20;
 pub const TOPIC_DEFAULT: TopicOptions = TopicOptions {
     access: Access::Contacts as i32,
     items_max: 1,
-    is_quiet: false,
+    skips_last_item_on_connect: false,
 };
 
 /// Options for a topic that only the user's own devices can access.
 pub const TOPIC_PRIVATE: TopicOptions = TopicOptions {
     access: Access::Owner as i32,
     items_max: ITEMS_MAX,
-    is_quiet: true,
+    skips_last_item_on_connect: true,
 };
 
 /// Publishes or replaces an item, and sets its topic's options. Republishing the same item is a
@@ -142,7 +142,7 @@ pub(crate) fn remove_device(
     user: &str,
     device: u32,
 ) -> Result<(), Error> {
-    for topic in [DEVICE_NOTES, DEVICE_MESSAGE_IDS] {
+    for topic in [PENDING_RECEIPTS_TOPIC, MESSAGE_IDS_TOPIC] {
         let retract = Retract {
             user: user.to_owned(),
             topic: topic.to_owned(),

@@ -7,7 +7,7 @@
 //! push only for an urgent message, or after a delay in case the earlier push was lost.
 
 use roost_base::ids::{DeviceId, UserId};
-use roost_proto::storage::{Device, User, Wake};
+use roost_proto::storage::{Device, SendPush, User};
 use roost_proto::v1::{Envelope, Reference};
 
 use crate::shard::engine::apply_context::ApplyContext;
@@ -37,7 +37,7 @@ pub(crate) fn on_append(
     if envelope.from.is_empty() || !envelope.to.is_empty() || is_redaction {
         return;
     }
-    user.wake_seq = seq;
+    user.last_push_seq = seq;
     if envelope.urgent {
         user.urgent_seq = seq;
         user.urgent_until_ms = expires_ms.min(ctx.now().saturating_add(URGENT_TTL_MS));
@@ -68,29 +68,29 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
     if !device.has_push || user.suspended {
         return None;
     }
-    let seen_seq = device.cursor_seq.max(user.done_seq);
+    let seen_seq = device.cursor_seq.max(user.trimmable_seq);
     let is_urgent = user.urgent_seq > seen_seq && now_ms < user.urgent_until_ms;
-    if is_urgent && now_ms >= device.urgent_again_ms {
+    if is_urgent && now_ms >= device.next_urgent_push_ms {
         return Some(PushKind::Urgent);
     }
-    (has_pending_message(user, device) && device.wake_job.is_none()).then_some(PushKind::Message)
+    (has_pending_message(user, device) && device.push_job.is_none()).then_some(PushKind::Message)
 }
 
 /// Whether a message that triggers a push is pending for this device.
 pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
-    user.wake_seq > device.cursor_seq.max(user.done_seq)
+    user.last_push_seq > device.cursor_seq.max(user.trimmable_seq)
 }
 
 /// Clears the push state of a device that has reconnected, so that the next message can wake it
 /// again. The caller stores the user.
 pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
-    if let Some(job) = device.wake_job.take() {
+    if let Some(job) = device.push_job.take() {
         timers::remove(ctx, job);
     }
-    device.urgent_again_ms = 0;
+    device.next_urgent_push_ms = 0;
 }
 
 /// Returns the number of the device to wake.
-pub(crate) fn target_device(wake: &Wake) -> u32 {
+pub(crate) fn target_device(wake: &SendPush) -> u32 {
     wake.target.as_ref().map_or(0, |target| target.device)
 }

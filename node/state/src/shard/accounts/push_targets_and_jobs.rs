@@ -6,7 +6,7 @@
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{
-    Device, Job, JobId, Outcome, PushTarget, SetPush, Wake, WakeDevices, job,
+    Device, Job, JobId, Outcome, PushTarget, SendPush, SetPushTarget, WakeDevices, job,
 };
 use roost_proto::v1::Code;
 
@@ -50,25 +50,25 @@ pub(crate) fn schedule(
             continue;
         };
         let is_urgent = kind == PushKind::Urgent;
-        let wake = Wake {
+        let wake = SendPush {
             user: candidate.user.clone(),
             target: Some(target),
             urgent: is_urgent,
-            planned_ms: now,
+            scheduled_ms: now,
             expires_ms: if is_urgent {
                 user.urgent_until_ms
             } else {
                 now.saturating_add(PUSH_TTL_MS)
             },
-            repeats: 0,
+            resend_count: 0,
         };
-        let job = timers::add(ctx, now, job::Job::Wake(wake));
+        let job = timers::add(ctx, now, job::Job::SendPush(wake));
         let device = &mut user.devices[index];
-        if let Some(previous_job) = device.wake_job.replace(job) {
+        if let Some(previous_job) = device.push_job.replace(job) {
             timers::remove(ctx, previous_job);
         }
         if is_urgent {
-            device.urgent_again_ms = now.saturating_add(URGENT_INTERVAL_MS);
+            device.next_urgent_push_ms = now.saturating_add(URGENT_INTERVAL_MS);
         }
         ctx.txn.put_user(&candidate.user, user);
     }
@@ -77,9 +77,13 @@ pub(crate) fn schedule(
 
 /// Abandons a push that the push service did not accept in time, or that is no longer relevant. If
 /// another message is still pending, the device becomes a push candidate again.
-pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
+pub(crate) fn abandon(
+    ctx: &mut ApplyContext<'_, '_>,
+    id: JobId,
+    wake: &SendPush,
+) -> Result<(), Error> {
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
-        && user.devices[index].wake_job == Some(id)
+        && user.devices[index].push_job == Some(id)
     {
         reset(ctx, &mut user.devices[index]);
         if required_push(&user, &user.devices[index], ctx.now()).is_some()
@@ -99,14 +103,14 @@ pub(crate) fn reschedule(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
     new_id: JobId,
-    wake: &Wake,
+    wake: &SendPush,
     job: Job,
 ) -> Result<(), Error> {
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
-        && user.devices[index].wake_job == Some(id)
+        && user.devices[index].push_job == Some(id)
     {
         timers::put(ctx, new_id, &job);
-        user.devices[index].wake_job = Some(new_id);
+        user.devices[index].push_job = Some(new_id);
         ctx.txn.put_user(&wake.user, user);
     }
     Ok(())
@@ -118,7 +122,7 @@ pub(crate) fn reschedule(
 pub(crate) fn schedule_repeat(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
-    wake: &Wake,
+    wake: &SendPush,
 ) -> Result<(), Error> {
     let Some((user, index)) = ctx.device(&wake.user, target_device(wake))? else {
         return Ok(());
@@ -126,25 +130,25 @@ pub(crate) fn schedule_repeat(
     if !has_pending_message(&user, &user.devices[index]) {
         return abandon(ctx, id, wake);
     }
-    let delay_ms = DAY_MS << wake.repeats.min(BACKOFF_DOUBLINGS_MAX);
+    let delay_ms = DAY_MS << wake.resend_count.min(BACKOFF_DOUBLINGS_MAX);
     let due_ms = ctx.now().saturating_add(delay_ms);
-    let next_wake = Wake {
+    let next_wake = SendPush {
         urgent: false,
-        planned_ms: due_ms,
+        scheduled_ms: due_ms,
         expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
-        repeats: wake.repeats + 1,
+        resend_count: wake.resend_count + 1,
         ..wake.clone()
     };
     let job = Job {
         failures: 0,
-        job: Some(job::Job::Wake(next_wake)),
+        job: Some(job::Job::SendPush(next_wake)),
     };
     reschedule(ctx, id, JobId { due_ms, ..id }, wake, job)
 }
 
 /// Removes a token that the push service has reported as invalid, unless the device has already
 /// replaced it.
-pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Result<(), Error> {
+pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &SendPush) -> Result<(), Error> {
     let row = settings::load(ctx, &wake.user)?;
     let target = wake.target.as_ref();
     if row
@@ -159,7 +163,7 @@ pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Resul
 }
 
 /// Sets a device's push target. Also allowed for devices that log in with a password.
-pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
+pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPushTarget) -> Result<Outcome, Error> {
     if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
         return Ok(rejection);
     }
@@ -181,7 +185,7 @@ pub(crate) fn remove_device(
     user_id: &str,
     device: &Device,
 ) -> Result<(), Error> {
-    if let Some(job) = device.wake_job {
+    if let Some(job) = device.push_job {
         timers::remove(ctx, job);
     }
     replace_target(ctx, user_id, device.device, None)

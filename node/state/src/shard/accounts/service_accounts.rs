@@ -6,7 +6,9 @@
 
 use roost_base::ids::UserId;
 use roost_proto::storage::service_change::Change;
-use roost_proto::storage::{AddDevice, ChangeService, Outcome, Service, WebhookCalls, outcome};
+use roost_proto::storage::{
+    AddDevice, ChangeService, Outcome, ServiceAccount, WebhookState, outcome,
+};
 use roost_proto::v1::Code;
 
 use super::{devices, settings, webhooks};
@@ -69,7 +71,7 @@ pub(crate) fn change(
     webhooks::cancel(ctx, &mut user);
     let seq = user.webhook.map_or(user.next_seq - 1, |calls| calls.seq);
     user.webhook = webhook_device.map(|device| {
-        Box::new(WebhookCalls {
+        Box::new(WebhookState {
             device,
             seq,
             job: None,
@@ -83,7 +85,7 @@ pub(crate) fn change(
 }
 
 /// Applies a change. Returns false if the service account would have too many tokens.
-fn apply(service: &mut Service, change: &Change) -> bool {
+fn apply(service: &mut ServiceAccount, change: &Change) -> bool {
     match change {
         Change::Grant(token) => {
             service

@@ -3,7 +3,8 @@
 
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{
-    AccountSettings, CreateLink, Device, FormerDevice, Outcome, SetBlocked, SetLock, Suspend, User,
+    AccountSettings, CreateLinkCode, Device, FormerDevice, Outcome, SetBlocked,
+    SetRegistrationLock, Suspend, User,
 };
 use roost_proto::v1::{Code, Error as Rejection};
 
@@ -96,7 +97,7 @@ pub(crate) fn authorize_device(
 /// Stores the hash of a device link code, replacing any earlier code.
 pub(crate) fn create_link_code(
     ctx: &mut ApplyContext<'_, '_>,
-    link: &CreateLink,
+    link: &CreateLinkCode,
 ) -> Result<Outcome, Error> {
     if let Err(rejection) = authorize_management(ctx, &link.user, link.by_device)? {
         return Ok(rejection);
@@ -131,7 +132,10 @@ pub(crate) fn revoke_link_code(ctx: &mut ApplyContext<'_, '_>, user_id: &str) ->
 }
 
 /// Sets or removes the registration lock, and notifies all devices.
-pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
+pub(crate) fn set_lock(
+    ctx: &mut ApplyContext<'_, '_>,
+    set: &SetRegistrationLock,
+) -> Result<Outcome, Error> {
     let mut user = match authorize_management(ctx, &set.user, set.by_device)? {
         Ok(user) => user,
         Err(outcome) => return Ok(outcome),
@@ -141,10 +145,13 @@ pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<
         // in place of the current one. The new code can therefore be used to guess the current
         // code, and counts as part of the attempt.
         let stored_hash = load(ctx, &set.user)?.lock_hash;
-        let submitted_hash = if stored_hash == set.current_hash || stored_hash == set.lock_hash {
+        let submitted_hash = if stored_hash == set.current_lock_hash || stored_hash == set.lock_hash
+        {
             stored_hash
         } else {
-            [&set.current_hash[..], &set.lock_hash[..]].concat().into()
+            [&set.current_lock_hash[..], &set.lock_hash[..]]
+                .concat()
+                .into()
         };
         if let Err(rejection) =
             verify_lock(ctx, &set.user, &user, &submitted_hash, LockPurpose::Change)?
@@ -277,13 +284,13 @@ pub(crate) fn set_blocked(
     }
     let key = Key::Block(ctx.prefix(), &set.user, &set.peer);
     if set.blocked {
-        if user.blocked >= BLOCKS_MAX {
+        if user.blocked_count >= BLOCKS_MAX {
             return Ok(rejected(Code::QueueFull, "too many blocked users"));
         }
-        user.blocked += 1;
+        user.blocked_count += 1;
         ctx.txn.put_empty(&key);
     } else {
-        user.blocked -= 1;
+        user.blocked_count -= 1;
         ctx.txn.delete_row(&key);
     }
     notices::notify_block_change(ctx, &set.user, &mut user, &set.peer, set.blocked)?;
@@ -300,7 +307,7 @@ pub(crate) fn has_blocked(
     peer: &str,
 ) -> Result<bool, Error> {
     let key = Key::Block(ctx.prefix(), user_id, peer);
-    Ok(user.blocked > 0 && ctx.txn.get(&key.bytes())?.is_some())
+    Ok(user.blocked_count > 0 && ctx.txn.get(&key.bytes())?.is_some())
 }
 
 /// Suspends an account or lifts the suspension. Messages to a suspended account are still accepted.

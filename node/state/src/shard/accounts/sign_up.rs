@@ -5,7 +5,7 @@
 //! hash. The response to a request does not reveal whether the number has an account.
 
 use roost_base::ids::UserHash;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::{
     Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
 };
@@ -47,8 +47,8 @@ pub(crate) fn request_pin(
     let stored_row = load(ctx, phone_hash)?;
     let is_new = stored_row.is_none();
     let mut row = stored_row.unwrap_or_default();
-    if let Some(index) = find_request(&row, &request.request) {
-        return Ok(if row.requests[index].call == request.call {
+    if let Some(index) = find_request(&row, &request.request_secret_hash) {
+        return Ok(if row.requests[index].call_id == request.call_id {
             done(false)
         } else {
             rejected(Code::AlreadyExists, "this PIN was already requested")
@@ -62,16 +62,16 @@ pub(crate) fn request_pin(
         return Ok(too_many_requests(wait_ms, reason));
     }
     row.requests.push(PinRequest {
-        request: request.request.clone(),
+        request_secret_hash: request.request_secret_hash.clone(),
         requested_ms: now,
         network: request.network,
-        call: request.call,
+        call_id: request.call_id,
         ..PinRequest::default()
     });
     put(ctx, phone_hash, &row);
     let pin = SendPin {
         user: request.user.clone(),
-        request: request.request.clone(),
+        request_secret_hash: request.request_secret_hash.clone(),
         requested_ms: now,
     };
     timers::add(ctx, now, job::Job::SendPin(pin));
@@ -98,22 +98,26 @@ pub(crate) fn register(
     }
     let phone_hash = ctx.user_hash(&command.user);
     let mut row = load(ctx, phone_hash)?.unwrap_or_default();
-    let Some(index) = find_request(&row, &command.request)
+    let Some(index) = find_request(&row, &command.request_secret_hash)
         .filter(|index| is_redeemable(ctx, &row.requests[*index]))
     else {
         return Ok(pin_expired());
     };
     let request = &mut row.requests[index];
-    let is_retry = request.attempts.contains(&command.attempt);
-    if request.attempts.len() >= PIN_ATTEMPTS_MAX && !is_retry {
+    let is_retry = request
+        .failed_attempt_hashes
+        .contains(&command.attempt_hash);
+    if request.failed_attempt_hashes.len() >= PIN_ATTEMPTS_MAX && !is_retry {
         return Ok(pin_expired());
     }
-    let pin = ctx
-        .secret
-        .pin(&command.user, &request.request, request.requested_ms);
+    let pin = ctx.secret.pin(
+        &command.user,
+        &request.request_secret_hash,
+        request.requested_ms,
+    );
     if command.pin_hash != ctx.secret.code_hash(&command.user, &pin)[..] {
         if !is_retry {
-            request.attempts.push(command.attempt);
+            request.failed_attempt_hashes.push(command.attempt_hash);
             put(ctx, phone_hash, &row);
         }
         return Ok(rejected(Code::WrongPin, "the PIN is wrong"));
@@ -222,7 +226,7 @@ fn is_redeemable(ctx: &ApplyContext<'_, '_>, request: &PinRequest) -> bool {
 
 fn find_request(row: &SignUp, request: &[u8]) -> Option<usize> {
     let mut requests = row.requests.iter();
-    requests.position(|pin_request| pin_request.request == request)
+    requests.position(|pin_request| pin_request.request_secret_hash == request)
 }
 
 fn too_many_requests(wait_ms: u64, reason: &str) -> Outcome {

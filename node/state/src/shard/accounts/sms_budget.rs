@@ -4,7 +4,7 @@
 //! Anyone can compute a number's shard, so an attacker could deliberately exhaust a per-shard
 //! budget. `limiter/sms_budget.rs` selects the shard.
 
-use roost_proto::storage::{Applied, Limits, Outcome, ReserveSms};
+use roost_proto::storage::{AppliedState, Limits, Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error as Rejection};
 
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS, day};
@@ -13,17 +13,17 @@ use crate::shard::engine::rejection::{done, rejected_with, rejection};
 /// Reserves or refunds one SMS in today's budget (UTC, shard time). A retried command counts once,
 /// unless another command was applied in between.
 pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) -> Outcome {
-    if ctx.applied.last_sms_request == command.request {
+    if ctx.applied.last_sms_request == command.request_id {
         return done(false);
     }
     if command.is_refund {
         if ctx.applied.sms_day == ctx.today() {
             ctx.applied.sms_count = ctx.applied.sms_count.saturating_sub(1);
         }
-        ctx.applied.last_sms_request = command.request;
+        ctx.applied.last_sms_request = command.request_id;
         return done(false);
     }
-    match try_reserve(&mut ctx.applied, &ctx.limits, command.request) {
+    match try_reserve(&mut ctx.applied, &ctx.limits, command.request_id) {
         Ok(()) => done(false),
         Err(wait_ms) => rejected_with(Rejection {
             retry_after_ms: wait_ms,
@@ -33,7 +33,7 @@ pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) 
 }
 
 /// Reserves one SMS. On failure, returns the milliseconds until the budget resets.
-fn try_reserve(applied: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
+fn try_reserve(applied: &mut AppliedState, limits: &Limits, request: u64) -> Result<(), u64> {
     let today = day(applied.time_ms);
     let used_count = if applied.sms_day == today {
         applied.sms_count
@@ -58,11 +58,11 @@ mod tests {
             sms_per_day_max: 2,
             ..Limits::default()
         };
-        let mut applied = Applied {
+        let mut applied = AppliedState {
             time_ms: 20_000 * DAY_MS + 1,
-            ..Applied::default()
+            ..AppliedState::default()
         };
-        let reserve = |applied: &mut Applied| try_reserve(applied, &limits, 7);
+        let reserve = |applied: &mut AppliedState| try_reserve(applied, &limits, 7);
         assert_eq!([reserve(&mut applied), reserve(&mut applied)], [Ok(()); 2]);
         assert_eq!(reserve(&mut applied), Err(DAY_MS - 1));
         applied.time_ms += DAY_MS - 1;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{DeviceId, ShardId, UserHash, UserId};
 use roost_base::versions;
-use roost_proto::storage::{Applied, Batch, FanOut, Limits, User};
+use roost_proto::storage::{AppliedState, Batch, FanOut, Limits, User};
 use roost_proto::v1::{Code, Receipt};
 
 use super::effects::Effects;
@@ -23,7 +23,7 @@ pub(crate) struct ApplyContext<'t, 's> {
     pub(crate) txn: &'t mut Txn<'s>,
     pub(crate) limits: Limits,
     /// The shard's time, feature level and counters. Written back at the end of the batch.
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedState,
     /// All effects except those collected in the sets below.
     pub(crate) effects: Effects,
     /// Queue entries that the current command has generated for group members.
@@ -44,7 +44,9 @@ impl<'t, 's> ApplyContext<'t, 's> {
         txn: &'t mut Txn<'s>,
         batch: &Batch,
     ) -> Result<Self, Error> {
-        let mut applied: Applied = txn.hot(&Key::Applied(txn.prefix()))?.unwrap_or_default();
+        let mut applied: AppliedState = txn
+            .hot(&Key::AppliedState(txn.prefix()))?
+            .unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
         // A leader proposes a batch at least every ten minutes, so a gap of a day means an outage,
         // a restore from an old backup, or a clock jump.
@@ -52,11 +54,11 @@ impl<'t, 's> ApplyContext<'t, 's> {
             applied.resumed_ms = batch.time_ms;
         }
         applied.time_ms = applied.time_ms.max(batch.time_ms);
-        applied.ahead_ms = batch.ahead_ms;
-        applied.level = level_after(&applied, batch)?;
+        applied.time_ahead_ms = batch.time_ahead_ms;
+        applied.feature_level = level_after(&applied, batch)?;
         let client_now_ms = client_time_ms(&applied, limits.dedup_window_ms);
-        applied.first_id_day = applied
-            .first_id_day
+        applied.first_dedup_day = applied
+            .first_dedup_day
             .max(first_dedup_day(client_now_ms, limits.dedup_window_ms));
         Ok(Self {
             txn,
@@ -75,7 +77,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
 
     pub(crate) fn finish(self) -> Effects {
         let prefix = self.txn.prefix();
-        self.txn.put_hot(&Key::Applied(prefix), self.applied);
+        self.txn.put_hot(&Key::AppliedState(prefix), self.applied);
         Effects {
             woken_users: parse_user_ids(self.woken_users),
             outbox: self.outbox.into_iter().collect(),
@@ -186,9 +188,9 @@ impl<'t, 's> ApplyContext<'t, 's> {
 /// # Errors
 /// Fails if this binary does not support the level. This happens after installing a snapshot with
 /// rows in a newer format, whose unknown fields this binary would drop.
-pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error> {
+pub(crate) fn level_after(applied: &AppliedState, batch: &Batch) -> Result<u32, Error> {
     let (level, supported_level) = (
-        applied.level.max(batch.feature_level),
+        applied.feature_level.max(batch.feature_level),
         versions::feature_level(),
     );
     if level <= supported_level {
@@ -202,9 +204,9 @@ pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error
 }
 
 /// Returns how far the time reported to clients lags behind shard time when shard time is
-/// `ahead_ms` ahead of the nodes' clocks. The lag is `ahead_ms`, capped at half the dedup window.
-/// Messages timestamped more than a window before shard time are permanently rejected, so without
-/// the cap, every send would fail after the clocks had jumped ahead by years.
+/// `time_ahead_ms` ahead of the nodes' clocks. The lag is `time_ahead_ms`, capped at half the dedup
+/// window. Messages timestamped more than a window before shard time are permanently rejected, so
+/// without the cap, every send would fail after the clocks had jumped ahead by years.
 #[must_use]
 pub fn client_time_lag_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
     ahead_ms.min(dedup_window_ms / 2)
@@ -217,8 +219,8 @@ pub(crate) fn subtract(sum: u64, amount: u64) -> u64 {
         .expect("counter underflow: a deleted row was never counted")
 }
 
-fn client_time_ms(applied: &Applied, dedup_window_ms: u64) -> u64 {
-    let lag_ms = client_time_lag_ms(applied.ahead_ms, dedup_window_ms);
+fn client_time_ms(applied: &AppliedState, dedup_window_ms: u64) -> u64 {
+    let lag_ms = client_time_lag_ms(applied.time_ahead_ms, dedup_window_ms);
     applied.time_ms.saturating_sub(lag_ms)
 }
 

@@ -269,7 +269,10 @@ pub(crate) fn receipt(user_id: &str, user: &User, status: Status) -> Receipt {
 /// Builds a receipt from a user for all of a sender's messages up to a seq. Lost ranges are listed
 /// in the receipt so that they are excluded from it.
 pub(crate) fn watermark(user_id: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
-    let lost_ranges = user.lost.iter().filter(|range| range.first <= up_to_seq);
+    let lost_ranges = user
+        .lost_seqs
+        .iter()
+        .filter(|range| range.first <= up_to_seq);
     Receipt {
         up_to_seq,
         lost: lost_ranges.copied().collect(),

@@ -46,7 +46,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
             Some(Content::ContactCheck(peer_entry)) => {
                 contacts::reconcile(ctx, &item.to, peer_entry)?
             }
-            Some(Content::Recovered(shard)) => reconcile::start_for_shard(ctx, *shard)?,
+            Some(Content::RecoveredShard(shard)) => reconcile::start_for_shard(ctx, *shard)?,
             None => false,
         };
         dropped += u64::from(!is_applied);

@@ -1,6 +1,6 @@
 //! Cache of decoded rows that persists across batches: users, senders and their queue shares,
-//! outbox heads, and the `Applied` row. Most batches touch the same rows, so the rows are decoded
-//! only once.
+//! outbox heads, and the `AppliedState` row. Most batches touch the same rows, so the rows are
+//! decoded only once.
 //!
 //! The cache is tied to one replica's data. A caller that switches to different data, or discards a
 //! batch's writes, must start over with an empty [`RowCache`].
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use prost::Message;
-use roost_proto::storage::{Applied, DedupUsage, OutboxHead, QueueShare, Sender, User};
+use roost_proto::storage::{AppliedState, DedupUsage, OutboxHead, QueueShare, Sender, User};
 
 use crate::storage::keys::Key;
 use crate::storage::value;
@@ -19,7 +19,7 @@ use crate::storage::value;
 /// All cached rows, with one table per row type.
 #[derive(Debug, Default)]
 pub struct RowCache {
-    applied: RowTable<Applied>,
+    applied: RowTable<AppliedState>,
     users: RowTable<User>,
     senders: RowTable<Sender>,
     dedup_usage: RowTable<DedupUsage>,
@@ -105,7 +105,7 @@ macro_rules! tables {
 }
 
 tables!(
-    Applied => applied,
+    AppliedState => applied,
     User => users,
     Sender => senders,
     DedupUsage => dedup_usage,

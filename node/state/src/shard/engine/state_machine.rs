@@ -109,7 +109,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
     match command {
         Kind::Send(send) => accept::send(ctx, send),
         Kind::Ack(ack) => acks::ack(ctx, ack),
-        Kind::Read(read) => sent_copies::mark_read(ctx, read),
+        Kind::MarkRead(read) => sent_copies::mark_read(ctx, read),
         Kind::ReceiptAck(ack) => receipt_inbox::ack(ctx, ack),
         Kind::AddDevice(add) => devices::add(ctx, add),
         Kind::RemoveDevice(remove) => devices::remove(ctx, remove),
@@ -118,16 +118,16 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Trim(trim) => lifecycle::trim(ctx, trim),
         Kind::Inbound(inbound) => outbox_inbound::apply(ctx, inbound),
         Kind::OutboxTrim(trim) => outbox::trim(ctx, trim),
-        Kind::SweepIds(_) => dedup_sweep::sweep(ctx),
+        Kind::SweepDedupEntries(_) => dedup_sweep::sweep(ctx),
         Kind::RequestPin(request) => sign_up::request_pin(ctx, request),
         Kind::ReserveSms(reserve) => Ok(sms_budget::reserve_sms(ctx, reserve)),
-        Kind::LookUp(lookup) => lookup_budget::charge_lookups(ctx, lookup),
+        Kind::ChargeLookups(lookup) => lookup_budget::charge_lookups(ctx, lookup),
         Kind::Register(register) => sign_up::register(ctx, register),
-        Kind::CreateLink(link) => settings::create_link_code(ctx, link),
+        Kind::CreateLinkCode(link) => settings::create_link_code(ctx, link),
         Kind::RenameDevice(rename) => devices::rename(ctx, rename),
         Kind::TouchDevice(touch) => devices::touch(ctx, touch),
         Kind::SetBlocked(set) => settings::set_blocked(ctx, set),
-        Kind::SetLock(set) => settings::set_lock(ctx, set),
+        Kind::SetRegistrationLock(set) => settings::set_lock(ctx, set),
         Kind::Suspend(suspend) => settings::suspend(ctx, suspend),
         Kind::RunJob(run) => timer_jobs::run(ctx, run),
         Kind::FinishJob(finish) => timer_jobs::finish(ctx, finish),
@@ -137,7 +137,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Publish(publish) => pubsub::publish(ctx, publish),
         Kind::Retract(retract) => pubsub::retract(ctx, retract),
         Kind::ChangeGroup(change) => management::change(ctx, change),
-        Kind::SetPush(set) => push_targets_and_jobs::set(ctx, set),
+        Kind::SetPushTarget(set) => push_targets_and_jobs::set(ctx, set),
         Kind::WakeDevices(wake) => push_targets_and_jobs::schedule(ctx, wake),
         Kind::ChangeMedia(change) => media::change(ctx, change),
         Kind::AddAppUser(add) => app_users::add(ctx, add),
@@ -147,7 +147,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
             Ok(done(false))
         }
         Kind::Bootstrap(_)
-        | Kind::RaiseLevel(_)
+        | Kind::RaiseFeatureLevel(_)
         | Kind::RecordBackup(_)
         | Kind::RotateAdminToken(_)
         | Kind::UpdateNode(_)

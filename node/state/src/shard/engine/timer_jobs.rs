@@ -48,8 +48,8 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
     timers::remove(ctx, id);
     match &job.job {
         Some(job::Job::ExpireSignUp(user)) => sign_up::expire(ctx, user),
-        Some(job::Job::CheckDevices(user)) => devices::remove_idle(ctx, user),
-        Some(job::Job::Wake(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
+        Some(job::Job::RemoveIdleDevices(user)) => devices::remove_idle(ctx, user),
+        Some(job::Job::SendPush(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
         Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
         Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
         Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
@@ -78,16 +78,16 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
         ..job.clone()
     };
     match &job.job {
-        Some(job::Job::Wake(wake)) if finish.token_is_invalid => {
+        Some(job::Job::SendPush(wake)) if finish.token_is_invalid => {
             push_targets_and_jobs::remove_token(ctx, wake)?
         }
-        Some(job::Job::Wake(wake)) if is_done => {
+        Some(job::Job::SendPush(wake)) if is_done => {
             push_targets_and_jobs::schedule_repeat(ctx, id, wake)?
         }
-        Some(job::Job::Wake(wake)) if due_ms >= expires_ms => {
+        Some(job::Job::SendPush(wake)) if due_ms >= expires_ms => {
             push_targets_and_jobs::abandon(ctx, id, wake)?
         }
-        Some(job::Job::Wake(wake)) => {
+        Some(job::Job::SendPush(wake)) => {
             push_targets_and_jobs::reschedule(ctx, id, retry_id, wake, retry_job)?
         }
         Some(job::Job::CallWebhook(service)) => {

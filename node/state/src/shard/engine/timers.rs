@@ -17,7 +17,7 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, work: job::Job) -
     let id = JobId { due_ms, number };
     ctx.effects.has_external_job |= matches!(
         work,
-        job::Job::SendPin(_) | job::Job::Wake(_) | job::Job::CallWebhook(_)
+        job::Job::SendPin(_) | job::Job::SendPush(_) | job::Job::CallWebhook(_)
     );
     let job = Job {
         failures: 0,
@@ -75,10 +75,10 @@ pub fn is_external(
         return Ok(false);
     }
     match &job.job {
-        Some(job::Job::Wake(wake)) => {
+        Some(job::Job::SendPush(wake)) => {
             let user = user(&wake.user)?;
             let mut devices = user.iter().flat_map(|user| &user.devices);
-            Ok(devices.any(|device| device.wake_job == Some(id)))
+            Ok(devices.any(|device| device.push_job == Some(id)))
         }
         Some(job::Job::CallWebhook(service)) => {
             Ok(user(service)?.as_ref().is_some_and(has_pending_webhook))
@@ -92,7 +92,7 @@ pub(crate) fn has_pending_webhook(user: &User) -> bool {
     user.webhook.as_ref().is_some_and(|calls| {
         let mut devices = user.devices.iter();
         let device = devices.find(|device| device.device == calls.device);
-        device.is_some_and(|device| calls.seq > device.cursor_seq.max(user.done_seq))
+        device.is_some_and(|device| calls.seq > device.cursor_seq.max(user.trimmable_seq))
     })
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn has_pending_webhook(user: &User) -> bool {
 pub fn expires_ms(job: &Job) -> Option<u64> {
     match &job.job {
         Some(job::Job::SendPin(pin)) => Some(pin_expires_ms(pin.requested_ms)),
-        Some(job::Job::Wake(wake)) => Some(wake.expires_ms),
+        Some(job::Job::SendPush(wake)) => Some(wake.expires_ms),
         Some(job::Job::CallWebhook(_)) => Some(u64::MAX),
         _ => None,
     }

@@ -63,7 +63,7 @@ impl GroupSender {
         };
         let recipients = members.into_iter().map(|(number, member)| Recipient {
             user: member.user,
-            number,
+            member_number: number,
             joined_at: member.joined_at,
         });
         Ok(Self {
@@ -172,7 +172,7 @@ pub(crate) fn deliver(
     for recipient in &message.to {
         let member = Member {
             user: &recipient.user,
-            number: recipient.number,
+            number: recipient.member_number,
             group: &envelope.group,
             message_ref,
         };
@@ -192,7 +192,7 @@ pub(crate) fn deliver(
             continue;
         }
         let envelope = Envelope {
-            member: recipient.number,
+            member: recipient.member_number,
             body: match &change {
                 Some(change) => notice_body_for(change, member.user, membership),
                 None => envelope.body.clone(),
@@ -204,7 +204,7 @@ pub(crate) fn deliver(
         }
     }
     notify_undelivered(ctx, &envelope.group, envelope, undelivered_users)?;
-    if !(response.joined.is_empty() && response.absent.is_empty()) {
+    if !(response.joined.is_empty() && response.non_members.is_empty()) {
         let response = Content::GroupResponse(response);
         outbox::enqueue_receipts(ctx, vec![(envelope.group.clone(), response)])?;
     }
@@ -235,7 +235,7 @@ fn update_membership(
         Some(row) => response
             .joined
             .push(user_group_list::recipient(member.user, row)),
-        None => response.absent.push(recipient.clone()),
+        None => response.non_members.push(recipient.clone()),
     }
     Ok(membership_row.is_some())
 }

@@ -12,7 +12,7 @@
 //! member's slot. To keep the sets small, a new member reuses a former member's slot under a
 //! different member number. In the sets of earlier messages, that slot still refers to the former
 //! member, because a member is reported only for messages after their
-//! [`MemberRow::since`](roost_proto::storage::MemberRow).
+//! [`MemberRow::added_at_seq`](roost_proto::storage::MemberRow).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -87,7 +87,7 @@ pub(crate) fn start_tracking(
     let seq = user.next_seq;
     let mut recipient_set = Vec::new();
     for recipient in recipients {
-        add(&mut recipient_set, recipient.number);
+        add(&mut recipient_set, recipient.member_number);
     }
     let receipts = GroupReceipts {
         sender,

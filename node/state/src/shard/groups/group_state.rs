@@ -69,7 +69,7 @@ impl GroupState {
             ..erasure_tombstone::new_user(ctx, name)?
         };
         let row = GroupRow {
-            next_member: ctx.applied.skipped_numbers + 1,
+            next_member: ctx.applied.skipped_seq_count + 1,
             ..GroupRow::default()
         };
         Ok(Self {
@@ -92,7 +92,7 @@ impl GroupState {
         let members = members.filter(|(number, _)| is_included(**number));
         let recipients = members.map(|(number, member)| Recipient {
             user: member.user.clone(),
-            number: *number,
+            member_number: *number,
             joined_at: member.joined_at,
         });
         recipients.collect()
@@ -105,7 +105,7 @@ impl GroupState {
 
     /// Returns the member's row, if the member number still belongs to the same user.
     pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
-        let row = self.members.get_mut(&member.number)?;
+        let row = self.members.get_mut(&member.member_number)?;
         (row.user == member.user).then_some(row)
     }
 
@@ -177,8 +177,8 @@ impl GroupState {
                 user: (*user).to_owned(),
                 role: GroupRole::Member.into(),
                 join_state: JoinState::Pending.into(),
-                by: actor.to_owned(),
-                since: self.user.next_seq,
+                inviter: actor.to_owned(),
+                added_at_seq: self.user.next_seq,
                 joined_at: None,
             };
             self.members.insert(number, member);
@@ -193,7 +193,7 @@ impl GroupState {
         for member in self.members.values_mut() {
             member.set_role(GroupRole::Owner);
             member.set_join_state(JoinState::Done);
-            member.by.clear();
+            member.inviter.clear();
         }
     }
 

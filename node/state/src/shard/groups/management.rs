@@ -54,7 +54,7 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeGroup,
 ) -> Result<Outcome, Error> {
-    let (user_id, actor) = (&change.group, &change.by);
+    let (user_id, actor) = (&change.group, &change.requester);
     let action = change.action.as_ref();
     let Some(action) = action.filter(|_| UserId::is_group(user_id) && is_individual(actor)) else {
         return Ok(rejected(Code::Invalid, "invalid group change"));
@@ -67,7 +67,7 @@ pub(crate) fn change(
         (Some(_), Action::Create(_)) => return Ok(done(false)),
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
         (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
-        (None, Action::Manage(edit)) if adds_member(edit) => GroupState::new(ctx, user_id)?,
+        (None, Action::EditAsService(edit)) if adds_member(edit) => GroupState::new(ctx, user_id)?,
         (None, _) => return Ok(rejected(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
@@ -78,7 +78,7 @@ pub(crate) fn change(
             after.init_owner();
             apply(ctx, &before, after, actor, edit)
         }
-        Action::Manage(edit) => apply(ctx, &before, after, actor, edit),
+        Action::EditAsService(edit) => apply(ctx, &before, after, actor, edit),
         Action::Edit(edit) => match before.check_permission(actor, edit) {
             Ok(()) => apply(ctx, &before, after, actor, edit),
             Err(rejection) => Ok(rejection),
@@ -110,8 +110,8 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
         Action::Create(_) if is_app_group => {
             return Some("only service accounts can create groups with this address");
         }
-        Action::Manage(_) if !is_app_group => return Some("not an app group"),
-        Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit) => edit,
+        Action::EditAsService(_) if !is_app_group => return Some("not an app group"),
+        Action::Create(edit) | Action::Edit(edit) | Action::EditAsService(edit) => edit,
         Action::Invite(_) | Action::Join(_) => return None,
     };
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
@@ -187,7 +187,11 @@ pub(crate) fn handle_response(
         remove_unlisted(ctx, user_id, response.incarnation, &response.joined)?;
         return Ok(false);
     };
-    let absent: Vec<u64> = response.absent.iter().map(|member| member.number).collect();
+    let absent: Vec<u64> = response
+        .non_members
+        .iter()
+        .map(|member| member.member_number)
+        .collect();
     group_receipts::drop_recipients(ctx, user_id, &user, response.message_ref, &absent)?;
     let before = GroupState::load(ctx, user_id, user)?;
     let mut after = before.clone();
@@ -204,7 +208,7 @@ pub(crate) fn handle_response(
     }
     remove_unlisted(ctx, user_id, response.incarnation, &unlisted)?;
     let mut notice = GroupNotice::default();
-    for member in &response.absent {
+    for member in &response.non_members {
         if after.member_mut(member).is_some() {
             notice.by.clone_from(&member.user);
             after.remove(&member.user);
@@ -349,7 +353,7 @@ fn store(
         return Ok(true);
     }
     for member in removed {
-        let key = Key::Member(prefix, &after.name, member.number);
+        let key = Key::Member(prefix, &after.name, member.member_number);
         ctx.txn.delete_row(&key);
     }
     for (number, member) in &after.members {
@@ -414,17 +418,16 @@ fn notify_members(
     if !new_members.is_empty() {
         // Charge in advance for the notice that `announce_joins` will send. It lists each new
         // member once, or twice if they are an administrator or owner.
-        let name_sizes =
-            new_members.iter().map(
-                |new_members| match after.members[&new_members.number].role() {
-                    GroupRole::Admin | GroupRole::Owner => {
-                        2 * (new_members.user.len() + NAME_OVERHEAD_BYTES)
-                    }
-                    GroupRole::Member | GroupRole::Unspecified => {
-                        new_members.user.len() + NAME_OVERHEAD_BYTES
-                    }
-                },
-            );
+        let name_sizes = new_members.iter().map(|new_members| {
+            match after.members[&new_members.member_number].role() {
+                GroupRole::Admin | GroupRole::Owner => {
+                    2 * (new_members.user.len() + NAME_OVERHEAD_BYTES)
+                }
+                GroupRole::Member | GroupRole::Unspecified => {
+                    new_members.user.len() + NAME_OVERHEAD_BYTES
+                }
+            }
+        });
         let bytes = envelope.encoded_len() + name_sizes.sum::<usize>();
         ctx.record_fan_out(after.members.len(), bytes);
     }
@@ -449,7 +452,7 @@ fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Res
     for (number, member) in &mut group.members {
         if member.join_state() == JoinState::Unannounced {
             member.set_join_state(JoinState::Done);
-            let by = std::mem::take(&mut member.by);
+            let by = std::mem::take(&mut member.inviter);
             joins_by_inviter.entry(by).or_default().push(*number);
             let key = Key::Member(ctx.prefix(), &group.name, *number);
             ctx.txn.put_row(&key, member);

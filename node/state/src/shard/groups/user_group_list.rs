@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use roost_base::ids::UserHash;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccountSettings, GroupResponse, MembershipRow, Number, Recipient, User,
@@ -47,7 +47,7 @@ impl Member<'_> {
         }
         let row: Option<MembershipRow> = ctx.txn.row(&self.key(ctx))?;
         let is_same = |row: &MembershipRow| {
-            (row.number, row.incarnation) == (self.number, self.message_ref.incarnation)
+            (row.member_number, row.incarnation) == (self.number, self.message_ref.incarnation)
         };
         Ok(row.filter(is_same))
     }
@@ -142,7 +142,7 @@ pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result
     let responses = load_all(ctx, user_id)?.into_iter().map(|(group, row)| {
         let response = GroupResponse {
             incarnation: row.incarnation,
-            absent: vec![recipient(user_id, &row)],
+            non_members: vec![recipient(user_id, &row)],
             ..GroupResponse::default()
         };
         (group, Content::GroupResponse(response))
@@ -174,7 +174,7 @@ pub(crate) fn load_all(
 pub(crate) fn recipient(user_id: &str, row: &MembershipRow) -> Recipient {
     Recipient {
         user: user_id.to_owned(),
-        number: row.number,
+        member_number: row.member_number,
         joined_at: row.joined_at,
     }
 }
@@ -196,7 +196,7 @@ fn insert(
     };
     let row = MembershipRow {
         name: notice.name.clone(),
-        number: member.number,
+        member_number: member.number,
         incarnation: member.message_ref.incarnation,
         read_seq,
         joined_at: Some(Cursor {
@@ -236,7 +236,7 @@ fn reserve_quota(
         number: inviter_count,
     } = ctx.txn.row(&key)?.unwrap_or_default();
     let shared_quota = if is_by_stranger {
-        fair_share(STRANGER_GROUPS_MAX, account.groups_of_strangers)
+        fair_share(STRANGER_GROUPS_MAX, account.groups_added_by_strangers)
     } else {
         group_quota
     };
@@ -247,7 +247,7 @@ fn reserve_quota(
         return Ok(None);
     }
     account.groups += 1;
-    account.groups_of_strangers += u32::from(is_by_stranger);
+    account.groups_added_by_strangers += u32::from(is_by_stranger);
     settings::put(ctx, user_id, &account);
     ctx.txn.put_row(
         &key,
@@ -256,8 +256,8 @@ fn reserve_quota(
         },
     );
     Ok(Some(MembershipRow {
-        by: Bytes::copy_from_slice(&inviter_hash.0),
-        is_by_stranger,
+        inviter_hash: Bytes::copy_from_slice(&inviter_hash.0),
+        is_inviter_stranger: is_by_stranger,
         ..MembershipRow::default()
     }))
 }
@@ -273,11 +273,12 @@ fn remove(
     let account = settings::load(ctx, user_id)?;
     let account = AccountSettings {
         groups: account.groups - 1,
-        groups_of_strangers: account.groups_of_strangers - u32::from(row.is_by_stranger),
+        groups_added_by_strangers: account.groups_added_by_strangers
+            - u32::from(row.is_inviter_stranger),
         ..account
     };
     settings::put(ctx, user_id, &account);
-    if let Ok(inviter_hash) = <[u8; 16]>::try_from(&row.by[..]) {
+    if let Ok(inviter_hash) = <[u8; 16]>::try_from(&row.inviter_hash[..]) {
         let key = Key::InviterShare(ctx.prefix(), user_id, UserHash(inviter_hash));
         let Number {
             number: inviter_count,

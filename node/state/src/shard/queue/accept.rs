@@ -48,7 +48,7 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
         let mut pair = PairRows::load(ctx, send)?;
         // This must precede all other checks, so that none of them can reveal whether the account
         // exists.
-        if send.is_restricted && !pair.sender.has_accepted {
+        if send.hides_account_existence && !pair.sender.has_accepted_message {
             pair.store(ctx);
             return Ok(rejected_with(lookup_budget::too_many_lookups(0)));
         }
@@ -117,7 +117,7 @@ impl<'a> PairRows<'a> {
             cache_indexes: (user_index, sender_index, usage_index),
             group_sender: None,
             // A message that a user sends to themselves already reaches all of their devices.
-            sends_copies: send.copies && send.from != send.to,
+            sends_copies: send.has_other_devices && send.from != send.to,
             is_dirty,
         })
     }
@@ -396,7 +396,7 @@ impl<'a> PairRows<'a> {
             error: result.err(),
             expired: false,
         };
-        self.sender.has_accepted |= row.message_ref.is_some();
+        self.sender.has_accepted_message |= row.message_ref.is_some();
         let segment = dedup_quota::record_id(ctx, &mut self.usage, item.sent_at_ms, old_segment);
         let (id, stored_row) = ((segment, &item.id[..]), row.clone());
         dedup::insert(ctx, self.id, &mut self.sender, id, stored_row, old_segment);
@@ -464,7 +464,7 @@ impl<'a> PairRows<'a> {
 /// older than the retained dedup entries.
 fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
     let window_start_ms = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
-    let retention_start_ms = match ctx.applied.first_id_day {
+    let retention_start_ms = match ctx.applied.first_dedup_day {
         0 => 0,
         // A sender's clock may be ahead by up to `CLOCK_AHEAD_MAX_MS`, so a message's send time may
         // be later than its acceptance time.

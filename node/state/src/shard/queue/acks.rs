@@ -1,6 +1,6 @@
 //! Handles acks on a user's queue, and deletes entries that are no longer needed.
 //!
-//! An entry is needed until every device has acked it. `User.done_seq` then moves past it
+//! An entry is needed until every device has acked it. `User.trimmable_seq` then moves past it
 //! immediately, and reads no longer return it. Rows are deleted in bounded batches: the first batch
 //! by the ack itself, the rest by `Trim` commands. A `Trim` row exists until the last batch is
 //! deleted.
@@ -21,7 +21,7 @@ use crate::storage::Error;
 /// Maximum number of entries by which one ack advances a cursor.
 const ACK_STEP_ENTRIES_MAX: u64 = 4096;
 
-/// Maximum number of entries at or below `done_seq` that one command deletes.
+/// Maximum number of entries at or below `trimmable_seq` that one command deletes.
 const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 
 /// Advances a device's cursor, sends delivery receipts, and deletes entries that every device has
@@ -39,12 +39,12 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
             "the cursor does not belong to this queue",
         ));
     }
-    // Entries at or below `done_seq` no longer exist (they may have expired), so every cursor is
-    // effectively at least `done_seq`.
-    let start = user.devices[index].cursor_seq.max(user.done_seq);
+    // Entries at or below `trimmable_seq` no longer exist (they may have expired), so every cursor
+    // is effectively at least `trimmable_seq`.
+    let start = user.devices[index].cursor_seq.max(user.trimmable_seq);
     let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
     // Ignore a cursor that belongs to a different history of this queue.
-    let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested_cursor.seq);
+    let is_foreign = seq_gaps::is_foreign(&user.lost_seqs, user.next_seq - 1, requested_cursor.seq);
     let requested_seq = if is_foreign { 0 } else { requested_cursor.seq };
     let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
     if seq > user.devices[index].cursor_seq {
@@ -64,7 +64,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     }
     let cursor = Cursor {
         incarnation: user.incarnation,
-        seq: user.devices[index].cursor_seq.max(user.done_seq),
+        seq: user.devices[index].cursor_seq.max(user.trimmable_seq),
     };
     let has_more = cursor.seq < requested_seq;
     ctx.txn.put_user(&ack.user, user);
@@ -74,7 +74,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     })))
 }
 
-/// Advances `done_seq` to the slowest device's cursor, deletes the first batch of entries, and
+/// Advances `trimmable_seq` to the slowest device's cursor, deletes the first batch of entries, and
 /// notifies the senders. The caller stores `user`.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_, '_>,
@@ -102,7 +102,7 @@ pub(crate) fn remove_copies(
     let other_devices = other_devices.filter(|device| device.device != sender);
     let last = other_devices.map(|device| device.cursor_seq).min();
     let (first, last) = (
-        first.max(user.done_seq + 1),
+        first.max(user.trimmable_seq + 1),
         last.unwrap_or(user.next_seq - 1),
     );
     if first > last {
@@ -113,7 +113,7 @@ pub(crate) fn remove_copies(
     entries::remove(ctx, user_id, user, &copies)
 }
 
-/// Deletes a bounded number of entries at or below `done_seq`. Entries that were never acked
+/// Deletes a bounded number of entries at or below `trimmable_seq`. Entries that were never acked
 /// because the account was removed are reported to their senders as expired. Returns false if the
 /// receipts do not fit in the outbox. The caller stores `user`.
 pub(crate) fn trim_entries(
@@ -121,10 +121,10 @@ pub(crate) fn trim_entries(
     user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
-    if user.trimmed_seq == user.done_seq {
+    if user.trimmed_seq == user.trimmable_seq {
         return Ok(true);
     }
-    let (first, last) = (user.trimmed_seq + 1, user.done_seq);
+    let (first, last) = (user.trimmed_seq + 1, user.trimmable_seq);
     let headers = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
     if !delivery_tracking::report_removed(ctx, user_id, user, &headers)? {
         return Ok(false);
@@ -132,14 +132,14 @@ pub(crate) fn trim_entries(
     entries::remove(ctx, user_id, user, &headers)?;
     user.trimmed_seq = match headers.last() {
         Some(entry) if headers.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
-        _ => user.done_seq,
+        _ => user.trimmable_seq,
     };
     Ok(true)
 }
 
-/// Whether all entries at or below `done_seq` are deleted and all senders have been notified.
+/// Whether all entries at or below `trimmable_seq` are deleted and all senders have been notified.
 pub(crate) fn is_settled(user: &User) -> bool {
-    user.trimmed_seq == user.done_seq && user.reported_seq == user.delivered_seq
+    user.trimmed_seq == user.trimmable_seq && user.receipts_issued_seq == user.delivered_seq
 }
 
 /// Like [`settle`], but does not write a `Trim` row. Returns false and writes nothing if the
@@ -150,16 +150,16 @@ fn try_settle(
     user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
-    // Without devices, `done_seq` does not advance: entries are retained until a device is added or
-    // they expire.
+    // Without devices, `trimmable_seq` does not advance: entries are retained until a device is
+    // added or they expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
-    let done_seq = if failpoints::is_enabled(Failpoint::DeletedEarly) {
+    let trimmable_seq = if failpoints::is_enabled(Failpoint::DeletedEarly) {
         cursors.max()
     } else {
         cursors.min()
     };
-    if let Some(slowest_seq) = done_seq {
-        user.done_seq = user.done_seq.max(slowest_seq);
+    if let Some(slowest_seq) = trimmable_seq {
+        user.trimmable_seq = user.trimmable_seq.max(slowest_seq);
     }
     let old_trimmed_seq = user.trimmed_seq;
     if !trim_entries(ctx, user_id, user)? {

@@ -34,7 +34,7 @@ pub(crate) fn schedule_expiry(
 /// `user`.
 pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     set_expiry(ctx, user_id, user, 0);
-    user.expiry_seq = 0;
+    user.expiry_scan_seq = 0;
     user.expiry_next_ms = 0;
 }
 

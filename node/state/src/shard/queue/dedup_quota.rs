@@ -110,7 +110,7 @@ pub(crate) fn record_id(
 
 /// Returns the oldest retained segment.
 pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> u64 {
-    let first_unexpired = first_segment(ctx.applied.first_id_day);
+    let first_unexpired = first_segment(ctx.applied.first_dedup_day);
     usage
         .segments
         .first()
@@ -119,7 +119,7 @@ pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> 
 
 /// Removes expired segments. Returns false if there was nothing to remove.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool {
-    let first_day = ctx.applied.first_id_day;
+    let first_day = ctx.applied.first_dedup_day;
     let before = (usage.segments.len(), usage.evicted_ms);
     usage
         .segments

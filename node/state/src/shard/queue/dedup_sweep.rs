@@ -17,17 +17,17 @@ const STEP_ROWS_MAX: usize = 4096;
 /// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows.
 pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     let prefix = ctx.prefix();
-    if ctx.applied.swept_day < ctx.applied.first_id_day {
-        let expired_range = keys::dedup_entries_before(prefix, ctx.applied.first_id_day);
+    if ctx.applied.swept_day < ctx.applied.first_dedup_day {
+        let expired_range = keys::dedup_entries_before(prefix, ctx.applied.first_dedup_day);
         ctx.txn.delete_range(expired_range);
-        ctx.applied.swept_day = ctx.applied.first_id_day;
+        ctx.applied.swept_day = ctx.applied.first_dedup_day;
     }
     ctx.txn.flush();
     let position = ctx.applied.sweep.take().unwrap_or_default();
     let next_position = delete_empty(ctx, &position)?;
     ctx.applied.sweep = next_position.or_else(|| {
-        (!position.uses).then(|| SweepPosition {
-            uses: true,
+        (!position.is_scanning_usage).then(|| SweepPosition {
+            is_scanning_usage: true,
             ..SweepPosition::default()
         })
     });
@@ -41,7 +41,7 @@ fn delete_empty(
     position: &SweepPosition,
 ) -> Result<Option<SweepPosition>, Error> {
     let prefix = ctx.prefix();
-    let mut range = if position.uses {
+    let mut range = if position.is_scanning_usage {
         keys::dedup_usages(prefix)
     } else {
         keys::senders(prefix)
@@ -62,7 +62,7 @@ fn delete_empty(
                 let mut row: Sender = value::decode(key.kind_name(), &bytes, value)?;
                 dedup::prune_before(
                     &mut row,
-                    dedup_quota::first_segment(ctx.applied.first_id_day),
+                    dedup_quota::first_segment(ctx.applied.first_dedup_day),
                 );
                 producers::prune(ctx, &mut row.producers);
                 if row.producers.is_empty() && row.segments.is_empty() && row.inline_ids.is_empty()
@@ -89,7 +89,7 @@ fn delete_empty(
 fn key_at(prefix: StatePrefix, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
     let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));
-    Some(if position.uses {
+    Some(if position.is_scanning_usage {
         Key::DedupUsage(prefix, sender, device)
     } else {
         Key::Sender(prefix, hash(&position.recipient)?, sender, device)
@@ -100,13 +100,13 @@ fn sweep_position(key: &Key<'_>) -> Option<SweepPosition> {
     let bytes = |hash: UserHash| Bytes::copy_from_slice(&hash.0);
     match *key {
         Key::Sender(_, recipient, sender, device) => Some(SweepPosition {
-            uses: false,
+            is_scanning_usage: false,
             recipient: bytes(recipient),
             sender: bytes(sender),
             device: device.0,
         }),
         Key::DedupUsage(_, sender, device) => Some(SweepPosition {
-            uses: true,
+            is_scanning_usage: true,
             recipient: Bytes::new(),
             sender: bytes(sender),
             device: device.0,

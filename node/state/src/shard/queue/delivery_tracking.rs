@@ -39,8 +39,8 @@ pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
 /// evicted if the queue is full.
 pub(crate) fn skip_newest(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
-        if user.reported_seq == user.delivered_seq {
-            user.reported_seq = seq;
+        if user.receipts_issued_seq == user.delivered_seq {
+            user.receipts_issued_seq = seq;
         }
         user.delivered_seq = seq;
     }
@@ -54,16 +54,16 @@ pub(crate) fn report_delivered(
     user: &mut User,
 ) -> Result<bool, Error> {
     user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
-    user.reported_seq = user.reported_seq.max(user.trimmed_seq);
-    if user.reported_seq == user.delivered_seq {
+    user.receipts_issued_seq = user.receipts_issued_seq.max(user.trimmed_seq);
+    if user.receipts_issued_seq == user.delivered_seq {
         return Ok(true);
     }
-    let (first, last) = (user.reported_seq + 1, user.delivered_seq);
+    let (first, last) = (user.receipts_issued_seq + 1, user.delivered_seq);
     let entries = entries::load_headers(ctx, user_id, first, last, REPORT_STEP_ENTRIES_MAX)?;
     if !outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))? {
         return Ok(false);
     }
-    user.reported_seq = match entries.last() {
+    user.receipts_issued_seq = match entries.last() {
         Some(entry) if entries.len() == REPORT_STEP_ENTRIES_MAX => entry.seq,
         _ => user.delivered_seq,
     };
@@ -87,7 +87,7 @@ pub(crate) fn report_removed(
     };
     let unreported = removed
         .iter()
-        .filter(|header| header.seq > user.reported_seq && is_delivered(user, header.seq));
+        .filter(|header| header.seq > user.receipts_issued_seq && is_delivered(user, header.seq));
     // An *expired* receipt must precede any watermark that covers the same entries.
     let mut receipts = expired_receipts(user_id, user, undelivered());
     receipts.extend(delivered_receipts(user_id, user, unreported));

@@ -55,7 +55,7 @@ pub(crate) fn entry_bytes(envelope: &Envelope) -> u64 {
 
 /// Returns the user whose queue share an entry is charged to, if any.
 pub(crate) fn holder(entry: &Entry) -> Option<UserHash> {
-    entry.holder[..].try_into().ok().map(UserHash)
+    entry.charged_user_hash[..].try_into().ok().map(UserHash)
 }
 
 /// Whether an entry has a sender that gets receipts for it. Notices do not have a sender. Sent
@@ -99,7 +99,7 @@ pub(crate) fn append(
         envelope: Some(envelope),
         accepted_ms,
         expires_ms,
-        holder: holder.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.0)),
+        charged_user_hash: holder.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.0)),
     };
     let prefix = ctx.prefix();
     ctx.txn

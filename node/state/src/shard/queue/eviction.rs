@@ -11,7 +11,7 @@
 //! its entries has been acked.
 
 use roost_base::ids::UserHash;
-use roost_base::rate_limits::FairShare;
+use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
 
@@ -52,7 +52,7 @@ pub(crate) fn ensure_capacity(
     }
     let mut evicted_count = 0;
     while let Some(code) = exceeded_limit(ctx, user_id, user, sender, bytes)? {
-        if user.trimmed_seq < user.done_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
+        if user.trimmed_seq < user.trimmable_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
             return Ok(Capacity::RetryLater);
         }
         match evict(ctx, user_id, user)? {
@@ -135,7 +135,7 @@ fn evict(
     let oldest = entries::load_headers(
         ctx,
         user_id,
-        user.done_seq + 1,
+        user.trimmable_seq + 1,
         user.delivered_seq,
         page_size,
     )?;
@@ -146,8 +146,8 @@ fn evict(
         return Ok(None);
     }
     entries::remove(ctx, user_id, user, &oldest)?;
-    (user.done_seq, user.trimmed_seq) = (last, last);
-    user.reported_seq = user.reported_seq.max(last);
+    (user.trimmable_seq, user.trimmed_seq) = (last, last);
+    user.receipts_issued_seq = user.receipts_issued_seq.max(last);
     ctx.effects.evicted_entries += oldest.len() as u64;
     ctx.wake(user_id);
     Ok(Some(oldest.len()))

@@ -49,7 +49,7 @@ fn continue_pass(
     if user.expiry_due_ms == 0 || user.expiry_due_ms > ctx.now() {
         return Ok(false);
     }
-    let first = user.expiry_seq.max(user.done_seq) + 1;
+    let first = user.expiry_scan_seq.max(user.trimmable_seq) + 1;
     // Scan at least one entry. Otherwise the user on whom the budget runs out would make no
     // progress.
     let max = (*budget).max(1);
@@ -58,12 +58,12 @@ fn continue_pass(
     let is_complete = scanned_entries.len() < max;
     let last_seq = scanned_entries
         .last()
-        .map_or(user.expiry_seq, |entry| entry.seq);
+        .map_or(user.expiry_scan_seq, |entry| entry.seq);
     let now = ctx.now();
     // An acked entry is retained until its *delivered* receipt can be sent.
     let is_unreported = |entry: &EntryHeader| {
         entry.has_sender
-            && entry.seq > user.reported_seq
+            && entry.seq > user.receipts_issued_seq
             && delivery_tracking::is_delivered(&user, entry.seq)
     };
     let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned_entries
@@ -76,7 +76,7 @@ fn continue_pass(
         ctx.txn.put_user(user_id, user);
         return Ok(false);
     }
-    user.expiry_seq = last_seq;
+    user.expiry_scan_seq = last_seq;
     for entry in &retained_entries {
         let due_ms = if entry.expires_ms <= now {
             now.saturating_add(EXPIRY_RETRY_DELAY_MS)
@@ -102,18 +102,18 @@ fn continue_pass(
     Ok(!is_complete)
 }
 
-/// Advances `done_seq` past the expired entries at the head of the queue.
+/// Advances `trimmable_seq` past the expired entries at the head of the queue.
 fn advance_head(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
 ) -> Result<(), Error> {
-    let head = entries::load_headers(ctx, user_id, user.done_seq + 1, user.next_seq, 1)?;
+    let head = entries::load_headers(ctx, user_id, user.trimmable_seq + 1, user.next_seq, 1)?;
     let head_seq = head.first().map_or(user.next_seq, |entry| entry.seq);
-    let is_trimmed = user.trimmed_seq == user.done_seq;
-    user.done_seq = head_seq - 1;
+    let is_trimmed = user.trimmed_seq == user.trimmable_seq;
+    user.trimmable_seq = head_seq - 1;
     if is_trimmed {
-        user.trimmed_seq = user.done_seq;
+        user.trimmed_seq = user.trimmable_seq;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The producers of a sender device for one recipient. Messages are accepted in order: only a
-//! producer's next position is accepted.
+//! Tracks the producers that one device uses to send to one recipient. Messages are accepted in
+//! order: only a producer's next position is accepted.
 
 use roost_proto::storage::{Producer, SendItem};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -44,7 +44,7 @@ pub(crate) fn check_position(producers: &[Producer], item: &SendItem) -> Result<
 
 /// Consumes the item's position. A new producer may evict the least recently used one.
 pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>, item: &SendItem) {
-    let new_producer = Producer {
+    let updated = Producer {
         producer_id: item.producer_id,
         next_position: item.position.saturating_add(1),
         used_ms: ctx.now(),
@@ -53,7 +53,7 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
         .iter_mut()
         .find(|entry| entry.producer_id == item.producer_id)
     {
-        *entry = new_producer;
+        *entry = updated;
         return;
     }
     let max = ctx.limits.producers_max.max(1) as usize;
@@ -65,7 +65,7 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
         let index = least_recent.map_or(0, |(index, _)| index);
         producers.remove(index);
     }
-    producers.push(new_producer);
+    producers.push(updated);
 }
 
 /// Removes producers that have been idle for longer than the dedup window. Returns false if there

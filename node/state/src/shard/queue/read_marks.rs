@@ -4,7 +4,7 @@
 
 use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupReceipt, MembershipRow, Outcome, Read, ReadMarkRow};
+use roost_proto::storage::{GroupReceipt, MarkRead, MembershipRow, Outcome, ReadMarkRow};
 use roost_proto::v1::{Code, Range, Status};
 
 use crate::shard::engine::apply_context::ApplyContext;
@@ -20,7 +20,7 @@ use crate::storage::keys::Key;
 const READ_MARKS_MAX: u64 = 100_000;
 
 /// Marks a conversation as read up to an entry that this device has acknowledged.
-pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
+pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
     let Some((mut user, index)) = ctx.device(&read.user, read.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
@@ -34,12 +34,12 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
             "the cursor does not belong to this queue",
         ));
     }
-    if seq_gaps::is_foreign(&user.lost, user.next_seq - 1, up_to.seq) {
+    if seq_gaps::is_foreign(&user.lost_seqs, user.next_seq - 1, up_to.seq) {
         return Ok(done(false));
     }
     // The cursor in an ack response skips expired entries, so a read mark up to that cursor is also
     // valid.
-    if up_to.seq > user.devices[index].cursor_seq.max(user.done_seq) {
+    if up_to.seq > user.devices[index].cursor_seq.max(user.trimmable_seq) {
         return Ok(rejected(
             Code::NotDelivered,
             "only entries that this device has acknowledged can be marked as read",
@@ -75,7 +75,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
 }
 
 /// Reports to a group how far this member has read its messages.
-fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
+fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
     let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
         return Ok(rejected(
@@ -89,7 +89,7 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcom
     }
     let receipt = Content::GroupReceipt(GroupReceipt {
         incarnation: message_ref.incarnation,
-        member: membership.number,
+        member: membership.member_number,
         read: Some(Range {
             first: membership.read_seq + 1,
             last: message_ref.seq,
@@ -107,7 +107,7 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcom
 }
 
 /// Returns the current seq of the read mark that `read` would advance. This seq never decreases.
-pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<u64, Error> {
+pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<u64, Error> {
     if ctx.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
         return Ok(0);
     }

@@ -68,7 +68,7 @@ pub(crate) fn redact(
     }
     let author = is_direct.then_some(&envelope.from[..]);
     for seq in seqs {
-        if seq > user.done_seq {
+        if seq > user.trimmable_seq {
             entries::redact_body(ctx, user_id, user, seq, author)?;
         }
     }

@@ -9,7 +9,7 @@
 //! A read mark reaches the other devices as a notice that is addressed like a copy, so the same
 //! rules apply.
 
-use roost_proto::storage::{MessageCopy, Outcome, Read, User};
+use roost_proto::storage::{MarkRead, MessageCopy, Outcome, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::eviction::Capacity;
@@ -45,8 +45,8 @@ pub(crate) fn accept(
 }
 
 /// Sets a read mark and notifies the user's other devices if it advanced.
-pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
-    if !read.copies {
+pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
+    if !read.has_other_devices {
         return read_marks::mark_read(ctx, read);
     }
     let old_seq = read_marks::current_mark(ctx, read)?;
@@ -59,7 +59,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<O
 
 /// Notifies the other devices of a read mark. The notice is dropped if the queue is more than half
 /// full, so that it never displaces a message.
-fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error> {
+fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Error> {
     let Some((mut user, _)) = ctx.device(&read.user, read.device)? else {
         return Ok(());
     };

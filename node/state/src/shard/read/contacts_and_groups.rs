@@ -3,7 +3,7 @@
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    GroupReceipts, GroupRow, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
+    ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow, TopicRow,
 };
 use roost_proto::v1::Contact;
 
@@ -69,8 +69,9 @@ impl Reader<'_> {
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
     pub fn lookups(&self, user_id: &str) -> Result<Vec<u64>, Error> {
-        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.prefix, user_id))?;
-        Ok(row.unwrap_or_default().peers)
+        let row: Option<ChargedLookups> =
+            value::get(self.store, &Key::Lookups(self.prefix, user_id))?;
+        Ok(row.unwrap_or_default().recipient_hashes)
     }
 
     /// Whether `peer` has messaged a user recently or has a presence subscription with them.

@@ -6,7 +6,7 @@ use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
 use roost_proto::peer::{ExportUser, UserExport};
 use roost_proto::storage::{
-    AccountSettings, Device, Entry, ItemRow, Lookups, Media, MembershipRow, ReadMarkRow,
+    AccountSettings, ChargedLookups, Device, Entry, ItemRow, Media, MembershipRow, ReadMarkRow,
     ReceiptRow, User,
 };
 use roost_proto::v1::{Contact, Kind, Range, Receipt};
@@ -23,7 +23,7 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns a page of the user's data. The page is empty if the account does not exist.
 pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
-    export_page(reader, &request.user, &request.from)
+    export_page(reader, &request.user, &request.page_token)
 }
 
 fn export_page(
@@ -45,7 +45,7 @@ fn export_page(
             .sum::<usize>();
         let rows = page.rows.len() + exported_rows.len();
         if !page.rows.is_empty() && (rows > PAGE_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
-            page.next = row.position;
+            page.next_page_token = row.position;
             break;
         }
         page.rows.extend(exported_rows);
@@ -71,7 +71,7 @@ fn export_row(
             let rows = std::iter::once(("account", account_json(user_id, user))).chain(devices);
             rows.map(|(kind, json)| json_row(kind, &json)).collect()
         }
-        Key::Entry(_, _, seq) if seq > user.done_seq => {
+        Key::Entry(_, _, seq) if seq > user.trimmable_seq => {
             let entry = value::decode(row_kind, &row.key, value)?;
             vec![json_row("message", &entry_json(seq, entry))]
         }
@@ -100,9 +100,9 @@ fn export_row(
             vec![json_row("settings", &json)]
         }
         Key::Lookups(..) => {
-            let row: Lookups = value::decode(row_kind, &row.key, value)?;
+            let row: ChargedLookups = value::decode(row_kind, &row.key, value)?;
             // The shard stores only hashes of these users' ids, so export just their count.
-            let json = json!({ "users": row.peers.len() });
+            let json = json!({ "users": row.recipient_hashes.len() });
             vec![json_row("lookups", &json)]
         }
         Key::Block(_, _, blocked) => {
@@ -284,8 +284,8 @@ mod tests {
     fn export(store: &MemoryStore, user_id: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
         let reader = Reader::new(store, STATE_PREFIX);
         let mut pages = vec![export_page(&reader, user_id, b"").unwrap()];
-        while let Some(last) = pages.last().filter(|last| !last.next.is_empty()) {
-            pages.push(export_page(&reader, user_id, &last.next).unwrap());
+        while let Some(last) = pages.last().filter(|last| !last.next_page_token.is_empty()) {
+            pages.push(export_page(&reader, user_id, &last.next_page_token).unwrap());
         }
         let rows = pages.iter().flat_map(|page| &page.rows);
         let rows = rows.map(|row| (row.kind.clone(), serde_json::from_str(&row.json).unwrap()));

@@ -1,9 +1,9 @@
 //! Read access to a shard's state for higher layers, outside of the apply path. Only a leader that
 //! has applied the first entry of its own term may serve clients from these reads.
 
+pub mod authorized_queries;
 mod contacts_and_groups;
 mod export;
-pub mod queries;
 mod queue;
 
 use bytes::Bytes;
@@ -13,8 +13,8 @@ use roost_base::admission_policy::queue_count;
 use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccountSettings, Applied, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem, OutboxRow,
-    User,
+    AccountSettings, AppliedState, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem,
+    OutboxRow, User,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -59,8 +59,8 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn applied(&self) -> Result<Applied, Error> {
-        Ok(value::get(self.store, &Key::Applied(self.prefix))?.unwrap_or_default())
+    pub fn applied(&self) -> Result<AppliedState, Error> {
+        Ok(value::get(self.store, &Key::AppliedState(self.prefix))?.unwrap_or_default())
     }
 
     /// Returns a user's row. The row still exists while the account is being erased.

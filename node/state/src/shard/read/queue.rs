@@ -1,7 +1,7 @@
 //! Read access to the entries and receipts that are pending for a user's devices.
 //!
-//! The user's row determines which entries are visible: entries at or below `done_seq` count as
-//! deleted, even if their rows still exist.
+//! The user's row determines which entries are visible: entries at or below `trimmable_seq` count
+//! as deleted, even if their rows still exist.
 
 use roost_base::ids::DeviceId;
 use roost_proto::storage::{Entry, ReceiptRow};
@@ -54,8 +54,8 @@ impl Reader<'_> {
         // deleted concurrently.
         if !slice.skipped.is_empty() {
             slice.max_missed_seq = self.user(user_id)?.map_or(u64::MAX, |user| {
-                let lost_seq = user.lost.last().map_or(0, |range| range.last);
-                user.expired_seq.max(lost_seq).max(user.done_seq)
+                let lost_seq = user.lost_seqs.last().map_or(0, |range| range.last);
+                user.expired_seq.max(lost_seq).max(user.trimmable_seq)
             });
         }
         Ok(slice)
@@ -75,7 +75,7 @@ impl Reader<'_> {
         let Some(user) = self.user(user_id)?.filter(|user| !user.removed) else {
             return Ok(slice);
         };
-        slice.skip_to(user.done_seq + 1);
+        slice.skip_to(user.trimmable_seq + 1);
         let mut bytes = 0;
         if slice.next_seq >= user.next_seq || entries_max == 0 {
             return Ok(slice);

@@ -13,16 +13,16 @@
 //!
 //! | number | held by | after a recovery |
 //! |---|---|---|
-//! | `User.next_seq`: seqs in a queue or group | device cursors; senders; queues with messages of the group | advances. The gap is recorded in `User.lost`: devices skip it, and every later watermark lists it, so that senders treat those messages as expired |
+//! | `User.next_seq`: seqs in a queue or group | device cursors; senders; queues with messages of the group | advances. The gap is recorded in `User.lost_seqs`: devices skip it, and every later watermark lists it, so that senders treat those messages as expired |
 //! | `User.next_revision`: receipts | devices | advances. Devices are notified that receipts up to `User.lost_revision` are missing, and query the status of their messages |
 //! | `User.next_device` | devices; dedup entries and producers in all shards | advances |
-//! | `User.incarnation`, and the initial numbers of accounts and groups | as above | accounts and groups created later start higher (`Applied.skipped_numbers`) |
+//! | `User.incarnation`, and the initial numbers of accounts and groups | as above | accounts and groups created later start higher (`AppliedState.skipped_seq_count`) |
 //! | `GroupRow.next_member` | the members' shards | advances. It forms the high bits of a member's number; the low bits are a slot in the sets of [`group_receipts`](crate::shard::groups::group_receipts) |
 //! | `OutboxHead.next_number` | `InboundMark` of the destination | advances for every destination |
-//! | `Applied.next_job` | workers that send SMS and push notifications | advances |
+//! | `AppliedState.next_job` | workers that send SMS and push notifications | advances |
 //! | producer positions | clients, which choose them | unchanged. A client that is ahead starts over with a new producer id |
-//! | `InboundMark`, `Membership`, `MemberRow.since`, `Envelope.message_ref` and `Envelope.member` | other shards, which assigned them | unchanged |
-//! | `ItemRow.number`, `DedupSegment.segment`, `Applied.sweep` | only this shard | unchanged |
+//! | `InboundMark`, `Membership`, `MemberRow.added_at_seq`, `Envelope.message_ref` and `Envelope.member` | other shards, which assigned them | unchanged |
+//! | `ItemRow.number`, `DedupSegment.segment`, `AppliedState.sweep` | only this shard | unchanged |
 //! | ids of messages, files, groups and requests | clients, which generate them | unchanged |
 //!
 //! Raft terms, which appear in session epochs, are advanced in `raft`. The meta shard renumbers its
@@ -34,7 +34,7 @@
 //! messages. State that spans two shards is reconciled afterward ([`reconcile`]).
 
 use roost_base::ids::ShardId;
-use roost_proto::storage::{Applied, GroupRow, OutboxHead, User};
+use roost_proto::storage::{AppliedState, GroupRow, OutboxHead, User};
 
 use super::seq_gaps::Leap;
 use super::{reconcile, seq_gaps};
@@ -81,11 +81,11 @@ pub(crate) fn renumber_batch(
 /// Advances the shard-wide counters.
 fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
     let (prefix, distance) = (txn.prefix(), leap.distance);
-    let key = Key::Applied(prefix);
-    let mut applied: Applied = txn.hot(&key)?.unwrap_or_default();
-    applied.skipped_numbers += distance;
-    applied.skipped_devices = applied
-        .skipped_devices
+    let key = Key::AppliedState(prefix);
+    let mut applied: AppliedState = txn.hot(&key)?.unwrap_or_default();
+    applied.skipped_seq_count += distance;
+    applied.skipped_device_count = applied
+        .skipped_device_count
         .saturating_add(leap.device_distance());
     applied.next_job += distance;
     applied.resumed_ms = applied.time_ms;

@@ -20,7 +20,7 @@
 use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    Applied, GroupResponse, Job, JobId, OutboxItem, Reconciliation, User, job,
+    AppliedState, GroupResponse, Job, JobId, OutboxItem, Reconciliation, User, job,
 };
 use roost_proto::v1::Contact;
 
@@ -44,7 +44,7 @@ const RESUME_DELAY_MS: u64 = 1_000;
 
 /// Schedules reconciliation with all shards. Called before the shard starts serving. The caller
 /// stores `applied`.
-pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: Leap) {
+pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut AppliedState, leap: Leap) {
     let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.prefix(), id.due_ms, id.number);
     if let Some(unfinished_job) = applied.reconciliation {
         txn.delete_row(&key(unfinished_job, txn));
@@ -140,7 +140,7 @@ fn notify_other_shards(ctx: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
     {
         let item = OutboxItem {
             to: String::new(),
-            content: Some(Content::Recovered(own_shard.0)),
+            content: Some(Content::RecoveredShard(own_shard.0)),
         };
         outbox::enqueue_item(ctx, shard, item)?;
     }

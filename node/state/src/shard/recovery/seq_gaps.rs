@@ -1,7 +1,7 @@
 //! Gaps that a recovery or a restore leaves in a queue's seqs
 //! ([`renumber`](super::advance_counters)).
 //!
-//! A seq in `User.lost` was either never assigned or assigned in a history that this shard no
+//! A seq in `User.lost_seqs` was either never assigned or assigned in a history that this shard no
 //! longer has. Code that counts messages by seq uses [`rank`] and [`seq_at_rank`], which ignore
 //! skipped ranges.
 
@@ -83,10 +83,10 @@ impl Leap {
 pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
     let watermarks = [
-        &mut user.done_seq,
+        &mut user.trimmable_seq,
         &mut user.trimmed_seq,
         &mut user.delivered_seq,
-        &mut user.reported_seq,
+        &mut user.receipts_issued_seq,
     ];
     // Watermarks that were at the end of the queue move to its new end.
     for watermark in watermarks
@@ -95,12 +95,12 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     {
         *watermark = last;
     }
-    user.lost.push(Range { first, last });
-    if user.lost.len() > RANGES_MAX {
-        let mut pairs = user.lost.windows(2);
+    user.lost_seqs.push(Range { first, last });
+    if user.lost_seqs.len() > RANGES_MAX {
+        let mut pairs = user.lost_seqs.windows(2);
         match pairs.position(|pair| pair[0].last + 1 == pair[1].first) {
-            Some(index) => user.lost[index].last = user.lost.remove(index + 1).last,
-            None => drop(user.lost.remove(0)),
+            Some(index) => user.lost_seqs[index].last = user.lost_seqs.remove(index + 1).last,
+            None => drop(user.lost_seqs.remove(0)),
         }
     }
     user.next_seq = last + 1;
@@ -116,8 +116,8 @@ pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
 /// another restore of the same backup.
 ///
 /// A foreign seq does not show where the two histories diverged, so it must not acknowledge
-/// anything. `lost` is `User.lost`, and `newest_seq` is the last seq that the queue assigned or
-/// skipped.
+/// anything. `lost` is `User.lost_seqs`, and `newest_seq` is the last seq that the queue assigned
+/// or skipped.
 #[must_use]
 pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     let is_inside =
@@ -131,7 +131,7 @@ pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
     if message_ref.incarnation == user.incarnation {
         let is_beyond_end = message_ref.seq != DROPPED_SEQ
             && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
-        is_beyond_end || user.lost.iter().any(is_skipped)
+        is_beyond_end || user.lost_seqs.iter().any(is_skipped)
     } else {
         // The account was recreated in the part of the history that was lost.
         message_ref.incarnation > user.incarnation
@@ -140,7 +140,7 @@ pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
 
 /// Returns the number of seqs up to and including `seq` that were not skipped.
 pub(crate) fn rank(user: &User, seq: u64) -> u64 {
-    let lost = user.lost.iter().filter(|range| range.first <= seq);
+    let lost = user.lost_seqs.iter().filter(|range| range.first <= seq);
     seq - lost
         .map(|range| range.last.min(seq) - range.first + 1)
         .sum::<u64>()
@@ -148,7 +148,7 @@ pub(crate) fn rank(user: &User, seq: u64) -> u64 {
 
 /// Returns the seq with this rank; the inverse of [`rank`].
 pub(crate) fn seq_at_rank(user: &User, rank: u64) -> u64 {
-    user.lost.iter().fold(rank, |seq, range| {
+    user.lost_seqs.iter().fold(rank, |seq, range| {
         if seq >= range.first {
             seq + (range.last - range.first + 1)
         } else {
@@ -192,13 +192,13 @@ mod tests {
     fn excess_ranges_are_merged_if_adjacent_or_else_dropped() {
         let mut user = user(1);
         (0..2 * RANGES_MAX).for_each(|_| apply_leap(&mut user, Leap::recovery(0)));
-        assert_eq!(user.lost.len(), RANGES_MAX);
+        assert_eq!(user.lost_seqs.len(), RANGES_MAX);
         assert_eq!(rank(&user, user.next_seq), 1);
         for _ in 0..2 * RANGES_MAX {
             user.next_seq += 1;
             apply_leap(&mut user, Leap::recovery(0));
         }
-        assert_eq!(user.lost.len(), RANGES_MAX);
+        assert_eq!(user.lost_seqs.len(), RANGES_MAX);
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
         let leaps = leaps.chain([7, u64::MAX].map(Leap::restore));
         let histories: Vec<User> = leaps.map(|leap| user_after(11, leap)).collect();
         for (index, history) in histories.iter().enumerate() {
-            let is_foreign_seq = |seq| is_foreign(&history.lost, history.next_seq - 1, seq);
+            let is_foreign_seq = |seq| is_foreign(&history.lost_seqs, history.next_seq - 1, seq);
             assert!(
                 ![0, 10, 11, 5_000, history.next_seq - 1]
                     .into_iter()

@@ -1,7 +1,7 @@
 //! Message acceptance: deduplication, producer positions and the dedup window.
 
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{LookUp, Send, SendItem, SweepIds, outcome};
+use roost_proto::storage::{ChargeLookups, Send, SendItem, SweepDedupEntries, outcome};
 use roost_proto::v1::{Code, Cursor, Status};
 
 use crate::testing::shard_fixture::*;
@@ -324,8 +324,14 @@ fn sweep_deletes_rows_of_inactive_senders() {
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.relay_outbox();
     shard.now_ms += 9 * DAY_MS;
-    assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(true));
-    assert_eq!(shard.execute(Command::SweepIds(SweepIds {})), Ok(false));
+    assert_eq!(
+        shard.execute(Command::SweepDedupEntries(SweepDedupEntries {})),
+        Ok(true)
+    );
+    assert_eq!(
+        shard.execute(Command::SweepDedupEntries(SweepDedupEntries {})),
+        Ok(false)
+    );
     // The outbox head, the inbound mark, and Alice's receipt and its index remain.
     assert_eq!(shard.rows().len(), initial_row_count + 4);
 }
@@ -465,7 +471,7 @@ fn restricted_user_can_message_only_known_recipients() {
             device: 1,
             to: to.into(),
             items: vec![item(2)],
-            is_restricted: true,
+            hides_account_existence: true,
             ..Send::default()
         }))
     };
@@ -480,10 +486,10 @@ fn restricted_user_can_message_only_known_recipients() {
 /// Charges Alice for looking up these peers. Applies the command twice, as if the first response
 /// had been lost. Returns the retry delay.
 fn charge_lookup(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: bool) -> u64 {
-    let lookup = Command::LookUp(LookUp {
+    let lookup = Command::ChargeLookups(ChargeLookups {
         user: "alice".into(),
-        peers: peers.collect(),
-        has_happened,
+        recipient_hashes: peers.collect(),
+        force: has_happened,
     });
     let first_outcome = shard.apply_one(lookup.clone());
     assert_eq!(shard.apply_one(lookup), first_outcome);

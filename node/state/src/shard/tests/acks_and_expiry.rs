@@ -114,7 +114,7 @@ fn expired_entries_are_reported_once_and_skipped() {
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(pending_receipts(&shard).len(), 2);
-    assert_eq!(shard.user("bob").done_seq, 5);
+    assert_eq!(shard.user("bob").trimmable_seq, 5);
     assert_eq!(shard.user("bob").expiry_due_ms, 0);
     assert_eq!(shard.ack("bob", 2, 5), Ok((5, false)));
 }

@@ -137,7 +137,7 @@ fn only_service_accounts_manage_app_groups() {
         add: add.iter().map(ToString::to_string).collect(),
         ..GroupEdit::default()
     };
-    let manage = |group, add| in_group(group, "billing", Action::Manage(edit(add)));
+    let manage = |group, add| in_group(group, "billing", Action::EditAsService(edit(add)));
     assert_eq!(
         shard.execute(create_group(TEAM, "bob", &[])),
         Err(Code::Invalid)

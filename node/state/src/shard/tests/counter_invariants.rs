@@ -50,14 +50,14 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             };
         }
         match Key::decode(Column::State, &key).unwrap() {
-            Key::Applied(_) => recorded.accounts = decode!(Applied).accounts,
+            Key::AppliedState(_) => recorded.accounts = decode!(AppliedState).accounts,
             Key::User(_, user_id) => {
                 let user = decode!(User);
                 actual.accounts += u64::from(!user.removed && !user.is_group);
                 let queue = (user.entries, user.bytes);
                 recorded.queues.insert(user_id.into(), queue);
                 recorded.read_marks.insert(user_id.into(), user.read_marks);
-                recorded.blocked.insert(user_id.into(), user.blocked);
+                recorded.blocked.insert(user_id.into(), user.blocked_count);
             }
             Key::AccountSettings(_, user_id) => {
                 let row = decode!(AccountSettings);
@@ -66,7 +66,7 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                     .subscription_requests
                     .insert(user_id.into(), row.subscription_requests);
                 recorded.groups.insert(user_id.into(), row.groups);
-                let stranger_groups = row.groups_of_strangers;
+                let stranger_groups = row.groups_added_by_strangers;
                 recorded
                     .groups_of_strangers
                     .insert(user_id.into(), stranger_groups);
@@ -106,8 +106,8 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 let row = decode!(MembershipRow);
                 *actual.groups.entry(user_id.into()).or_default() += 1;
                 let stranger_groups = actual.groups_of_strangers.entry(user_id.into());
-                *stranger_groups.or_default() += u32::from(row.is_by_stranger);
-                if let Ok(inviter) = <[u8; 16]>::try_from(&row.by[..]) {
+                *stranger_groups.or_default() += u32::from(row.is_inviter_stranger);
+                if let Ok(inviter) = <[u8; 16]>::try_from(&row.inviter_hash[..]) {
                     let inviter = (user_id.into(), UserHash(inviter));
                     *actual.inviters.entry(inviter).or_default() += 1;
                 }

@@ -12,7 +12,7 @@ use crate::storage::keys::Key;
 use crate::testing::shard_fixture::*;
 
 fn create_link(by_device: u32, code: &'static str) -> Command {
-    Command::CreateLink(CreateLink {
+    Command::CreateLinkCode(CreateLinkCode {
         user: "bob".into(),
         by_device,
         code_hash: Bytes::from_static(code.as_bytes()),
@@ -52,7 +52,7 @@ fn touch_device(device: u32) -> Command {
     Command::TouchDevice(TouchDevice {
         user,
         device,
-        has_left: false,
+        went_offline: false,
     })
 }
 
@@ -285,7 +285,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
     );
     for _ in 0..2 {
         assert_eq!(shard.execute(block("alice", true)), Ok(false));
-        assert_eq!(shard.user("bob").blocked, 1);
+        assert_eq!(shard.user("bob").blocked_count, 1);
     }
     assert_eq!(shard.reader().blocked("bob").unwrap(), ["alice"]);
     assert_eq!(
@@ -303,7 +303,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
     );
     for _ in 0..2 {
         assert_eq!(shard.execute(block("alice", false)), Ok(false));
-        assert_eq!(shard.user("bob").blocked, 0);
+        assert_eq!(shard.user("bob").blocked_count, 0);
     }
     assert_eq!(
         shard.send_one("alice", "bob", item(3)),

@@ -258,7 +258,7 @@ fn joins_are_announced_despite_unresponsive_shard() {
     let mut responses = shard.outbox();
     for (_, response) in &mut responses {
         if let Some(Content::GroupResponse(response)) = &mut response.content {
-            response.absent.clear();
+            response.non_members.clear();
         }
     }
     shard.apply_one(inbound(ShardId(0), responses));

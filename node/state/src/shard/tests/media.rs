@@ -3,7 +3,7 @@
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    AccountSettings, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem,
+    AccountSettings, ChangeMedia, DeviceRef, Media, RunJob, Send, SendItem,
 };
 use roost_proto::v1::{Code, Kind, Reference, Relation, Status};
 
@@ -137,7 +137,7 @@ fn file_records_its_reader_and_releasing_devices() {
         let share = change("a", Step::Share(reader.into()));
         assert_eq!(shard.execute(share), expected);
     }
-    let bob_device = DeviceName {
+    let bob_device = DeviceRef {
         user: "bob".into(),
         device: 1,
     };
@@ -146,12 +146,12 @@ fn file_records_its_reader_and_releasing_devices() {
         assert_eq!(shard.execute(release), Ok(false));
     }
     let file = shard.reader().media("alice", "a").unwrap().unwrap();
-    let alice_device = DeviceName {
+    let alice_device = DeviceRef {
         user: "alice".into(),
         device: 1,
     };
     assert_eq!(
-        (&*file.reader, file.released),
+        (&*file.reader, file.released_by),
         ("bob", vec![alice_device, bob_device])
     );
 }

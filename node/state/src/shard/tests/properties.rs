@@ -349,7 +349,9 @@ impl Fixture {
             }
             Operation::Sweep => {
                 let has_more_outcome = outcome::Outcome::Done(Done { more: true });
-                while self.apply_one(Command::SweepIds(SweepIds {})) == has_more_outcome {}
+                while self.apply_one(Command::SweepDedupEntries(SweepDedupEntries {}))
+                    == has_more_outcome
+                {}
             }
             Operation::Snapshot => {
                 self.stale_replica = Some(StaleReplica {
@@ -451,15 +453,15 @@ impl Fixture {
         let (device, next_seq, incarnation) = self.lookup_device(user, device);
         let seq = next_seq.saturating_sub(lag);
         let expected = self.model.read(user, device, from, incarnation, seq);
-        let read = Read {
+        let read = MarkRead {
             user: user.into(),
             device,
             from: from.into(),
             up_to: Some(roost_proto::v1::Cursor { incarnation, seq }),
-            ..Read::default()
+            ..MarkRead::default()
         };
         assert_eq!(
-            self.execute_with_outbox_space(Command::Read(read), outbox_space),
+            self.execute_with_outbox_space(Command::MarkRead(read), outbox_space),
             expected
         );
     }
@@ -658,9 +660,9 @@ impl Fixture {
             assert_eq!(self.shard.seqs(user_id), queue, "{user_id}");
             assert_eq!(user.entries, queue.len() as u64);
             assert_eq!(user.bytes, self.model.queued_bytes(user_id));
-            assert_eq!(user.done_seq, expected.done_seq, "{user_id}");
-            assert_eq!(user.trimmed_seq, expected.done_seq, "{user_id}");
-            assert_eq!(user.reported_seq, user.delivered_seq);
+            assert_eq!(user.trimmable_seq, expected.trimmable_seq, "{user_id}");
+            assert_eq!(user.trimmed_seq, expected.trimmable_seq, "{user_id}");
+            assert_eq!(user.receipts_issued_seq, user.delivered_seq);
             assert_eq!(user.next_seq, expected.next_seq);
             assert!(!user.trimming);
             let slice = self
@@ -835,7 +837,7 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     });
     Some(Batch {
         time_ms,
-        ahead_ms: 0,
+        time_ahead_ms: 0,
         limits: Some(limits),
         feature_level: 1,
         commands: commands.collect(),

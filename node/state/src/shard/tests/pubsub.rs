@@ -37,7 +37,7 @@ fn topic_retains_newest_items() {
     let keep_two = TopicOptions {
         access: Access::Owner.into(),
         items_max: 2,
-        is_quiet: true,
+        skips_last_item_on_connect: true,
     };
     let first = Publish {
         options: Some(keep_two),

@@ -4,7 +4,8 @@ use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    DeviceName, FinishJob, JobId, RunJob, SendItem, SetPush, TouchDevice, Wake, WakeDevices, job,
+    DeviceRef, FinishJob, JobId, RunJob, SendItem, SendPush, SetPushTarget, TouchDevice,
+    WakeDevices, job,
 };
 use roost_proto::v1::{Code, Status};
 
@@ -14,7 +15,7 @@ use crate::testing::shard_fixture::*;
 const MINUTE_MS: u64 = 60_000;
 
 fn set_push(service: PushService, token: &str) -> Command {
-    Command::SetPush(SetPush {
+    Command::SetPushTarget(SetPushTarget {
         user: "bob".to_owned(),
         by_device: 1,
         service: service.into(),
@@ -42,7 +43,7 @@ fn send_to_bob(shard: &mut Shard, number: u64, urgent: bool) {
 /// Schedules the pushes that the shard requested, as the leader does while Bob is offline.
 fn schedule_pushes(shard: &mut Shard) {
     let candidates = std::mem::take(&mut shard.effects.push_candidates).into_iter();
-    let devices = candidates.map(|(user, device)| DeviceName {
+    let devices = candidates.map(|(user, device)| DeviceRef {
         user: user.to_string(),
         device: device.0,
     });
@@ -54,7 +55,7 @@ fn schedule_pushes(shard: &mut Shard) {
 }
 
 /// Returns the pushes that are due for a worker to send.
-fn due_pushes(shard: &Shard) -> Vec<(JobId, Wake)> {
+fn due_pushes(shard: &Shard) -> Vec<(JobId, SendPush)> {
     let jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
     let jobs = jobs.into_iter().filter(|(id, job)| {
         is_external(*id, job, shard.now_ms, |user_id| {
@@ -63,7 +64,7 @@ fn due_pushes(shard: &Shard) -> Vec<(JobId, Wake)> {
         .unwrap()
     });
     let pushes = jobs.filter_map(|(id, job)| match job.job {
-        Some(job::Job::Wake(wake)) => Some((id, wake)),
+        Some(job::Job::SendPush(wake)) => Some((id, wake)),
         _ => None,
     });
     pushes.collect()
@@ -150,7 +151,7 @@ fn reconnecting_reenables_pushes() {
     let touch = Command::TouchDevice(TouchDevice {
         user: "bob".to_owned(),
         device: 1,
-        has_left: false,
+        went_offline: false,
     });
     assert_eq!(shard.execute(touch), Ok(false));
     send_to_bob(&mut shard, 2, false);

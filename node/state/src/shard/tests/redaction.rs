@@ -168,7 +168,7 @@ fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> u64 {
         device: 1,
         to: to.into(),
         items: vec![item],
-        copies: true,
+        has_other_devices: true,
         ..Send::default()
     };
     let response = shard.send(send).remove(0);

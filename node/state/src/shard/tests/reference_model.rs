@@ -41,7 +41,7 @@ pub(crate) struct User {
     pub(crate) next_seq: u64,
     /// Seqs of entries that at least one device still needs.
     pub(crate) queue: BTreeSet<u64>,
-    pub(crate) done_seq: u64,
+    pub(crate) trimmable_seq: u64,
     /// The highest seq that any device has acknowledged.
     acked_seq: u64,
     due_ms: Option<u64>,
@@ -173,8 +173,8 @@ impl Model {
     pub(crate) fn renumber(&mut self) {
         self.recoveries += 1;
         for user in self.users.values_mut().filter(|user| !user.removed) {
-            if user.done_seq == user.next_seq - 1 {
-                user.done_seq += LEAP_DISTANCE;
+            if user.trimmable_seq == user.next_seq - 1 {
+                user.trimmable_seq += LEAP_DISTANCE;
             }
             if user.acked_seq == user.next_seq - 1 {
                 user.acked_seq += LEAP_DISTANCE;
@@ -325,7 +325,7 @@ impl Model {
         let user = self.users.get_mut(user_id).unwrap();
         user.queue.remove(&oldest);
         if oldest < first_unacked {
-            user.done_seq = oldest;
+            user.trimmable_seq = oldest;
         }
         if user.queue.is_empty() {
             user.due_ms = None;
@@ -383,7 +383,7 @@ impl Model {
         seq: u64,
     ) -> Result<u64, Code> {
         let user = self.user(user_id).ok_or(Code::Unauthenticated)?;
-        let done_seq = user.done_seq;
+        let trimmable_seq = user.trimmable_seq;
         let device_state = user
             .devices
             .iter_mut()
@@ -406,7 +406,9 @@ impl Model {
             self.messages.get_mut(&entry_ref).unwrap().acked = true;
         }
         self.trim(user_id);
-        Ok(new_cursor.max(done_seq).max(self.users[user_id].done_seq))
+        Ok(new_cursor
+            .max(trimmable_seq)
+            .max(self.users[user_id].trimmable_seq))
     }
 
     pub(crate) fn read(
@@ -426,7 +428,7 @@ impl Model {
         if incarnation != user.incarnation {
             return Err(Code::BadCursor);
         }
-        if seq > device_state.cursor.max(user.done_seq) {
+        if seq > device_state.cursor.max(user.trimmable_seq) {
             return Err(Code::NotDelivered);
         }
         let mark = user.read_seqs.entry(from.to_owned()).or_default();
@@ -476,9 +478,9 @@ impl Model {
             return Err(Code::TooManyDevices);
         }
         let cursor = if user.devices.is_empty() {
-            user.done_seq
+            user.trimmable_seq
         } else {
-            user.done_seq.max(user.acked_seq)
+            user.trimmable_seq.max(user.acked_seq)
         };
         user.devices.push(Device {
             device: user.next_device,
@@ -510,7 +512,7 @@ impl Model {
         user.read_seqs.clear();
         user.due_ms = None;
         let (incarnation, removed_seqs) = (user.incarnation, std::mem::take(&mut user.queue));
-        user.done_seq = user.next_seq - 1;
+        user.trimmable_seq = user.next_seq - 1;
         for seq in removed_seqs {
             self.on_entry_removed((user_id.to_owned(), incarnation, seq));
         }
@@ -540,8 +542,8 @@ impl Model {
         }
         user.due_ms = Some(next_ms).filter(|_| !user.queue.is_empty());
         if !removed_seqs.is_empty() {
-            user.done_seq = match user.queue.first() {
-                Some(first) => user.done_seq.max(first - 1),
+            user.trimmable_seq = match user.queue.first() {
+                Some(first) => user.trimmable_seq.max(first - 1),
                 None => user.next_seq - 1,
             };
             for entry_ref in removed_seqs {
@@ -587,9 +589,9 @@ impl Model {
             return;
         };
         if let Some(slowest_seq) = user.devices.iter().map(|device| device.cursor).min() {
-            user.done_seq = user.done_seq.max(slowest_seq);
+            user.trimmable_seq = user.trimmable_seq.max(slowest_seq);
         }
-        let retained_seqs = user.queue.split_off(&(user.done_seq + 1));
+        let retained_seqs = user.queue.split_off(&(user.trimmable_seq + 1));
         let (incarnation, removed_seqs) = (
             user.incarnation,
             std::mem::replace(&mut user.queue, retained_seqs),

@@ -58,7 +58,7 @@ fn row_cache_does_not_affect_state() {
             let commands = commands.iter().cloned().map(Some);
             let batch = storage::Batch {
                 time_ms: cached.now_ms,
-                ahead_ms: 0,
+                time_ahead_ms: 0,
                 limits: Some(cached.limits),
                 feature_level: 1,
                 commands: commands

@@ -4,7 +4,7 @@ use prost::Message as _;
 use roost_base::ids::{DeviceId, ShardId};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{Expire, MessageCopy, OutboxHead, Read, Send, SendItem};
+use roost_proto::storage::{Expire, MarkRead, MessageCopy, OutboxHead, Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 
 use crate::shard::engine::outbox::COPIES_MAX;
@@ -30,7 +30,7 @@ fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> Result<Status,
         device: PHONE.0,
         to: to.into(),
         items: vec![item],
-        copies: true,
+        has_other_devices: true,
         ..Send::default()
     };
     send_result(&shard.send(send)[0])
@@ -143,13 +143,13 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
 
 /// Marks Bob's messages as read from Alice's phone.
 fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
-    shard.execute(Command::Read(Read {
+    shard.execute(Command::MarkRead(MarkRead {
         user: "alice".into(),
         device: PHONE.0,
         from: "bob".into(),
         up_to: cursor_at(seq),
         message_ref: None,
-        copies: true,
+        has_other_devices: true,
     }))
 }
 

@@ -19,9 +19,9 @@ const MINUTE_MS: u64 = 60_000;
 
 fn pin_request(number: u8, network: u64) -> Command {
     Command::RequestPin(RequestPin {
-        call: 1,
+        call_id: 1,
         user: PHONE.into(),
-        request: vec![number; 32].into(),
+        request_secret_hash: vec![number; 32].into(),
         network,
     })
 }
@@ -30,8 +30,8 @@ fn pin_request(number: u8, network: u64) -> Command {
 fn with_correct_pin(number: u8, key: u8) -> Register {
     Register {
         user: PHONE.into(),
-        request: vec![number; 32].into(),
-        attempt: 100,
+        request_secret_hash: vec![number; 32].into(),
+        attempt_hash: 100,
         pin_hash: Bytes::new(),
         lock_hash: Bytes::new(),
         name: "phone".into(),
@@ -42,7 +42,7 @@ fn with_correct_pin(number: u8, key: u8) -> Register {
 
 fn with_wrong_pin(number: u8, attempt: u64) -> Register {
     Register {
-        attempt,
+        attempt_hash: attempt,
         pin_hash: Bytes::from_static(b"wrong"),
         ..with_correct_pin(number, 200)
     }
@@ -51,7 +51,7 @@ fn with_wrong_pin(number: u8, attempt: u64) -> Register {
 /// Returns the device number, or the error code and retry delay.
 fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64)> {
     if register.pin_hash.is_empty() {
-        register.pin_hash = pin_hash(shard, &register.request);
+        register.pin_hash = pin_hash(shard, &register.request_secret_hash);
     }
     device_result(shard.apply_one(Command::Register(register)))
 }
@@ -62,7 +62,8 @@ fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
     let key = Key::SignUp(STATE_PREFIX, secret.user_hash(PHONE));
     let row: Option<SignUp> = value::get(&shard.store, &key).unwrap();
     let mut stored_request = row.into_iter().flat_map(|row| row.requests);
-    let stored_request = stored_request.find(|stored_request| stored_request.request == request);
+    let stored_request =
+        stored_request.find(|stored_request| stored_request.request_secret_hash == request);
     stored_request.map_or_else(Bytes::new, |stored_request| {
         let pin = secret.pin(PHONE, request, stored_request.requested_ms);
         secret.code_hash(PHONE, &pin).to_vec().into()
@@ -102,11 +103,11 @@ fn registered_shard() -> Shard {
 }
 
 fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command {
-    Command::SetLock(SetLock {
+    Command::SetRegistrationLock(SetRegistrationLock {
         user: PHONE.into(),
         by_device,
         lock_hash: Bytes::from_static(new.as_bytes()),
-        current_hash: Bytes::from_static(current.as_bytes()),
+        current_lock_hash: Bytes::from_static(current.as_bytes()),
     })
 }
 
@@ -123,7 +124,7 @@ fn touch_device(shard: &mut Shard) {
     let touch = TouchDevice {
         user: PHONE.into(),
         device: 1,
-        has_left: false,
+        went_offline: false,
     };
     assert_eq!(shard.execute(Command::TouchDevice(touch)), Ok(false));
 }
@@ -231,7 +232,7 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
 
     let user = shard.user(PHONE);
     assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 0));
-    assert_eq!(user.device_check, None);
+    assert_eq!(user.idle_device_job, None);
     // Three messages, plus one notice per replaced device.
     assert_eq!(shard.seqs(PHONE), [1, 2, 3, 4, 5]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));

@@ -90,7 +90,7 @@ impl<'a> Key<'a> {
             Self::Vote(_) => "vote",
             Self::Purged(_) => "purge marker",
             Self::LogEntry(..) => "log entry",
-            Self::Applied(_) => "applied state",
+            Self::AppliedState(_) => "applied state",
             Self::RaftState(_) => "raft state",
             Self::User(..) => "user",
             Self::Entry(..) => "queue entry",
@@ -155,7 +155,7 @@ impl<'a> Key<'a> {
             Self::Purged(replica) => Writer::log(replica, o::PURGED),
             Self::LogEntry(replica, index) => Writer::log(replica, o::LOG_ENTRY).u64(index),
 
-            Self::Applied(prefix) => Writer::state(prefix, o::APPLIED),
+            Self::AppliedState(prefix) => Writer::state(prefix, o::APPLIED),
             Self::RaftState(prefix) => Writer::state(prefix, o::RAFT_STATE),
             Self::User(prefix, user) => Writer::state(prefix, o::USER).text(user),
             Self::Entry(prefix, user, seq) => Writer::state(prefix, o::ENTRY).text(user).u64(seq),
@@ -324,7 +324,7 @@ impl<'a> Key<'a> {
             generation: reader.u32()?,
         };
         Some(match reader.u8()? {
-            ordinal::APPLIED => Self::Applied(prefix),
+            ordinal::APPLIED => Self::AppliedState(prefix),
             ordinal::RAFT_STATE => Self::RaftState(prefix),
             ordinal::USER => Self::User(prefix, reader.text()?),
             ordinal::ENTRY => Self::Entry(prefix, reader.text()?, reader.u64()?),

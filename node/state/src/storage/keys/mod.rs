@@ -45,7 +45,7 @@ pub struct StatePrefix {
 pub enum Key<'a> {
     /// Node, `1`: `storage.NodeIdentity`. Written once, when the store is created.
     Identity,
-    /// Node, `2`: `storage.Plan`. Written once, when the cluster is created or joined.
+    /// Node, `2`: `storage.BootstrapPlan`. Written once, when the cluster is created or joined.
     Plan,
     /// Node, `3 R`: `storage.LocalReplica`. Never deleted, so that a former replica is never
     /// mistaken for a new one.
@@ -67,8 +67,8 @@ pub enum Key<'a> {
     /// Log, `R 3 index(8)`: a log entry (raft codec). Kept until purged or truncated.
     LogEntry(ReplicaId, u64),
 
-    /// State, `R G 1`: `storage.Applied`. Overwritten by every batch.
-    Applied(StatePrefix),
+    /// State, `R G 1`: `storage.AppliedState`. Overwritten by every batch.
+    AppliedState(StatePrefix),
     /// State, `R G 2`: last applied log id and membership (raft codec). Overwritten by every batch.
     RaftState(StatePrefix),
     /// State, `R G 3 user`: `storage.User`. Kept until the account is erased, when a
@@ -121,7 +121,7 @@ pub enum Key<'a> {
     /// is not empty.
     AccountSettings(StatePrefix, &'a str),
     /// State, `R G 20 user blocked`: empty. Kept until the user unblocks the other user;
-    /// `User.blocked` counts these rows.
+    /// `User.blocked_count` counts these rows.
     Block(StatePrefix, &'a str, &'a str),
     /// State, `R G 21 user device(4)`: `storage.FormerDevice`. The newest 32 per account are
     /// retained.
@@ -169,8 +169,8 @@ pub enum Key<'a> {
     /// State, `R G 36 user #conversation seq(8)`: `storage.SentFile`, the file attached to the
     /// user's message with this seq. Kept while the file exists.
     SentFile(StatePrefix, &'a str, UserHash, u64),
-    /// State, `R G 37 user`: `storage.Lookups`. Exists from the user's first lookup until the
-    /// account is erased.
+    /// State, `R G 37 user`: `storage.ChargedLookups`. Exists from the user's first lookup until
+    /// the account is erased.
     Lookups(StatePrefix, &'a str),
     /// State, `R G 38 user page(8) #conversation seq(8)`: `storage.MessageId`, the id under which a
     /// message is delivered to a webhook. Kept for two pages of seqs.

@@ -8,9 +8,9 @@ use roost_base::auth::ClusterSecret;
 use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
-    AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupState,
-    ProfileSummary, Published, PublishedItem, PublishedTopic, ReadGroup, ReadGroupReceipts,
-    ReadLookups, ReadMedia, ReadProfile, ReadPublished, UserList, UserSummary,
+    AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupBudget,
+    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadGroup, ReadGroupReceipts,
+    ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
 };
 use roost_proto::storage::{Access, Media, MemberRow};
 use roost_proto::v1::{Cursor, ephemeral_event};
@@ -61,25 +61,25 @@ pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
 pub fn lookups(
     reader: &Reader<'_>,
     secret: &ClusterSecret,
-    request: ReadLookups,
+    request: ReadLookupBudget,
     now_ms: u64,
-) -> Result<LookupState, storage::Error> {
+) -> Result<LookupBudget, storage::Error> {
     let user = &request.user;
-    let mut state = LookupState {
+    let mut state = LookupBudget {
         wait_ms: lookup_wait_ms(&reader.account(user)?, now_ms),
-        unknown: Vec::new(),
+        new_recipients: Vec::new(),
     };
-    if request.only_if_spent && state.wait_ms == 0 {
+    if request.only_if_exhausted && state.wait_ms == 0 {
         return Ok(state);
     }
     let charged_peers: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
-    let is_small_lookup = request.peers.len() <= RELATED_PEERS_MAX;
-    for peer in request.peers {
+    let is_small_lookup = request.recipients.len() <= RELATED_PEERS_MAX;
+    for peer in request.recipients {
         let is_known = peer == *user
             || charged_peers.contains(&lookup_hash(secret, user, &peer))
             || is_small_lookup && reader.is_known_peer(secret, user, &peer)?;
         if !is_known {
-            state.unknown.push(peer);
+            state.new_recipients.push(peer);
         }
     }
     Ok(state)
@@ -119,7 +119,7 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
     Ok(UserList {
         users,
         more: has_more,
-        last,
+        last_scanned_user: last,
     })
 }
 
@@ -135,7 +135,10 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
 /// Returns the part of a user's profile that is visible to the requester. Returns an empty profile
 /// if the user does not exist, to prevent account enumeration.
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
-    let (user, requester) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
+    let (user, requester) = (
+        UserId::parse(&request.user)?,
+        UserId::parse(&request.requester)?,
+    );
     Ok(visible_profile(reader, &user, &requester)?)
 }
 
@@ -143,7 +146,7 @@ pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Er
 pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
     for user in request.users {
-        if is_listed(reader, &user, &request.by)? {
+        if is_listed(reader, &user, &request.requester)? {
             users.push(user);
         }
     }
@@ -151,9 +154,15 @@ pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers,
 }
 
 /// Returns the user's topics and items that the requester is allowed to read.
-pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Published, Error> {
-    let (user, requester) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
-    let mut published = Published::default();
+pub fn published(
+    reader: &Reader<'_>,
+    request: &ReadPublishedItems,
+) -> Result<PublishedItems, Error> {
+    let (user, requester) = (
+        UserId::parse(&request.user)?,
+        UserId::parse(&request.requester)?,
+    );
+    let mut published = PublishedItems::default();
     let Some(contact) = reader.contact(user.as_str(), requester.as_str())? else {
         return Ok(published);
     };
@@ -206,7 +215,7 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
 
 /// Returns a group with its members, or an empty group if the requester is not a member.
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
-    let (group, requester) = (UserId::parse(&request.group)?, &request.by);
+    let (group, requester) = (UserId::parse(&request.group)?, &request.requester);
     let (row, members) = reader.group(group.as_str())?;
     let members: Vec<_> = members
         .iter()
@@ -232,7 +241,10 @@ pub fn message_receipts(
     reader: &Reader<'_>,
     request: &ReadGroupReceipts,
 ) -> Result<GroupReceipts, Error> {
-    let (group, requester) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
+    let (group, requester) = (
+        UserId::parse(&request.group)?,
+        UserId::parse(&request.requester)?,
+    );
     let receipts = reader.group_receipts(group.as_str(), request.seq)?;
     let (_, members) = reader.group(group.as_str())?;
     let Some(receipts) = receipts else {
@@ -248,7 +260,7 @@ pub fn message_receipts(
         // A new member may have reused a former member's slot, so skip members who joined after the
         // message was sent.
         let members = members.iter().filter(|(number, member)| {
-            member.since < request.seq && group_receipts::contains(set, *number)
+            member.added_at_seq < request.seq && group_receipts::contains(set, *number)
         });
         members.map(|(_, member)| member.user.clone()).collect()
     };
@@ -489,23 +501,23 @@ mod tests {
                     options: Some(TopicOptions {
                         access: access.into(),
                         items_max: 9,
-                        is_quiet: false,
+                        skips_last_item_on_connect: false,
                     }),
                 })
             };
             shard.apply(vec![publish("b"), publish("a")]);
         }
         let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
-        let read = |requester: &UserId, request: &ReadPublished| {
-            let request = ReadPublished {
+        let read = |requester: &UserId, request: &ReadPublishedItems| {
+            let request = ReadPublishedItems {
                 user: bob.to_string(),
-                by: requester.to_string(),
+                requester: requester.to_string(),
                 ..request.clone()
             };
             published(&shard.reader(), &request).unwrap().topics
         };
         let names = |requester| {
-            let topics = read(requester, &ReadPublished::default());
+            let topics = read(requester, &ReadPublishedItems::default());
             assert!(topics.iter().all(|topic| topic.items.is_empty()));
             topics
                 .into_iter()
@@ -514,10 +526,10 @@ mod tests {
         };
         assert_eq!(names(&ann), ["keys"]);
         assert_eq!(names(&bob), ["keys", "mood", "rooms"]);
-        let latest_item_request = ReadPublished {
+        let latest_item_request = ReadPublishedItems {
             topics: vec!["rooms".to_owned(), "none".to_owned(), "keys".to_owned()],
             items_max: 1,
-            ..ReadPublished::default()
+            ..ReadPublishedItems::default()
         };
         let keys = read(&ann, &latest_item_request);
         assert!(matches!(&keys[..], [keys] if keys.name == "keys"

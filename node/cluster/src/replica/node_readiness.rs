@@ -87,8 +87,8 @@ impl Replicas {
             return Err("this node is not running any replicas".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
-            let reason = "this node has no contact with a leader or a majority of any of its \
-                 shards; check that most nodes are running and reachable";
+            let reason = "this node cannot reach a leader or a quorum for any of its shards; \
+                 check that most nodes are running and reachable";
             return Err(reason.to_owned());
         }
         let placement = self.context.placement();

@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_proto::peer::charge::Mode;
-use roost_proto::peer::{Charge, ChargeResponse};
+use roost_proto::peer::charge_budget::Mode;
+use roost_proto::peer::{ChargeBudget, ChargeBudgetResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
@@ -164,10 +164,11 @@ impl<K: Eq + Hash> KeyedRateLimiter<K> {
 
 impl KeyedRateLimiter<(u64, u32)> {
     /// Applies a charge request to the budget that it specifies.
-    pub fn handle_charge(&self, request: &Charge) -> ChargeResponse {
+    pub fn handle_charge(&self, request: &ChargeBudget) -> ChargeBudgetResponse {
         let [cost, burst] = [request.cost_us, request.burst_us].map(Duration::from_micros);
-        let wait = self.with((request.payer, request.budget), |gcra, now| {
-            match request.mode() {
+        let wait = self.with(
+            (request.payer_hash, request.budget),
+            |gcra, now| match request.mode() {
                 Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
                 Mode::Force => {
                     gcra.charge(now, cost);
@@ -177,9 +178,9 @@ impl KeyedRateLimiter<(u64, u32)> {
                     gcra.refund(now, cost);
                     Duration::ZERO
                 }
-            }
-        });
-        ChargeResponse {
+            },
+        );
+        ChargeBudgetResponse {
             wait_us: wait.as_micros() as u64,
         }
     }

@@ -44,7 +44,7 @@ impl JobQueues {
     pub(super) fn queue_for(&self, job: &Job) -> Option<&mpsc::Sender<ExternalJob>> {
         match &job.job {
             Some(job::Job::SendPin(_)) => self.0.first(),
-            Some(job::Job::Wake(wake)) => {
+            Some(job::Job::SendPush(wake)) => {
                 let service = wake.target.as_ref().map_or(0, |target| target.service);
                 self.0.get(usize::try_from(service).ok()?)
             }

@@ -15,8 +15,8 @@ pub fn encode(command: command::Command) -> Proposal {
     let proposal = Proposal {
         feature_level: policy.level,
         items: u32::try_from(policy.items).unwrap_or(u32::MAX).max(1),
-        sends: policy.adds_messages,
-        user: policy.payer.map_or(0, user_hash),
+        enqueues_messages: policy.adds_messages,
+        user_hash: policy.payer.map_or(0, user_hash),
         needs_time: policy.needs_time,
         ..Proposal::default()
     };
@@ -39,7 +39,7 @@ pub fn encode(command: command::Command) -> Proposal {
 #[must_use]
 pub fn encode_lingering(command: command::Command) -> Proposal {
     Proposal {
-        may_wait: true,
+        may_linger: true,
         ..encode(command)
     }
 }
@@ -87,7 +87,7 @@ mod tests {
         });
         let encoded = EncodedBatch {
             time_ms: 5,
-            ahead_ms: 6,
+            time_ahead_ms: 6,
             limits,
             commands: commands
                 .iter()
@@ -97,7 +97,7 @@ mod tests {
         };
         let batch = Batch {
             time_ms: 5,
-            ahead_ms: 6,
+            time_ahead_ms: 6,
             limits,
             commands: commands
                 .map(|command| Command {
@@ -115,14 +115,17 @@ mod tests {
         assert_eq!(
             (
                 send_proposal.items,
-                send_proposal.sends,
-                send_proposal.may_wait
+                send_proposal.enqueues_messages,
+                send_proposal.may_linger
             ),
             (3, true, false)
         );
         assert!(encode(add("bob")).needs_time);
         let ack = encode_lingering(command::Command::Ack(Ack::default()));
-        assert_eq!((ack.items, ack.sends, ack.may_wait), (1, false, true));
+        assert_eq!(
+            (ack.items, ack.enqueues_messages, ack.may_linger),
+            (1, false, true)
+        );
     }
 
     #[test]

@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::clock::ServerClock;
 use crate::error::{Error, ServerError};
 use crate::message::{Outgoing, SendResult};
 use crate::pending_limits::Permit;
+use crate::suspend_aware_clock::ServerClock;
 
 pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 

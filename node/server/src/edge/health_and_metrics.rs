@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_base::metrics::Exposition;
 use roost_cluster::listener::{Connection, Listener, request_service};
 use roost_messaging::service_handle::ServiceHandle;
-use tokio::runtime::{Builder as Runtime, Handle};
+use tokio::runtime::{Builder as RuntimeBuilder, Handle};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -52,7 +52,7 @@ impl HealthPort {
         };
         let thread = thread::Builder::new().name("health".to_owned());
         thread.spawn(
-            move || match Runtime::new_current_thread().enable_all().build() {
+            move || match RuntimeBuilder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime.block_on(run),
                 Err(error) => tracing::error!(%error, "failed to serve the health port"),
             },
@@ -78,8 +78,8 @@ struct ProbeState {
 }
 
 impl ProbeState {
-    /// Runs `query` on one of the node's threads, because it may need a lock held by a thread that
-    /// is blocked on the disk.
+    /// Runs `query` on the node's main runtime, so that it cannot block the health thread. It may
+    /// have to wait for a lock held by a thread that is blocked on the disk.
     async fn run_on_node<T: Send + 'static>(
         self,
         query: impl FnOnce(&ServiceHandle) -> T + Send + 'static,
@@ -121,7 +121,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
                     .map(Option::unwrap_or_default)
             }),
         )
-        // Only a request that matches a route counts as valid.
+        // Only requests that match a route reset the connection's idle timeout.
         .route_layer(map_request(async |request: Request| {
             Connection::from_extensions(request.extensions()).record_request();
             request
@@ -178,7 +178,7 @@ mod tests {
     /// node's only thread.
     #[test]
     fn healthz_responds_while_all_node_threads_are_blocked() {
-        let mut node = Runtime::new_multi_thread();
+        let mut node = RuntimeBuilder::new_multi_thread();
         let node = node.worker_threads(1).enable_all().build().unwrap();
         let (address, address_rx) = mpsc::channel();
         let port = HealthPort::bind(move || {

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::client::Account;
 use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES};
 use super::group_workload::GroupWorkload;
-use super::receipts::Watermarks;
+use super::receipt_watermarks::Watermarks;
 use super::recorder::{self, Recorder};
 use super::run::{FaultBias, Plan};
 use super::{faults, group_workload, receiver, sender};

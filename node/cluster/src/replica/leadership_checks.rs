@@ -106,7 +106,7 @@ impl Replica {
             Ok((applied, heads)) => {
                 self.clock.begin_term(Time {
                     shard_ms: applied.time_ms,
-                    ahead_ms: applied.ahead_ms,
+                    ahead_ms: applied.time_ahead_ms,
                 });
                 for (destination, head) in heads {
                     if head.rows > 0 {
@@ -143,8 +143,8 @@ impl Replica {
         2 * low_disk_nodes.count() < nodes.len()
     }
 
-    /// Returns [`Error::NotLeader`] until civil time has matched the wall clock, so that the router
-    /// retries time-dependent requests.
+    /// Returns [`Error::NotLeader`] until agreed time has matched the wall clock, so that the
+    /// router retries time-dependent requests.
     pub(super) fn check_clock_settled(&self) -> Result<(), Error> {
         let is_settled = self.clock.is_settled();
         is_settled.then_some(()).ok_or_else(|| self.not_leader())

@@ -18,7 +18,7 @@ use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::raft::GroupFailure;
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
-use roost_proto::storage::{LocalReplica, Plan, ReplicaState};
+use roost_proto::storage::{BootstrapPlan, LocalReplica, ReplicaState};
 use roost_state::placement;
 use tokio::time::MissedTickBehavior;
 
@@ -33,7 +33,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails on a storage error, or if the store was written by another version.
-pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
+pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &BootstrapPlan) -> anyhow::Result<()> {
     let context = &replicas.context;
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
     let replica_rows = replica_records::all(&*context.store)?;
@@ -183,7 +183,7 @@ impl Supervisor {
         placement: &Placement,
         replica_rows: &[LocalReplica],
     ) -> anyhow::Result<Vec<LocalReplica>> {
-        let store_id = self.context.sync_counts.at_open().store;
+        let store_id = self.context.sync_counts.at_open().store_id;
         let mut lost_rows =
             rebuild::find_lost_replicas(self.context.node_id, store_id, placement, replica_rows);
         if lost_rows.is_empty() {

@@ -22,7 +22,9 @@ use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
 use roost_cluster::raft::{GroupConfig, LogRetention, RaftGroup, Timing, heartbeat};
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
-use roost_proto::peer::{AttachRequest, Detach, Grant, Request, Response, request, response};
+use roost_proto::peer::{
+    AttachRequest, Detach, GrantCredits, Request, Response, request, response,
+};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{AddDevice, outcome};
 use roost_state::command_generator;
@@ -125,7 +127,7 @@ fn child() {
 fn run_child(seed: u64, mode: &str) -> Vec<String> {
     let test_binary = std::env::current_exe().expect("the test binary has a path");
     let output = Process::new(test_binary)
-        .args(["determinism::child", "--exact", "--nocapture"])
+        .args(["log_replay_determinism::child", "--exact", "--nocapture"])
         .env(TASK_ENV, format!("{seed} {mode}"))
         .output()
         .expect("the test binary can be spawned");
@@ -339,7 +341,7 @@ impl Service for RaftOnlyService {
         async { Response::default() }.boxed()
     }
 
-    fn grant(&self, _: LinkId, _: Grant) {}
+    fn grant(&self, _: LinkId, _: GrantCredits) {}
 
     fn detach(&self, _: LinkId, _: Detach) {}
 
