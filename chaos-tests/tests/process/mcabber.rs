@@ -41,8 +41,12 @@ async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
         path("commands").display(),
     );
     fs::write(path("settings"), settings)?;
-    // mcabber requires a terminal, which `script` provides.
-    let client = format!("mcabber -f {}", path("settings").display());
+    // mcabber requires a terminal, which `script` provides. `--pdeathsig` kills mcabber along with
+    // `script`; otherwise it can survive the loss of its terminal and spin forever.
+    let client = format!(
+        "exec setpriv --pdeathsig KILL mcabber -f {}",
+        path("settings").display()
+    );
     let _client = Command::new("script")
         .args(["-qec", &client, "/dev/null"])
         .env("HOME", home.path())
