@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::ensure;
 use rand::Rng as _;
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 
-use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use super::{Fault, FaultContext, FaultFuture};
 use crate::test_cluster::poll_until;
 
 /// Number of groups flooded concurrently.
@@ -20,6 +21,9 @@ const BODY_BYTES: usize = 16 << 10;
 /// Number of messages that must be sent for the flood to count as effective. The client allows at
 /// most 1,024 messages in flight, so the groups must have accepted the rest.
 const SENT_MIN: u64 = 3_000;
+/// Time allowed for sending [`SENT_MIN`] messages. This is CPU-bound work, so the limit is
+/// generous: it detects a stalled cluster, not a slow machine.
+const FLOOD_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Floods groups in which almost no member has an account. Rate limits are disabled on the nodes
 /// under test, so this is worse than what a real user can do. The workload's users must not be
@@ -73,7 +77,7 @@ impl Fault for GroupFlood {
     fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             poll_until(
-                EFFECT_TIMEOUT,
+                FLOOD_TIMEOUT,
                 "the groups to accept the flood",
                 async || {
                     let sent = self.sent_count.load(Ordering::Relaxed);
