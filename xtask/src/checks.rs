@@ -141,7 +141,7 @@ const CHECKS: &[Check] = &[
         description: "Links and commands in the documentation",
         min_mode: Some(Mode::Default),
         prerequisite: Prerequisite::Build,
-        run: |workspace, _| doc_checks::check(workspace).map(passed),
+        run: |workspace, _| doc_checks::check(workspace, &help()).map(passed),
     },
     Check {
         name: "doctests",

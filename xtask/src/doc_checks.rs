@@ -6,15 +6,15 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::help::{self, USAGE};
 use crate::workspace::{Workspace, output};
-use crate::{USAGE, help};
 
-/// Checks all Markdown files in the checkout.
+/// Checks all Markdown files in the checkout. `test_help` is the help text of `cargo xtask test`.
 ///
 /// # Errors
 ///
 /// Fails with a list of all broken links and invalid commands.
-pub(crate) fn check(workspace: &Workspace) -> Result<()> {
+pub(crate) fn check(workspace: &Workspace, test_help: &str) -> Result<()> {
     let mut git = Command::new("git");
     git.args(["ls-files", "*.md"]).current_dir(&workspace.root);
     let roost = workspace.binaries().join("roost");
@@ -26,7 +26,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
         let invalid_roost_commands =
             commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
         let invalid_xtask_commands =
-            commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args));
+            commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args, test_help));
         problems.extend(
             broken_links
                 .chain(invalid_roost_commands)
@@ -106,10 +106,10 @@ fn is_valid_roost_command(roost: &Path, args: &str) -> bool {
 
 /// Whether `cargo xtask` accepts the command and its options. Arguments after `--` belong to
 /// another binary and are ignored.
-fn is_valid_xtask_command(args: &str) -> bool {
+fn is_valid_xtask_command(args: &str, test_help: &str) -> bool {
     let mut args = args.split(" -- ").next().unwrap_or_default().split(' ');
     let command = args.next().unwrap_or_default();
-    let text = help::text_for(command).unwrap_or_else(|| USAGE.to_owned());
+    let text = help::text_for(command, test_help);
     let mut options = args.filter(|word| word.starts_with("--") && *word != "--help");
     USAGE.contains(&format!("\n  {command} ")) && options.all(|option| text.contains(option))
 }
@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn rejects_unknown_tasks_and_options() {
-        assert!(is_valid_xtask_command("up -- --tls") && is_valid_xtask_command("chaos --seed 7"));
-        assert!(!is_valid_xtask_command("fly") && !is_valid_xtask_command("chaos --fly"));
+        let is_valid = |args| is_valid_xtask_command(args, "");
+        assert!(is_valid("up -- --tls") && is_valid("chaos --seed 7"));
+        assert!(!is_valid("fly") && !is_valid("chaos --fly"));
     }
 }

@@ -8,8 +8,37 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::checks;
 use crate::workspace::{Workspace, format_command, output};
+
+/// The list of commands.
+pub(crate) const USAGE: &str = "\
+Usage: cargo xtask COMMAND
+
+Commands:
+  up [-- OPTIONS]   Install prerequisites, build, run the demo, then start `roost dev OPTIONS`
+  demo              Run the demo: kill a node with SIGKILL and verify that no message is lost
+  build             Build the roost binary and print its path
+  web               Build the web app and print its directory
+  test [--quick | --full] [NAME...]
+                    Run the CI checks, or only the named ones. --quick runs a fast subset; --full
+                    adds slow checks and random seeds. See `test --help` for the names
+  chaos [OPTIONS]   Inject faults into a cluster under load and verify its guarantees; see
+                    `chaos --help`
+  next [OPTIONS]    Build the example format change and test a rolling upgrade to it under load;
+                    accepts the options of `chaos`
+  fuzz [--seconds N] [TARGET]
+                    Fuzz one decoder, or all of them, for N seconds each [default: 60]
+  bench [OPTIONS]   Benchmark the release build; see `bench --help`. --table writes the results to
+                    docs/PERFORMANCE.md
+  counts [--accept] Compare instruction counts of hot paths with node/instruction-counts.txt;
+                    --accept updates that file
+  image [--tag TAG] [--profile PROFILE] [--base IMAGE]
+                    Build the container image [default: roost:dev, release]. --base selects the
+                    builder image; `--base host` uses the local toolchain and needs no registry
+  kubernetes-test [OPTIONS]
+                    Deploy each overlay to the current kubectl context and verify the guarantees
+                    while pods and hosts fail; see `kubernetes-test --help`
+  rocksdb           Build the static RocksDB library if it is missing, and print its location";
 
 /// Commands that forward their options to a binary: the command name, the binary and its
 /// subcommand, and the help text.
@@ -33,13 +62,13 @@ pub(crate) fn is_requested(command: &str, options: &[&str]) -> bool {
     command == "help" || is_help_flag(&command) || options.iter().any(is_help_flag)
 }
 
-/// Returns the help text of a command that has its own options.
-pub(crate) fn text_for(command: &str) -> Option<String> {
+/// Returns the help text of a command, or [`USAGE`] if the command has no options of its own.
+pub(crate) fn text_for<'a>(command: &str, test_help: &'a str) -> &'a str {
     if command == "test" {
-        return Some(checks::help());
+        return test_help;
     }
     let text = HELP_TEXTS.iter().find(|(name, ..)| *name == command);
-    text.map(|(.., text)| text.trim_end().to_owned())
+    text.map_or(USAGE, |(.., text)| text.trim_end())
 }
 
 /// Compares the stored help texts with the output of the binaries in the target directory.
@@ -79,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn commands_without_own_options_have_no_help_text() {
-        assert!(text_for("up").is_none());
-        assert!(text_for("chaos").is_some());
+    fn commands_without_own_options_show_the_usage() {
+        assert_eq!(text_for("up", ""), USAGE);
+        assert_ne!(text_for("chaos", ""), USAGE);
     }
 }

@@ -35,35 +35,6 @@ use std::process::{Command, ExitCode};
 use anyhow::{Result, bail};
 use workspace::{Workspace, run};
 
-const USAGE: &str = "\
-Usage: cargo xtask COMMAND
-
-Commands:
-  up [-- OPTIONS]   Install prerequisites, build, run the demo, then start `roost dev OPTIONS`
-  demo              Run the demo: kill a node with SIGKILL and verify that no message is lost
-  build             Build the roost binary and print its path
-  web               Build the web app and print its directory
-  test [--quick | --full] [NAME...]
-                    Run the CI checks, or only the named ones. --quick runs a fast subset; --full
-                    adds slow checks and random seeds. See `test --help` for the names
-  chaos [OPTIONS]   Inject faults into a cluster under load and verify its guarantees; see
-                    `chaos --help`
-  next [OPTIONS]    Build the example format change and test a rolling upgrade to it under load;
-                    accepts the options of `chaos`
-  fuzz [--seconds N] [TARGET]
-                    Fuzz one decoder, or all of them, for N seconds each [default: 60]
-  bench [OPTIONS]   Benchmark the release build; see `bench --help`. --table writes the results to
-                    docs/PERFORMANCE.md
-  counts [--accept] Compare instruction counts of hot paths with node/instruction-counts.txt;
-                    --accept updates that file
-  image [--tag TAG] [--profile PROFILE] [--base IMAGE]
-                    Build the container image [default: roost:dev, release]. --base selects the
-                    builder image; `--base host` uses the local toolchain and needs no registry
-  kubernetes-test [OPTIONS]
-                    Deploy each overlay to the current kubectl context and verify the guarantees
-                    while pods and hosts fail; see `kubernetes-test --help`
-  rocksdb           Build the static RocksDB library if it is missing, and print its location";
-
 const EXIT_USAGE: u8 = 64;
 
 fn main() -> ExitCode {
@@ -75,7 +46,7 @@ fn main() -> ExitCode {
             let _ = writeln!(
                 std::io::stdout(),
                 "{}",
-                help::text_for(command).as_deref().unwrap_or(USAGE)
+                help::text_for(command, &checks::help())
             );
             Ok(())
         }
@@ -107,7 +78,7 @@ fn main() -> ExitCode {
         ["kubernetes-test", options @ ..] => kubernetes_test(options),
         ["rocksdb"] => ensure_rocksdb(),
         _ => {
-            eprintln!("{USAGE}");
+            eprintln!("{}", help::USAGE);
             return ExitCode::from(EXIT_USAGE);
         }
     };
