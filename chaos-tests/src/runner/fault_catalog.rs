@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::combinable_faults::COMBINABLE_FAULTS;
 use super::fault_requirements::{
-    BASIC, CLOCKS, COMBINED, DISKS, FAST_COMPACTION, FIVE_NODES, FOUR_NODES, LOW_FILE_LIMIT,
-    MEMBERSHIP, ROOT, Requirements, SLOW_SYNCS, WAN,
+    BASIC, CLOCKS, COMBINED, DISKS, FAST_COMPACTION, FIVE_NODES, FOUR_NODES_WITH_CLOCKS,
+    LOW_FILE_LIMIT, MEMBERSHIP, ROOT, Requirements, SLOW_SYNCS, WAN,
 };
 use crate::hosts::{CorruptionKind, Delay};
 use crate::nemesis::Fault;
@@ -101,7 +101,7 @@ pub const FAULTS: &[FaultSpec] = &[
         name: "kill-half",
         description: "all four nodes are killed with SIGKILL and two are restarted; each shard has \
              three replicas",
-        requirements: FOUR_NODES,
+        requirements: FOUR_NODES_WITH_CLOCKS,
         constructor: || Box::<HalfDown>::default(),
     },
     FaultSpec {

@@ -73,7 +73,7 @@ pub(super) const COMBINED: Requirements = Requirements {
 };
 pub(super) const FIVE_NODES: Requirements = Requirements { nodes: 5, ..BASIC };
 /// Four nodes, with three replicas per shard.
-pub(super) const FOUR_NODES: Requirements = Requirements { nodes: 4, ..CLOCKS };
+pub(super) const FOUR_NODES_WITH_CLOCKS: Requirements = Requirements { nodes: 4, ..CLOCKS };
 pub(super) const DISKS: Requirements = Requirements {
     root: true,
     disks: true,

@@ -45,7 +45,7 @@ pub fn group(id: &str) -> Result<UserId, InvalidAppId> {
     encode(APP_GROUP_PREFIX, id)
 }
 
-/// Parses an external address: `user:APP_USER_ID` or `group:APP_USER_ID` with an app id, or any
+/// Parses an external address: `user:ID` or `group:ID` with an app id, or any
 /// Roost id.
 ///
 /// # Errors

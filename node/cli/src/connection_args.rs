@@ -218,7 +218,7 @@ impl std::str::FromStr for Identity {
     }
 }
 
-/// Parses a service account name, an app's `user:APP_USER_ID` or `group:APP_USER_ID`, or a phone
+/// Parses a service account name, an app's `user:ID` or `group:ID`, or a phone
 /// number with country code. Spaces, parentheses and dashes in a number are ignored, as is the zero
 /// in "+49 (0)151 ...". The server parses numbers the same way.
 pub(crate) fn parse_user(text: &str) -> Result<UserId, String> {

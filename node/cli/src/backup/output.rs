@@ -3,7 +3,7 @@
 use std::io::{self, Write as _, stdout};
 use std::time::Instant;
 
-use roost_proto::storage::{BackupManifest, FileCopy};
+use roost_proto::storage::{BackupManifest, FileStatus};
 use roost_server::backup::{Name, Plan, Verdict};
 use serde_json::{Map, Value, json};
 
@@ -104,9 +104,9 @@ pub(super) fn backup_json(name: &Name, manifest: &BackupManifest) -> Value {
         "cluster": manifest.cluster_id,
         "shards": manifest.shard_bytes.len(),
         "state_bytes": manifest.shard_bytes.iter().sum::<u64>(),
-        "files": file_sizes(manifest, FileCopy::Stored).count(),
-        "file_bytes": file_sizes(manifest, FileCopy::Stored).sum::<u64>(),
-        "missing_files": file_sizes(manifest, FileCopy::Missing).count(),
+        "files": file_sizes(manifest, FileStatus::Stored).count(),
+        "file_bytes": file_sizes(manifest, FileStatus::Stored).sum::<u64>(),
+        "missing_files": file_sizes(manifest, FileStatus::Missing).count(),
     })
 }
 
@@ -117,12 +117,12 @@ pub(super) fn format_summary(manifest: &BackupManifest) -> String {
         format_count(manifest.shard_bytes.len() as u64, "shard"),
         megabytes(manifest.shard_bytes.iter().sum()),
         format_count(
-            file_sizes(manifest, FileCopy::Stored).count() as u64,
+            file_sizes(manifest, FileStatus::Stored).count() as u64,
             "file"
         ),
-        megabytes(file_sizes(manifest, FileCopy::Stored).sum()),
+        megabytes(file_sizes(manifest, FileStatus::Stored).sum()),
     );
-    match file_sizes(manifest, FileCopy::Missing).count() {
+    match file_sizes(manifest, FileStatus::Missing).count() {
         0 => text,
         1 => format!("{text}, 1 file is MISSING"),
         missing => format!("{text}, {missing} files are MISSING"),
@@ -135,10 +135,10 @@ pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {
 }
 
 /// Returns the sizes of the files in the given state.
-fn file_sizes(manifest: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
+fn file_sizes(manifest: &BackupManifest, status: FileStatus) -> impl Iterator<Item = u64> {
     let files = manifest.files.iter();
     files
-        .filter(move |file| file.copy() == copy)
+        .filter(move |file| file.status() == status)
         .map(|file| file.size)
 }
 

@@ -1,9 +1,9 @@
-//! Storage for the contents of user files, at `media/SHARD/APP_USER_ID` in the data directory and
+//! Storage for the contents of user files, at `media/SHARD/FILE_ID` in the data directory and
 //! separate from the message store.
 //!
-//! An upload is written to `APP_USER_ID.part`. Once it is complete, its block checksums and size
-//! are appended and it is renamed to `APP_USER_ID`. A copy with a checksum mismatch is never
-//! served: it is renamed to `APP_USER_ID.bad` and kept until it is replaced.
+//! An upload is written to `FILE_ID.part`. Once it is complete, its block checksums and size
+//! are appended and it is renamed to `FILE_ID`. A copy with a checksum mismatch is never
+//! served: it is renamed to `FILE_ID.bad` and kept until it is replaced.
 
 mod requests;
 

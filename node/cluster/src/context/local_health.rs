@@ -60,8 +60,7 @@ impl Health {
         is_low != self.disk_low.swap(is_low, Ordering::Relaxed)
     }
 
-    /// Whether the disk has too little space for user files. Files must leave some space free for
-    /// messages.
+    /// Whether the disk has too little space for user files. Some space is reserved for messages.
     #[must_use]
     pub fn file_space_low(&self) -> bool {
         self.file_space_low.load(Ordering::Relaxed)

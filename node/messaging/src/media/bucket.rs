@@ -1,5 +1,5 @@
 //! S3 storage for a cluster whose files have outgrown its disks. A file's object is named
-//! `CLUSTER/SHARD/APP_USER_ID` under the path in `media.bucket`, because several clusters may share
+//! `CLUSTER/SHARD/FILE_ID` under the path in `media.bucket`, because several clusters may share
 //! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
 //! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 

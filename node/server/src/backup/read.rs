@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
-use roost_proto::storage::{BackupManifest, FileCopy, ManifestFile};
+use roost_proto::storage::{BackupManifest, FileStatus, ManifestFile};
 
 use super::encryption::{Corruption, Decryptor};
 use super::repository::{Repository, file_object, shard_object};
@@ -70,7 +70,7 @@ pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Ite
     let files = manifest
         .files
         .iter()
-        .filter(|file| file.copy() == FileCopy::Stored);
+        .filter(|file| file.status() == FileStatus::Stored);
     shards.chain(files.map(|file| (file_object(file), file.size)))
 }
 
@@ -132,12 +132,14 @@ impl<'r> Backup<'r> {
         let snapshots = collect_errors(snapshots).await;
         let files = self.manifest.files.iter_mut().map(async |file| {
             let object = file_object(file);
-            let result = match file.copy() {
-                FileCopy::Stored => verify_object(repository, object, file.size).await,
-                FileCopy::Deleted => Ok(()),
-                FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read this file")),
+            let result = match file.status() {
+                FileStatus::Stored => verify_object(repository, object, file.size).await,
+                FileStatus::Deleted => Ok(()),
+                FileStatus::Missing => {
+                    Err(anyhow!("{object}: the cluster could not read this file"))
+                }
             };
-            result.inspect_err(|_| file.set_copy(FileCopy::Missing))
+            result.inspect_err(|_| file.set_status(FileStatus::Missing))
         });
         let files = collect_errors(files).await;
         VerifyErrors { snapshots, files }

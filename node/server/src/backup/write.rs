@@ -18,7 +18,7 @@ use roost_client::Code;
 use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
-use roost_proto::storage::{BackupManifest, FileCopy, ManifestFile, Media};
+use roost_proto::storage::{BackupManifest, FileStatus, ManifestFile, Media};
 use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
@@ -285,20 +285,20 @@ impl Writer<'_> {
             }
             let is_likely_lost = lost_files.contains(&object) || missing_count.get() >= MISSING_MAX;
             let attempts = if is_likely_lost { 1 } else { ATTEMPTS_MAX };
-            let copy = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
-                FileCopy::Missing
+            let status = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
+                FileStatus::Missing
             } else {
                 classify(self.with_retries(attempts, || self.copy_file(file)).await)?
             };
-            match copy {
-                FileCopy::Stored => bytes.update(|bytes| bytes + file.size),
-                FileCopy::Missing => {
+            match status {
+                FileStatus::Stored => bytes.update(|bytes| bytes + file.size),
+                FileStatus::Missing => {
                     missing_count.update(|files| files + 1);
                     missing_in_bucket.update(|files| files + usize::from(file.is_in_bucket));
                 }
-                FileCopy::Deleted => {}
+                FileStatus::Deleted => {}
             }
-            file.set_copy(copy);
+            file.set_status(status);
             anyhow::Ok(())
         });
         let () = stream::iter(copies)
@@ -359,7 +359,7 @@ fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
 fn missing_files(manifest: &BackupManifest) -> BTreeSet<String> {
     let files = manifest.files.iter();
     files
-        .filter(|file| file.copy() == FileCopy::Missing)
+        .filter(|file| file.status() == FileStatus::Missing)
         .map(file_object)
         .collect()
 }
@@ -378,11 +378,11 @@ fn rejection_code(error: &anyhow::Error) -> Option<Code> {
 
 /// Returns a file's state in the backup after the final attempt. If the cluster is unavailable, the
 /// file's state is unknown, so the backup fails.
-fn classify(result: Result<()>) -> Result<FileCopy> {
+fn classify(result: Result<()>) -> Result<FileStatus> {
     match result {
-        Ok(()) => Ok(FileCopy::Stored),
-        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Deleted),
-        Err(error) if is_unreadable(&error) => Ok(FileCopy::Missing),
+        Ok(()) => Ok(FileStatus::Stored),
+        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileStatus::Deleted),
+        Err(error) if is_unreadable(&error) => Ok(FileStatus::Missing),
         Err(error) => Err(error),
     }
 }
@@ -428,7 +428,7 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ManifestFile>) ->
                 // Copy the digest, because the row shares its buffer with the entire chunk.
                 digest: Bytes::copy_from_slice(&row.digest),
                 is_in_bucket: row.is_in_bucket,
-                copy: FileCopy::Stored.into(),
+                status: FileStatus::Stored.into(),
             });
         }
     }

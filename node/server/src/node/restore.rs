@@ -26,7 +26,7 @@ use roost_messaging::media::Bucket;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    self, BackupManifest, BootstrapPlan, ChangeMedia, FileCopy, ManifestFile, outcome,
+    self, BackupManifest, BootstrapPlan, ChangeMedia, FileStatus, ManifestFile, outcome,
 };
 use roost_proto::v1::RestoreInfo;
 use roost_state::placement;
@@ -300,9 +300,9 @@ impl RestoredShard {
         summary: &mut RestoreSummary,
     ) -> Result<()> {
         let files = backup.manifest.files.iter();
-        for file in files
-            .filter(|item| item.shard == self.machine.shard.0 && item.copy() != FileCopy::Stored)
-        {
+        for file in files.filter(|item| {
+            item.shard == self.machine.shard.0 && item.status() != FileStatus::Stored
+        }) {
             let delete = ChangeMedia {
                 user: file.owner.clone(),
                 by_device: 0,
@@ -371,7 +371,7 @@ async fn restore_files(
         .manifest
         .files
         .iter()
-        .filter(|file| file.copy() == FileCopy::Stored);
+        .filter(|file| file.status() == FileStatus::Stored);
     let writes =
         files.map(|file| restore_file(backup, file, &blobs, bucket.filter(|_| file.is_in_bucket)));
     stream::iter(writes)

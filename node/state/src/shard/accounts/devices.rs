@@ -71,7 +71,7 @@ pub(crate) fn add_to_account(
         let seq = user.next_seq;
         notices::notify_device_change(ctx, &add.user, &mut user, &device, DeviceChange::Added)?;
         if user.next_seq > seq {
-            delivery_tracking::skip_newest(&mut user, seq);
+            delivery_tracking::mark_newest_delivered(&mut user, seq);
         }
     }
     // An additional device receives only undelivered entries. The first device receives everything
@@ -194,7 +194,7 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
 }
 
 /// Removes devices that have been offline for `limits.device_idle_max_ms`, except the most recently
-/// seen one. Runs as the user's `check_devices` job, whose row has already been deleted.
+/// seen one. Runs as the user's `remove_idle_devices` job, whose row has already been deleted.
 pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
     let Some(mut user) = ctx.account(user_id)? else {
         return Ok(());
@@ -298,7 +298,7 @@ fn finish_removal(
     if user.devices.is_empty() {
         settings::record_last_device_removed(ctx, user_id)?;
     }
-    acks::settle(ctx, user_id, &mut user)?;
+    acks::trim_and_report(ctx, user_id, &mut user)?;
     let first_pending_seq = user.trimmable_seq + 1;
     acks::remove_copies(ctx, user_id, &mut user, first_pending_seq)?;
     receipt_inbox::start_trim(ctx, user_id, &mut user)?;
@@ -324,8 +324,8 @@ fn new_device(
     }
 }
 
-/// Stores a user that is new or whose devices have changed, and updates everything that depends on
-/// the device count.
+/// Stores the user's row after it is created or its devices change, and updates everything that
+/// depends on the device count.
 pub(crate) fn store(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,

@@ -140,7 +140,7 @@ fn run_cleanup(
     acks::trim_entries(ctx, user_id, user)?;
     let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)?;
     delivery_tracking::report_delivered(ctx, user_id, user)?;
-    Ok(if receipts_trimmed && acks::is_settled(user) {
+    Ok(if receipts_trimmed && acks::is_trimmed_and_reported(user) {
         CleanupStatus::Done
     } else if receipts_trimmed && *user == old_user {
         // The step made no progress, so repeating it would not help.

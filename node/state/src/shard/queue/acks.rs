@@ -50,7 +50,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     if seq > user.devices[index].cursor_seq {
         user.devices[index].cursor_seq = seq;
         user.delivered_seq = user.delivered_seq.max(seq);
-        if !try_settle(ctx, &ack.user, &mut user)? {
+        if !try_trim_and_report(ctx, &ack.user, &mut user)? {
             return Ok(outbox::overloaded());
         }
         push_eligibility::reset(ctx, &mut user.devices[index]);
@@ -76,12 +76,12 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
 
 /// Advances `trimmable_seq` to the slowest device's cursor, deletes the first batch of entries, and
 /// notifies the senders. The caller stores `user`.
-pub(crate) fn settle(
+pub(crate) fn trim_and_report(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
 ) -> Result<(), Error> {
-    try_settle(ctx, user_id, user)?;
+    try_trim_and_report(ctx, user_id, user)?;
     schedule_trim_if_needed(ctx, user_id, user);
     Ok(())
 }
@@ -138,14 +138,14 @@ pub(crate) fn trim_entries(
 }
 
 /// Whether all entries at or below `trimmable_seq` are deleted and all senders have been notified.
-pub(crate) fn is_settled(user: &User) -> bool {
+pub(crate) fn is_trimmed_and_reported(user: &User) -> bool {
     user.trimmed_seq == user.trimmable_seq && user.receipts_issued_seq == user.delivered_seq
 }
 
-/// Like [`settle`], but does not write a `Trim` row. Returns false and writes nothing if the
-/// receipts do not fit in the outbox. Entries are deleted before the senders are notified, so that
-/// each entry is read only once.
-fn try_settle(
+/// Like [`trim_and_report`], but does not write a `Trim` row. Returns false and writes nothing if
+/// the receipts do not fit in the outbox. Entries are deleted before the senders are notified, so
+/// that each entry is read only once.
+fn try_trim_and_report(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
@@ -171,7 +171,7 @@ fn try_settle(
 
 /// Writes a `Trim` row if work remains. The caller stores `user`.
 fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
-    if !is_settled(user) {
+    if !is_trimmed_and_reported(user) {
         cleanup_schedule::schedule_trim(ctx, user_id, user);
     }
 }

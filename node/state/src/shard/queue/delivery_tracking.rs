@@ -37,7 +37,7 @@ pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
 /// Advances the delivered mark past the newest entry if all earlier entries are delivered. The
 /// newest entry must not have a sender. Afterward, new devices skip the entry, and it can be
 /// evicted if the queue is full.
-pub(crate) fn skip_newest(user: &mut User, seq: u64) {
+pub(crate) fn mark_newest_delivered(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
         if user.receipts_issued_seq == user.delivered_seq {
             user.receipts_issued_seq = seq;

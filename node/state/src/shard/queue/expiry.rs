@@ -92,7 +92,7 @@ fn continue_pass(
         user.expired_seq = user.expired_seq.max(last.seq);
         entries::remove(ctx, user_id, &mut user, &expired_entries)?;
         advance_head(ctx, user_id, &mut user)?;
-        acks::settle(ctx, user_id, &mut user)?;
+        acks::trim_and_report(ctx, user_id, &mut user)?;
         ctx.wake(user_id);
     }
     if is_complete {

@@ -77,7 +77,7 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
     {
         let ttl_ms = notices::TTL_MS;
         let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
-        delivery_tracking::skip_newest(&mut user, seq);
+        delivery_tracking::mark_newest_delivered(&mut user, seq);
         ctx.txn.put_user(&read.user, user);
     }
     Ok(())
@@ -104,7 +104,7 @@ fn append(
                 is_counted.then_some(sender),
             )?;
             // The sending device already has the message.
-            delivery_tracking::skip_newest(user, seq);
+            delivery_tracking::mark_newest_delivered(user, seq);
         }
         Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,
     }
