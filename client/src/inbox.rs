@@ -224,6 +224,7 @@ mod tests {
                 })
                 .collect(),
             own: Vec::new(),
+            are_gaps_short_lived: false,
             skipped: skipped
                 .iter()
                 .map(|(first, last)| v1::Range {

@@ -300,6 +300,7 @@ fn parse_entries(parts: &[&str]) -> server_frame::Frame {
         entries: parse_seqs(parts).map(entry).collect(),
         skipped,
         own,
+        are_gaps_short_lived: false,
     })
 }
 

@@ -171,6 +171,7 @@ impl Attachment {
             }
             self.notice_credits -= 1;
         }
+        let are_gaps_short_lived = page.are_gaps_short_lived();
         let entries = prepare_entries(page.entries, clock.now_ms());
         let bytes: usize = entries.iter().map(body_bytes).sum();
         (queue.next_seq, queue.own_ranges) = (page.next_seq, Vec::new());
@@ -184,6 +185,7 @@ impl Attachment {
             entries,
             skipped,
             own: own_ranges,
+            are_gaps_short_lived,
         };
         self.push(push::Push::Entries(entries));
         Ok(page.hit_limit)

@@ -258,6 +258,7 @@ fn reserve_quota(
     Ok(Some(MembershipRow {
         inviter_hash: Bytes::copy_from_slice(&inviter_hash.0),
         is_inviter_stranger: is_by_stranger,
+        is_message_request: is_by_stranger,
         ..MembershipRow::default()
     }))
 }

@@ -147,6 +147,7 @@ fn evict(
     }
     entries::remove(ctx, user_id, user, &oldest)?;
     (user.trimmable_seq, user.trimmed_seq) = (last, last);
+    user.missed_seq = user.missed_seq.max(last);
     user.receipts_issued_seq = user.receipts_issued_seq.max(last);
     ctx.effects.evicted_entries += oldest.len() as u64;
     ctx.wake(user_id);

@@ -18,6 +18,10 @@ const EXPIRE_STEP_ENTRIES_MAX: usize = 4096;
 /// the outbox was full.
 pub(crate) const EXPIRY_RETRY_DELAY_MS: u64 = 10_000;
 
+/// Minimum time to live for an expired entry to count as missed. Senders choose the time to live,
+/// so without a minimum any stranger could make a device alert its user at any time.
+const MISSED_TTL_MIN_MS: u64 = 60 * 60 * 1_000;
+
 /// Deletes expired entries from the given users' queues, in order, up to the limit for one step.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<Outcome, Error> {
     let mut budget = EXPIRE_STEP_ENTRIES_MAX;
@@ -90,6 +94,12 @@ fn continue_pass(
     }
     if let Some(last) = expired_entries.last() {
         user.expired_seq = user.expired_seq.max(last.seq);
+        let last_missed = expired_entries
+            .iter()
+            .rfind(|entry| entry.expires_ms - entry.accepted_ms >= MISSED_TTL_MIN_MS);
+        user.missed_seq = user
+            .missed_seq
+            .max(last_missed.map_or(0, |entry| entry.seq));
         entries::remove(ctx, user_id, &mut user, &expired_entries)?;
         advance_head(ctx, user_id, &mut user)?;
         acks::trim_and_report(ctx, user_id, &mut user)?;

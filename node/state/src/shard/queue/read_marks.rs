@@ -74,7 +74,8 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
     Ok(done(false))
 }
 
-/// Reports to a group how far this member has read its messages.
+/// Reports to a group how far this member has read its messages. Any read mark also accepts the
+/// group if it is a message request, even a mark that covers no messages.
 fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
     let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
@@ -84,7 +85,11 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Ou
         ));
     };
     let message_ref = read.message_ref.unwrap_or_default();
+    let was_message_request = std::mem::take(&mut membership.is_message_request);
     if message_ref.seq <= membership.read_seq {
+        if was_message_request {
+            ctx.txn.put_row(&key, &membership);
+        }
         return Ok(done(false));
     }
     let receipt = Content::GroupReceipt(GroupReceipt {
@@ -106,7 +111,8 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Ou
     Ok(done(false))
 }
 
-/// Returns the current seq of the read mark that `read` would advance. This seq never decreases.
+/// Returns the current seq of the read mark that `read` would advance, or 0 if there is none. A
+/// group has no mark while it is a message request. This seq never decreases.
 pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<u64, Error> {
     if ctx.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
         return Ok(0);
@@ -114,7 +120,8 @@ pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> R
     if UserId::is_group(&read.from) {
         let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
         let membership: Option<MembershipRow> = ctx.txn.row(&key)?;
-        return Ok(membership.map_or(0, |membership| membership.read_seq));
+        let accepted = membership.filter(|membership| !membership.is_message_request);
+        return Ok(accepted.map_or(0, |membership| membership.read_seq));
     }
     let read_seq = read_up_to(ctx, &read.user, ctx.user_hash(&read.from))?;
     Ok(read_seq.unwrap_or(0))

@@ -232,6 +232,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         members,
         avatar_id: summarize_profile(reader.profile(group.as_str())?).avatar_id,
         newest_seq: user.map_or(0, |user| user.next_seq - 1),
+        ..Group::default()
     })
 }
 
@@ -276,9 +277,10 @@ pub fn message_receipts(
 /// Returns the groups that a user belongs to, without their members.
 pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
     let groups = reader.memberships(UserId::parse(user)?.as_str())?;
-    let groups = groups.into_iter().map(|(group, name)| Group {
+    let groups = groups.into_iter().map(|(group, row)| Group {
         group,
-        name,
+        name: row.name,
+        is_message_request: row.is_message_request,
         ..Group::default()
     });
     Ok(GroupList {

@@ -150,17 +150,17 @@ impl Reader<'_> {
         value::get(self.store, &Key::GroupReceipts(self.prefix, user_id, seq))
     }
 
-    /// Returns the address and name of each group that a user belongs to, in order.
+    /// Returns the address and membership row of each group that a user belongs to, in order.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn memberships(&self, user_id: &str) -> Result<Vec<(String, String)>, Error> {
+    pub fn memberships(&self, user_id: &str) -> Result<Vec<(String, MembershipRow)>, Error> {
         let range = keys::memberships_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let groups = decode_rows(rows, usize::MAX, |key, bytes, value| {
             let row: MembershipRow = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
-                Key::Membership(_, _, group) => Some((group.to_owned(), row.name)),
+                Key::Membership(_, _, group) => Some((group.to_owned(), row)),
                 _ => None,
             })
         });

@@ -28,6 +28,8 @@ pub struct Slice {
     pub skipped: Vec<Range>,
     /// Highest seq that may have expired, been evicted or lost, or been acknowledged by all
     /// devices. Set only if there are skipped ranges.
+    max_gap_seq: u64,
+    /// Like `max_gap_seq`, but ignores entries that expired after a short time to live.
     max_missed_seq: u64,
     /// Start of the next read, or the end of the queue if no entries remain.
     pub next_seq: u64,
@@ -53,9 +55,15 @@ impl Reader<'_> {
         // Reread the user's row after the entries, so that it accounts for entries that were
         // deleted concurrently.
         if !slice.skipped.is_empty() {
-            slice.max_missed_seq = self.user(user_id)?.map_or(u64::MAX, |user| {
+            let user = self.user(user_id)?;
+            (slice.max_gap_seq, slice.max_missed_seq) = user.map_or((u64::MAX, u64::MAX), |user| {
                 let lost_seq = user.lost_seqs.last().map_or(0, |range| range.last);
-                user.expired_seq.max(lost_seq).max(user.trimmable_seq)
+                let cursors = user.devices.iter().map(|device| device.cursor_seq);
+                let acked_seq = cursors.min().unwrap_or(0);
+                (
+                    user.expired_seq.max(lost_seq).max(user.trimmable_seq),
+                    user.missed_seq.max(lost_seq).max(acked_seq),
+                )
             });
         }
         Ok(slice)
@@ -179,7 +187,7 @@ impl Reader<'_> {
 
 impl Slice {
     /// Removes the copies of messages that this device sent and appends their seqs to `own_seqs`,
-    /// whose existing seqs must all be lower. Skipped ranges above `max_missed_seq` are also moved
+    /// whose existing seqs must all be lower. Skipped ranges above `max_gap_seq` are also moved
     /// to `own_seqs`, because they are copies that were deleted once the other devices had
     /// acknowledged them.
     pub fn remove_own_copies(&mut self, device: DeviceId, own_seqs: &mut Vec<Range>) {
@@ -192,7 +200,7 @@ impl Slice {
             }
             !is_own
         });
-        let is_own = |range: &mut Range| range.first > self.max_missed_seq;
+        let is_own = |range: &mut Range| range.first > self.max_gap_seq;
         own_seqs.extend(self.skipped.extract_if(.., is_own));
         own_seqs.sort_unstable_by_key(|range| range.first);
         own_seqs.dedup_by(|next, range| {
@@ -200,6 +208,14 @@ impl Slice {
             range.last = if is_adjacent { next.last } else { range.last };
             is_adjacent
         });
+    }
+
+    /// Whether there are skipped ranges, and all of their messages expired after a short time to
+    /// live.
+    #[must_use]
+    pub fn are_gaps_short_lived(&self) -> bool {
+        let first_gap = self.skipped.first();
+        first_gap.is_some_and(|gap| gap.first > self.max_missed_seq)
     }
 
     fn skip_to(&mut self, seq: u64) {

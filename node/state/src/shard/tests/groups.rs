@@ -6,7 +6,7 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    GroupEdit, GroupReceipts, OutboxHead, SendItem, SetBlocked, SetContact,
+    GroupEdit, GroupReceipts, MarkRead, OutboxHead, SendItem, SetBlocked, SetContact,
 };
 use roost_proto::v1::{
     Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Status, notice,
@@ -116,7 +116,8 @@ fn notices(shard: &Shard, user: &str) -> Vec<notice::Notice> {
 }
 
 fn memberships(shard: &Shard, user: &str) -> Vec<(String, String)> {
-    shard.reader().memberships(user).unwrap()
+    let rows = shard.reader().memberships(user).unwrap().into_iter();
+    rows.map(|(group, row)| (group, row.name)).collect()
 }
 
 #[test]
@@ -189,6 +190,37 @@ fn changes_notify_members_and_update_memberships() {
     shard.relay_outbox();
     assert_eq!(messages(&shard, "bob"), []);
     assert_eq!(messages(&shard, "carol").len(), 1);
+}
+
+/// Regression test: the user's other devices kept asking whether to accept the group.
+#[test]
+fn first_read_mark_accepts_group_on_all_devices() {
+    let mut shard = shard_with_group();
+    shard.add("bob", "laptop");
+    let is_message_request = |shard: &Shard, user| {
+        shard.reader().memberships(user).unwrap()[0]
+            .1
+            .is_message_request
+    };
+    assert!(!is_message_request(&shard, "alice"));
+    assert!(is_message_request(&shard, "bob"));
+
+    ack_all(&mut shard, "bob");
+    for _ in 0..2 {
+        let invitation = MarkRead {
+            user: "bob".into(),
+            device: 1,
+            from: GROUP.into(),
+            up_to: cursor_at(1),
+            message_ref: cursor_at(1),
+            has_other_devices: true,
+        };
+        assert_eq!(shard.execute(Command::MarkRead(invitation)), Ok(false));
+    }
+    assert!(!is_message_request(&shard, "bob"));
+    let mut read_notices = notices(&shard, "bob");
+    read_notices.retain(|notice| matches!(notice, notice::Notice::Read(_)));
+    assert_eq!(read_notices.len(), 1);
 }
 
 /// A message sent before the new member's shard has responded still reaches that member, after the

@@ -141,6 +141,29 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     assert_eq!(own_seqs, [Range { first: 4, last: 4 }]);
 }
 
+/// Regression test: a stranger could make a device warn about missed messages at any time.
+#[test]
+fn gap_is_short_lived_only_if_every_ttl_was_under_an_hour() {
+    let mut shard = shard_with_laptop();
+    for (position, ttl_ms, is_short_lived) in [(1, 1, true), (2, 3_600_000, false), (3, 1, false)] {
+        let message = SendItem {
+            ttl_ms,
+            ..item(position)
+        };
+        assert_eq!(
+            shard.send_one("bob", "alice", message),
+            Ok(Status::Accepted)
+        );
+        shard.now_ms += ttl_ms + 60_000;
+        assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
+        let slice = shard.reader().entries("alice", 1, 9, u64::MAX).unwrap();
+        assert_eq!(slice.skipped.last().map(|gap| gap.last), Some(position));
+        assert_eq!(slice.are_gaps_short_lived(), is_short_lived);
+    }
+    let slice = shard.reader().entries("alice", 3, 9, u64::MAX).unwrap();
+    assert!(slice.are_gaps_short_lived());
+}
+
 /// Marks Bob's messages as read from Alice's phone.
 fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
     shard.execute(Command::MarkRead(MarkRead {
