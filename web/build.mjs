@@ -23,7 +23,7 @@ for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', p
 
 rmSync(outdir, { recursive: true, force: true })
 mkdirSync(outdir, { recursive: true })
-const define = { 'process.env.NODE_ENV': '"production"', IS_ELEMENT: 'false' }
+const define = { 'process.env.NODE_ENV': '"production"', IS_EMBEDDED: 'false' }
 const moduleOptions = {
   bundle: true,
   minify: true,

@@ -26,7 +26,7 @@ export async function buildElement(outfile) {
   )
   const define = {
     'process.env.NODE_ENV': '"production"',
-    IS_ELEMENT: 'true',
+    IS_EMBEDDED: 'true',
     STYLES: JSON.stringify(scopeToElement(outputFiles[0].text)),
     ICONS: JSON.stringify(`<svg width="0" height="0" aria-hidden="true">${symbols}</svg>`),
   }

@@ -35,7 +35,7 @@ const browser = await puppeteer.launch({
   defaultViewport: { width: 900, height: 560 },
 });
 
-async function logIn(login) {
+async function signInWithToken(login) {
   const page = await (await browser.createBrowserContext()).newPage();
   page.setDefaultTimeout(WAIT_OPTIONS.timeout);
   page.on('pageerror', (error) => console.log(`${login.split('/')[0]}: ${error}`));
@@ -107,7 +107,7 @@ const waitForChatTitle = (page, name) =>
     name,
   );
 
-const [annPage, bobPage] = [await logIn(annLogin), await logIn(bobLogin)];
+const [annPage, bobPage] = [await signInWithToken(annLogin), await signInWithToken(bobLogin)];
 await annPage.type('converse-new-chat-modal input[name="jid"]', bob);
 await annPage.keyboard.press('Enter');
 await annPage.waitForSelector('textarea.chat-textarea', { visible: true });

@@ -111,6 +111,17 @@ export class TestUser {
     return user
   }
 
+  /** Adds a desktop browser to the account of `user`, whose chat list must be visible. */
+  static async link(user, url) {
+    const device = await TestUser.launch(user.name, user.phone, url)
+    await device.press('Yes, add this browser Your other devices stay signed in.')
+    await device.fill('Phone number', user.phone)
+    await device.fill('Code', await user.linkCode())
+    await device.press('Continue')
+    await device.page.waitForSelector('.search')
+    return device
+  }
+
   /** Opens the current URL in another tab. */
   openTab() {
     return TestUser.launch(

@@ -23,7 +23,7 @@ process.on('exit', () => site.kill('SIGKILL'))
 /** Submits one of the site's forms and waits for the next page. */
 const submit = (user, button) => Promise.all([user.page.waitForNavigation(), user.press(button)])
 
-async function logIn(user, id) {
+async function signInWithToken(user, id) {
   await user.page.locator('[name="id"]').fill(id)
   await user.page.locator('[name="password"]').fill('roses')
   await submit(user, 'Log in')
@@ -70,7 +70,7 @@ await runTest(async () => {
     /The site is at/,
   )
   const ann = await TestUser.launch('Ann', '', SITE)
-  await logIn(ann, 'ann')
+  await signInWithToken(ann, 'ann')
   await waitForText(ann, 'The garden club')
   const hostPageState = () =>
     ann.page.evaluate(() => [
@@ -85,7 +85,7 @@ await runTest(async () => {
   await waitForSelector(ann, '.bubble [aria-label="Sent"]')
 
   const bob = await TestUser.launch('Bob', '', SITE)
-  await logIn(bob, 'bob')
+  await signInWithToken(bob, 'bob')
   await waitForText(bob, 'Are the roses out?')
   await click(bob, 'a[href="#chat/user.ann"]')
   await bob.press('Accept')
@@ -104,7 +104,7 @@ await runTest(async () => {
   // Cleo uses Ann's browser. The chat list is rendered from the whole store at once, so any of
   // Ann's chats would be visible by the time the group is.
   await submit(ann, 'Log out')
-  await logIn(ann, 'cleo')
+  await signInWithToken(ann, 'cleo')
   await waitForText(ann, 'The garden club')
   assert.doesNotMatch(await visibleText(ann), /Monday|roses/)
 

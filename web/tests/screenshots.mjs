@@ -1,7 +1,7 @@
 // Takes the screenshots for docs/WEB_APP.md and the README.
 // Usage: SCREENSHOT_DIR=DIRECTORY node web/tests/screenshots.mjs URL PHOTO
 //
-// The cluster at URL must be empty.
+// The cluster at URL must be empty. Install the Inter and Noto Color Emoji fonts first.
 
 import { PHONE, runTest, TestUser } from './app_driver.mjs'
 
@@ -68,6 +68,7 @@ await runTest(async () => {
   for (const name of ['Jonas', 'Sana']) await noor.page.locator(`.row ::-p-text(${name})`).click()
   await noor.press('Create a group of 3')
   await noor.waitForText('Jonas, Sana, you')
+  await noor.waitForText('You added')
   await noor.sendText('Dinner at seven on Saturday. Who brings what?')
   await jonas.press('Back to chats')
   await jonas.openChat('Kitchen table')

@@ -33,7 +33,15 @@ async function backButton(bob) {
 
 async function twoTabs(first, bob) {
   const second = await first.openTab()
-  await sendAndAwaitRead(second, 'from the second tab')
+  // A draft follows the user to the other tab, and disappears from both tabs once it is sent.
+  const hasDraft = (text) => document.querySelector('textarea').value === text
+  await second.page.locator('textarea').click()
+  await second.page.keyboard.sendCharacter('from the ')
+  await first.until(hasDraft, 'from the ')
+  await second.sendText('second tab')
+  await second.waitForStatus('from the second tab', 'Read')
+  transcript.push('from the second tab')
+  await first.until(hasDraft, '')
   await sendAndAwaitRead(bob, 'to both tabs')
   await first.expectTranscript(transcript)
 

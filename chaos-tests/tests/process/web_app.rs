@@ -148,6 +148,13 @@ async fn groups_work_in_a_browser() -> Result<()> {
     run_script("group.mjs", &web_app_dir()?, &photo_path()).await
 }
 
+/// Accepting a stranger's group applies to all of the user's devices, including future ones, and
+/// blocking the stranger declines their other invitations.
+#[tokio::test]
+async fn group_invitations_are_answered_once_for_all_devices() -> Result<()> {
+    run_script("group_invitations.mjs", &web_app_dir()?, Path::new("")).await
+}
+
 /// A user's tabs and devices never lose, duplicate or reorder messages, and signing out deletes all
 /// local data.
 ///

@@ -58,7 +58,7 @@ export function MainLayout(): ReactNode {
             : 'sidebar'
       }
     >
-      {!IS_ELEMENT && <DocumentTitle />}
+      {!IS_EMBEDDED && <DocumentTitle />}
       <nav className="sidebar" aria-label={strings.chats}>
         {sidebarPanel(route) ?? (
           <ChatList

@@ -2,6 +2,7 @@
 
 import {
   type CachedProfile,
+  type ChatView,
   isAppUser,
   isGroup,
   isServiceAccount,
@@ -98,4 +99,14 @@ export function browserName(): string {
     agent.includes(name),
   )
   return [browser.replace('Edg', 'Edge'), system].filter(Boolean).join('-')
+}
+
+/** Whether a chat's name or phone number matches a search query. */
+export function matchesQuery(chat: ChatView, query: string): boolean {
+  const digits = query.replace(/\D/g, '').replace(/^0+/, '')
+  const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
+  return (
+    matchesNumber ||
+    displayName(chat.id, chat.profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
+  )
 }

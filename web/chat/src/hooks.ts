@@ -7,11 +7,11 @@ import {
   type GroupRole,
   isGroup,
   type MessageView,
-  needsConsent,
   type Roost,
   type RoostEvent,
   ServerError,
 } from 'roost-client'
+import { displayName } from './display_names'
 
 export const RoostContext = createContext<Roost | undefined>(undefined)
 
@@ -129,52 +129,12 @@ export function useMessages(
   return messages ?? (previous?.chat === chat ? previous.messages : undefined)
 }
 
-/**
- * Adds the account's groups to a device that has just signed in. If that fails, each group appears
- * when its next message arrives. A group that is new to this device becomes a message request.
- */
-export async function syncGroups(roost: Roost): Promise<void> {
-  // Read the store first, so that a group joined in the meantime is not marked as left.
-  const localGroups = new Set(
-    (await roost.getChats())
-      .filter(({ id, hasLeft }) => isGroup(id) && !hasLeft)
-      .map(({ id }) => id),
-  )
-  const joinedGroups = new Set(
-    (await roost.accounts.listGroups({})).groups.map(({ group }) => group),
-  )
-  for (const id of localGroups)
-    if (!joinedGroups.has(id)) await roost.updateChat(id, { hasLeft: true })
-  for (const group of joinedGroups) {
-    // The element logs in on every page load and should not refetch every group each time.
-    if (IS_ELEMENT && localGroups.has(group)) continue
-    const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
-    const { lastSortKey, isMessageRequest } = await roost.getChat(group)
-    roost.refreshProfile(group)
-    const isNewRequest =
-      needsConsent(group) && lastSortKey === undefined && isMessageRequest === undefined
-    await roost.updateChat(group, {
-      hasLeft: false,
-      onlyAdminsPost,
-      ...(isNewRequest && { isMessageRequest: true }),
-    })
-  }
-}
+export const useDisplayName = (id: string): string => displayName(id, useChat(id)?.profile)
 
 export const affectsChat =
   (chat: string) =>
   (event: RoostEvent): boolean =>
     event.type === 'changed' && event.chats.includes(chat)
-
-/**
- * Blocks or unblocks a user. Declining a message request archives its chat, so unblocking
- * unarchives it.
- */
-export async function setBlocked(roost: Roost, user: string, isBlocked: boolean): Promise<void> {
-  await roost.setBlocked(user, isBlocked)
-  if (!isBlocked && (await roost.getChat(user)).isArchived)
-    await roost.updateChat(user, { isArchived: false })
-}
 
 /**
  * Returns a map from each chat to the user who is typing in it. Entries time out, because the

@@ -69,7 +69,7 @@ export async function closeOutdated(
 }
 
 const getPushRegistration = async (): Promise<ServiceWorkerRegistration | undefined> => {
-  if (IS_ELEMENT) return undefined
+  if (IS_EMBEDDED) return undefined
   const registration = await navigator.serviceWorker?.getRegistration(SCOPE)
   return registration?.scope === `${baseUrl()}${SCOPE}` ? registration : undefined
 }

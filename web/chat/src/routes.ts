@@ -62,7 +62,7 @@ let elementHash = '#'
 const listeners = new Set<() => void>()
 
 export function navigate(path: string): void {
-  if (IS_ELEMENT) {
+  if (IS_EMBEDDED) {
     elementHash = path
     for (const listener of listeners) listener()
   } else location.hash = path
@@ -71,7 +71,7 @@ export function navigate(path: string): void {
 /** Scrolls to a message, even if the route already points to it and the user has scrolled away. */
 export function navigateToMessage(chat: string, sortKey?: number): void {
   const path = chatPath(chat, sortKey)
-  if (path !== (IS_ELEMENT ? elementHash : location.hash)) {
+  if (path !== (IS_EMBEDDED ? elementHash : location.hash)) {
     navigate(path)
     return
   }
@@ -81,7 +81,7 @@ export function navigateToMessage(chat: string, sortKey?: number): void {
 
 /** Navigates without adding a history entry, for example after a form is submitted. */
 export function replaceRoute(path: string): void {
-  if (IS_ELEMENT) navigate(path)
+  if (IS_EMBEDDED) navigate(path)
   else location.replace(path)
 }
 
@@ -90,7 +90,7 @@ export function replaceRoute(path: string): void {
  * so that the app's and the browser's back buttons do not undo each other.
  */
 export function navigateBack(path: string): void {
-  if (IS_ELEMENT) {
+  if (IS_EMBEDDED) {
     navigate(path)
     return
   }
@@ -101,8 +101,8 @@ export function navigateBack(path: string): void {
 }
 
 export function useRoute(): Route {
-  const hash = useSyncExternalStore(IS_ELEMENT ? subscribeToElementHash : subscribeToHash, () =>
-    IS_ELEMENT ? elementHash : location.hash,
+  const hash = useSyncExternalStore(IS_EMBEDDED ? subscribeToElementHash : subscribeToHash, () =>
+    IS_EMBEDDED ? elementHash : location.hash,
   )
   return parseRoute(hash)
 }

@@ -246,7 +246,7 @@ export class Roost {
    * @throws {@link ServerError} if the token is rejected or no node is reachable.
    * @throws Error if the token is malformed or the store belongs to another user.
    */
-  async logIn(token: string, name: string): Promise<Account> {
+  async signInWithToken(token: string, name: string): Promise<Account> {
     const user = userIdFromToken(token)
     const accountOrKey = await this.#options.store.write((tx) =>
       getAccountOrPendingKey(tx, user, this.isRemoved ? this.#account : undefined),
@@ -413,22 +413,29 @@ export class Roost {
    * Stores a message or file in the outbox and sends it as soon as there is a connection. Resolves
    * once it is stored; the outcome is reported in {@link Message.status}.
    *
+   * @param options.clearDraft Also clears the chat's stored draft, in the same transaction.
    * @throws {@link DeviceRemovedError} if the device was removed from its account.
    * @throws {@link NotSentYetError} if the draft refers to a message that the server has not
    *   accepted yet.
    * @throws Error if the device is not signed in, `chat` is `SYSTEM_CHAT`, or the store fails (see
    *   `isStoreFull`).
    */
-  async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
+  async send(
+    chat: string,
+    draft: Draft | Attachment | string,
+    options: { clearDraft?: boolean } = {},
+  ): Promise<void> {
     const normalizedDraft =
       typeof draft === 'string'
         ? { type: 'text' as const, text: draft }
         : draft.type === 'file'
           ? await readAttachment(draft)
           : draft
-    await this.#updateAndSend(chat, (tx, account) =>
-      enqueueMessage(tx, account, chat, normalizedDraft, crypto.randomUUID(), Date.now()),
-    )
+    await this.#updateAndSend(chat, async (tx, account) => {
+      await enqueueMessage(tx, account, chat, normalizedDraft, crypto.randomUUID(), Date.now())
+      if (options.clearDraft)
+        tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), draft: undefined })
+    })
   }
 
   /**
@@ -519,7 +526,10 @@ export class Roost {
     )
   }
 
-  /** Updates the local state of a chat. `isMessageRequest: false` accepts a message request. */
+  /**
+   * Updates the local state of a chat. `isMessageRequest: false` accepts a message request; a group
+   * is then also accepted on the user's other devices.
+   */
   async updateChat(
     chat: string,
     patch: Partial<
@@ -536,9 +546,9 @@ export class Roost {
     >,
   ): Promise<void> {
     await this.#update([chat], async (tx) => {
-      tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), ...patch })
-      if (patch.isMessageRequest === false && !isGroup(chat))
-        await updateProfile(tx, chat, { isContact: true })
+      const stored = await getOrCreateChat(tx, chat, Date.now())
+      if (patch.isMessageRequest === false) await acceptRequest(tx, stored)
+      tx.put('chats', { ...stored, ...patch })
     })
     // Read receipts are withheld until a message request is accepted.
     if (patch.isMessageRequest === false) this.#broadcast({ type: 'flush', chat })
@@ -837,6 +847,17 @@ export class Roost {
       }
     }
   }
+}
+
+/**
+ * Records that the user has accepted a chat. The server learns that a group was accepted from a
+ * read mark, so one is scheduled even if there is nothing to read. The caller stores `chat`.
+ */
+async function acceptRequest(tx: WriteTransaction, chat: Chat): Promise<void> {
+  if (!isGroup(chat.id)) return updateProfile(tx, chat.id, { isContact: true })
+  if (!chat.isMessageRequest) return
+  chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
+  chat.readUpTo = undefined
 }
 
 async function toChatView(tx: ReadTransaction, chat: Chat): Promise<ChatView> {

@@ -252,9 +252,10 @@ export class Connection {
     if (!this.#acknowledgedCursor || !covers(this.#acknowledgedCursor, lastIncoming.queuePosition))
       return void this.#pendingReadMarks.add(id)
     this.#sentReadMarks.set(id, lastIncoming.queuePosition)
-    this.#runEffects([
-      this.#session.markRead(id, lastIncoming.queuePosition, lastIncoming.messageRef),
-    ])
+    // A mark that only accepts a group has seq 0 and does not know the queue's incarnation.
+    const upTo = { ...lastIncoming.queuePosition }
+    if (upTo.seq === 0) upTo.incarnation = this.#acknowledgedCursor.incarnation
+    this.#runEffects([this.#session.markRead(id, upTo, lastIncoming.messageRef)])
   }
 
   async #handleReadConfirmed(id: string, upTo: Cursor): Promise<void> {

@@ -384,19 +384,19 @@ test('token login adds one device per store and rejects another user', async (te
       await server.open(test, store, {
         leaderElection: () => ({ whileLeader() {}, broadcast() {}, close() {} }),
       })
-    ).logIn(tokenFor('ann'), 'page'),
+    ).signInWithToken(tokenFor('ann'), 'page'),
   )
   const roost = await server.open(test, store)
   for (let call = 0; call < 2; call++)
-    assert.equal((await roost.logIn(tokenFor('ann'), 'page')).device, 1)
-  await assert.rejects(roost.logIn(tokenFor('eve'), 'page'), /another user/)
+    assert.equal((await roost.signInWithToken(tokenFor('ann'), 'page')).device, 1)
+  await assert.rejects(roost.signInWithToken(tokenFor('eve'), 'page'), /another user/)
   assert.deepEqual(requests, Array(3).fill(requests[0]))
 })
 
 test('logging in after device removal keeps the chats and does not resend', async (test, server) => {
   const requests = mockLogins(test)
   const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
-  await roost.logIn(tokenFor('ann'), 'page')
+  await roost.signInWithToken(tokenFor('ann'), 'page')
   const first = await server.welcome()
   await roost.send(BOB, 'in flight')
   await first.received.next()
@@ -405,7 +405,7 @@ test('logging in after device removal keeps the chats and does not resend', asyn
   first.emit({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
   await until(roost, () => roost.isRemoved)
   await assert.rejects(roost.send(BOB, 'unsent'), { name: 'DeviceRemovedError' })
-  assert.equal((await roost.logIn(tokenFor('ann'), 'page')).device, 2)
+  assert.equal((await roost.signInWithToken(tokenFor('ann'), 'page')).device, 2)
   assert.notEqual(requests[0]?.name, requests[1]?.name)
   const second = await server.welcome()
   assert.equal(second.hello?.attach?.cursor, undefined)
@@ -580,4 +580,13 @@ test('a large address book is looked up in batches', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   await roost.findContacts(Array(1_500).fill('+4915100000001'))
   assert.deepEqual(requests, [1_000, 500])
+})
+
+test('sending keeps the draft unless the caller clears it', async (test, server) => {
+  const roost = await server.open(test, await signedUpStore())
+  await roost.updateChat(BOB, { draft: 'half a sentence' })
+  await roost.send(BOB, 'forwarded')
+  assert.equal((await roost.getChat(BOB)).draft, 'half a sentence')
+  await roost.send(BOB, 'half a sentence', { clearDraft: true })
+  assert.equal((await roost.getChat(BOB)).draft, undefined)
 })

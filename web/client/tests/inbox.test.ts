@@ -326,6 +326,13 @@ test("a skipped range is a gap unless it is this device's own or behind the curs
   assert.deepEqual(await transcript(SYSTEM_CHAT), ['gap'])
 })
 
+test('messages that expired after a short time to live leave no gap notice', async () => {
+  const skipped = [{ first: 1n, last: 2n }]
+  const frame = create(EntriesSchema, { incarnation: 1n, skipped, areGapsShortLived: true })
+  const { cursor } = await store.write((tx) => applyEntries(tx, account, frame, 1_000))
+  assert.deepEqual([cursor.seq, await transcript(SYSTEM_CHAT)], [2, []])
+})
+
 test("a stranger's message creates a message request, but a contact's does not", async () => {
   const contact = { user: '+4915100000003', isListed: true, isSubscribed: true }
   await receive(1, notice({ case: 'contactChanged', value: { contact } }))

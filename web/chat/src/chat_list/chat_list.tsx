@@ -4,11 +4,12 @@ import { type ReactNode, useState } from 'react'
 import { type ChatView, getText, isGroup, isImage, type MessageView } from 'roost-client'
 import { baseUrl } from '../base_url'
 import { arrowKeyNavigation } from '../components/arrow_keys'
-import { Avatar, matchesQuery, StatusTick } from '../components/avatar'
+import { Avatar } from '../components/avatar'
 import { Banners } from '../components/banners'
 import { Brand, Icon, IconButton } from '../components/icon'
+import { StatusTick } from '../components/status_tick'
 import { isSystemEvent, useSystemEventText } from '../conversation/system_events'
-import { displayName, shortName } from '../display_names'
+import { displayName, matchesQuery, shortName } from '../display_names'
 import { elementStrings } from '../element/strings'
 import { excerpt, previewText } from '../excerpt'
 import { useChat, useChats, useQuery } from '../hooks'
@@ -31,7 +32,7 @@ export function ChatList(props: {
   return (
     <>
       <header>
-        <h1 className="brand">{IS_ELEMENT ? strings.chats : <Brand />}</h1>
+        <h1 className="brand">{IS_EMBEDDED ? strings.chats : <Brand />}</h1>
         <IconButton icon="new" label={strings.newChat} onPress={() => navigate(panelPath('new'))} />
         <IconButton
           icon="more"
@@ -296,8 +297,8 @@ function EmptyChatList(): ReactNode {
         />
       </svg>
       <h2>{strings.noChats}</h2>
-      <p>{IS_ELEMENT ? elementStrings.noChatsHint : strings.noChatsHint}</p>
-      {!IS_ELEMENT && (
+      <p>{IS_EMBEDDED ? elementStrings.noChatsHint : strings.noChatsHint}</p>
+      {!IS_EMBEDDED && (
         <>
           <a className="button primary" href={panelPath('new')}>
             <Icon name="new" />

@@ -1,21 +1,9 @@
-/** Avatars, display names and status ticks. */
-
 import type { ReactNode } from 'react'
-import {
-  type CachedProfile,
-  type ChatView,
-  type DeliveryStatus,
-  isGroup,
-  isServiceAccount,
-  SYSTEM_CHAT,
-} from 'roost-client'
-import { displayName, isOfficial } from '../display_names'
-import { useChat } from '../hooks'
+import { type CachedProfile, isGroup, isServiceAccount, SYSTEM_CHAT } from 'roost-client'
+import { isOfficial } from '../display_names'
 import { strings } from '../i18n'
 import { Icon } from './icon'
 import { useThumbnailUrl } from './thumbnail_url'
-
-export const useDisplayName = (id: string): string => displayName(id, useChat(id)?.profile)
 
 /** Returns a stable hue for a user or group. */
 export function hueFor(id: string): number {
@@ -65,37 +53,4 @@ function getInitials(name: string): string {
     .map((part) => [...(part ?? '')][0] ?? '')
     .join('')
     .toLocaleUpperCase()
-}
-
-const STATUS_TICKS: Record<
-  DeliveryStatus['type'],
-  { icon: string; variant: string; label: string } | undefined
-> = {
-  queued: { icon: 'tick-clock', variant: 'clock', label: strings.notSentYet },
-  accepted: { icon: 'tick-single', variant: 'single', label: strings.accepted },
-  delivered: { icon: 'tick-double', variant: '', label: strings.delivered },
-  read: { icon: 'tick-read', variant: 'read', label: strings.read },
-  expired: undefined,
-  unknown: undefined,
-  rejected: undefined,
-}
-
-export function StatusTick({ status }: { status: DeliveryStatus | undefined }): ReactNode {
-  const tick = status && STATUS_TICKS[status.type]
-  if (!tick) return null
-  return (
-    <svg className={`tick ${tick.variant}`} role="img" aria-label={tick.label}>
-      <use href={`#${tick.icon}`} />
-    </svg>
-  )
-}
-
-/** Whether a chat's name or phone number matches a search query. */
-export function matchesQuery(chat: ChatView, query: string): boolean {
-  const digits = query.replace(/\D/g, '').replace(/^0+/, '')
-  const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
-  return (
-    matchesNumber ||
-    displayName(chat.id, chat.profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
-  )
 }

@@ -12,11 +12,10 @@ import {
 } from 'react'
 import { flushSync } from 'react-dom'
 import { type ChatView, getText, isStoreFull, type Roost } from 'roost-client'
-import { useDisplayName } from '../components/avatar'
 import { IconButton } from '../components/icon'
 import { ErrorMessage } from '../components/panel'
 import { previewText } from '../excerpt'
-import { useRoost } from '../hooks'
+import { useDisplayName, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { type Attachments, AttachmentTray, type PendingAttachment } from './attachment_tray'
@@ -43,7 +42,11 @@ export function Composer(props: {
 }): ReactNode {
   const { chat, name, attachments, mode, onDone } = props
   const roost = useRoost()
-  const [draft, saveDraft] = useDraft(chat)
+  const [draft, saveDraft] = useDraft(chat, (oldText, newText) => {
+    // Never overwrite text that was typed in this tab.
+    if (mode?.type !== 'edit' && inFlight.current.length === 0)
+      setText((current) => (current === oldText ? newText : current))
+  })
   const [text, setText] = useState(mode?.type === 'edit' ? getText(mode.message.content) : draft)
   const [error, setError] = useState('')
   const textarea = useRef<HTMLTextAreaElement>(null)
@@ -64,7 +67,7 @@ export function Composer(props: {
   useEffect(() => {
     // The embedded `<roost-chat>` element must not steal focus from a host page that has just
     // loaded.
-    if (mode || (hasFinePointer && (!IS_ELEMENT || navigator.userActivation.isActive)))
+    if (mode || (hasFinePointer && (!IS_EMBEDDED || navigator.userActivation.isActive)))
       textarea.current?.focus()
   }, [mode, hasFinePointer])
   // biome-ignore lint/correctness/useExhaustiveDependencies: moves the caret only on mount
@@ -196,18 +199,14 @@ async function sendSubmission(
 ): Promise<void> {
   if (mode?.type === 'edit')
     return roost.send(chat, { type: 'edit', text: text.trim(), target: mode.message })
+  const options = { clearDraft: true }
   if (files.length === 0)
-    return roost.send(chat, { type: 'text', text: text.trim(), replyTo: mode?.message })
+    return roost.send(chat, { type: 'text', text: text.trim(), replyTo: mode?.message }, options)
   for (const file of files) {
     const caption = file === files.at(-1) ? text.trim() : ''
     const replyTo = file === files[0] ? mode?.message : undefined
-    await roost.send(chat, {
-      type: 'file',
-      ...(await file.ready),
-      name: file.name,
-      text: caption,
-      replyTo,
-    })
+    const attachment = { ...(await file.ready), name: file.name, text: caption, replyTo }
+    await roost.send(chat, { type: 'file', ...attachment }, options)
     onStored([file])
   }
 }

@@ -9,20 +9,13 @@ import {
   type Roost,
   SYSTEM_CHAT,
 } from 'roost-client'
+import { declineRequest, setBlocked } from '../chat_actions'
 import { Avatar } from '../components/avatar'
 import { Banners } from '../components/banners'
 import { BackButton, Icon, IconButton } from '../components/icon'
 import { ErrorMessage, useAsyncAction } from '../components/panel'
 import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
-import {
-  affectsChat,
-  setBlocked,
-  useChat,
-  useConnection,
-  useMembers,
-  useQuery,
-  useRoost,
-} from '../hooks'
+import { affectsChat, useChat, useConnection, useMembers, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { usePresenceLabel } from '../presence'
 import { chatInfoPath, navigate, navigateBack } from '../routes'
@@ -241,24 +234,9 @@ function MemberName({ id }: { id: string }): ReactNode {
 function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  // A dismissed chat stays marked as a message request, so that read receipts are not sent.
-  const dismiss = async (id: string): Promise<void> => {
-    if (isGroup(id))
-      await roost.accounts.changeGroup({ group: id, remove: [roost.account?.user ?? ''] })
-    else await roost.setBlocked(id, true)
-    await roost.markRead(id)
-    await roost.updateChat(id, { isArchived: true })
-  }
-  const decline = (): Promise<void> => dismiss(chat).then(() => navigateBack('#'))
-  const blockAndLeave = async (user: string): Promise<void> => {
-    await roost.setBlocked(user, true)
-    const otherRequests = (await roost.getChats()).filter(
-      (other) =>
-        other.id !== chat && other.isMessageRequest && !other.hasLeft && other.addedBy === user,
-    )
-    for (const { id } of otherRequests) await dismiss(id)
-    await decline()
-  }
+  const decline = (): Promise<void> => declineRequest(roost, chat).then(() => navigateBack('#'))
+  const blockAndLeave = (user: string): Promise<void> =>
+    setBlocked(roost, user, true).then(() => navigateBack('#'))
   return (
     <div className="prompt">
       <p>

@@ -11,8 +11,15 @@ import { useRoost } from '../hooks'
 /** Delay after the last keystroke before a draft is stored. */
 const DEBOUNCE_MS = 500
 
-/** Returns the initial draft and its setter. Setting `undefined` cancels a pending write. */
-export function useDraft({ id, draft }: ChatView): [string, (text: string | undefined) => void] {
+/**
+ * Returns the initial draft and its setter. Setting `undefined` cancels a pending write.
+ *
+ * @param onReplaced Called when the stored draft changes in any other way, such as in another tab.
+ */
+export function useDraft(
+  { id, draft = '' }: ChatView,
+  onReplaced: (oldText: string, newText: string) => void,
+): [string, (text: string | undefined) => void] {
   const roost = useRoost()
   const key = keyPrefix(roost.account?.user) + id
   const [recoveredDraft] = useState(
@@ -20,10 +27,13 @@ export function useDraft({ id, draft }: ChatView): [string, (text: string | unde
   )
   const pendingText = useRef(recoveredDraft)
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
+  const lastRead = useRef(draft)
+  const lastWritten = useRef<string>(undefined)
   const flush = useCallback(async () => {
     const text = pendingText.current
     if (text === undefined) return
     pendingText.current = undefined
+    if (text !== lastRead.current) lastWritten.current = text
     await roost.updateChat(id, { draft: text || undefined })
     withLocalStorage((storage) => storage.getItem(key) === text && storage.removeItem(key))
   }, [roost, id, key])
@@ -35,6 +45,13 @@ export function useDraft({ id, draft }: ChatView): [string, (text: string | unde
       void flush()
     }
   }, [flush])
+  useEffect(() => {
+    const oldText = lastRead.current
+    if (draft === oldText) return
+    lastRead.current = draft
+    if (draft === lastWritten.current) lastWritten.current = undefined
+    else if (pendingText.current === undefined) onReplaced(oldText, draft)
+  })
   const setDraft = (text: string | undefined): void => {
     pendingText.current = text
     withLocalStorage((storage) =>
@@ -43,7 +60,7 @@ export function useDraft({ id, draft }: ChatView): [string, (text: string | unde
     clearTimeout(timer.current)
     timer.current = setTimeout(flush, DEBOUNCE_MS)
   }
-  return [recoveredDraft ?? draft ?? '', setDraft]
+  return [recoveredDraft ?? draft, setDraft]
 }
 
 /** Deletes a user's drafts that have not reached the store. */

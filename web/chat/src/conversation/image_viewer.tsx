@@ -2,11 +2,10 @@
 
 import { type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
 import { isImage, type MessageView, type Roost } from 'roost-client'
-import { useDisplayName } from '../components/avatar'
 import { Icon, IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { excerpt } from '../excerpt'
-import { affectsChat, useMessage, useQuery, useRoost } from '../hooks'
+import { affectsChat, useDisplayName, useMessage, useQuery, useRoost } from '../hooks'
 import { formatDay, formatTime, strings } from '../i18n'
 import { chatPath, forwardPath, navigateBack, replaceRoute } from '../routes'
 import { saveUrl, useFileUrl } from './downloaded_files'

@@ -14,7 +14,7 @@ export function useReadReceipts(
 ): void {
   const roost = useRoost()
   const [lastSortKeyAtOpen] = useState(chat.lastSortKey)
-  const isVisible = useIsDisplayed(view) && (!IS_ELEMENT || use(OnScreenContext))
+  const isVisible = useIsDisplayed(view) && (!IS_EMBEDDED || use(OnScreenContext))
   const shouldMarkRead =
     chat.unread > 0 &&
     !chat.isMessageRequest &&

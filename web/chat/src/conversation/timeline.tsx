@@ -7,10 +7,10 @@ import { type ReactNode, useEffect, useRef, useState } from 'react'
 import { type ChatView, isGroup, type MessageView, SYSTEM_CHAT } from 'roost-client'
 import { UnreadBadge } from '../chat_list/chat_list'
 import { arrowKeyNavigation } from '../components/arrow_keys'
-import { Avatar, useDisplayName } from '../components/avatar'
+import { Avatar } from '../components/avatar'
 import { BirdLogo, IconButton } from '../components/icon'
 import { previewText } from '../excerpt'
-import { useChat } from '../hooks'
+import { useChat, useDisplayName } from '../hooks'
 import { formatDay, startOfDay, strings } from '../i18n'
 import { Bubble } from './bubble'
 import type { ComposerMode } from './composer_mode'
@@ -80,7 +80,7 @@ export function Timeline(props: {
             {chat.unread > 0 && <UnreadBadge count={chat.unread} />}
           </div>
         )}
-        {messages && !hasOlder && !(IS_ELEMENT && chat.id === SYSTEM_CHAT) && (
+        {messages && !hasOlder && !(IS_EMBEDDED && chat.id === SYSTEM_CHAT) && (
           <p className="hint">
             {chat.id === SYSTEM_CHAT ? strings.systemChatHint : strings.notEncrypted}
           </p>

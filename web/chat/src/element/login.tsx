@@ -6,10 +6,11 @@
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
 import { Code, open, type Roost, ServerError, userIdFromToken } from 'roost-client'
 import { MainLayout } from '../app'
+import { syncGroups } from '../chat_actions'
 import { ErrorBoundary } from '../components/error_boundary'
 import { Icon } from '../components/icon'
 import { browserName } from '../display_names'
-import { OnScreenContext, RoostContext, syncGroups, useConnection, useRoost } from '../hooks'
+import { OnScreenContext, RoostContext, useConnection, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { elementStrings } from './strings'
 
@@ -150,7 +151,9 @@ function useLogin(token: string | undefined, onRejected: Props['onRejected']): u
     let isCancelled = false
     const attempt = (): void => {
       if (!isCancelled)
-        roost.logIn(token, browserName()).then(() => syncGroups(roost).catch(console.warn), fail)
+        roost
+          .signInWithToken(token, browserName())
+          .then(() => syncGroups(roost).catch(console.warn), fail)
     }
     const fail = (error: unknown): void => {
       if (isCancelled) return

@@ -240,8 +240,7 @@ export const en = {
   leaveGroup: 'Leave group',
   leaveQuestion: (group: string) => `Leave ${group}?`,
   leaveHint: 'You will not receive new messages. Existing messages stay on this device.',
-  leaveAsOwner:
-    'If you are the only owner, the longest-standing admin or member becomes the owner.',
+  leaveAsOwner: 'If you are the only owner, the longest-serving admin or member becomes the owner.',
   blockAndLeave: 'Block and leave',
   leave: 'Leave',
   sendMessage: 'Send message',

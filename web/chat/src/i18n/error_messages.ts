@@ -17,7 +17,7 @@ export function errorMessage(error: unknown): string {
 
 export function errorCodeMessage(code: number): string {
   // Avoid the default text, which mentions a phone number. Application users do not have one.
-  if (IS_ELEMENT && code === Code.NOT_FOUND) return strings.noSuchChat
+  if (IS_EMBEDDED && code === Code.NOT_FOUND) return strings.noSuchChat
   return strings.errors[Code[code] ?? ''] ?? strings.unknownError
 }
 

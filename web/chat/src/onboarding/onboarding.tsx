@@ -2,10 +2,11 @@
 
 import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
 import { Code, type PinRequest, ServerError } from 'roost-client'
+import { syncGroups } from '../chat_actions'
 import { Brand, Icon } from '../components/icon'
 import { ErrorMessage, Field, useAsyncAction } from '../components/panel'
 import { browserName, formatPhoneNumber } from '../display_names'
-import { syncGroups, useRoost } from '../hooks'
+import { useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { SignOutDialog } from '../panels/sign_out'

@@ -2,6 +2,7 @@
 
 import type { ReactNode } from 'react'
 import { type ChatView, isGroup } from 'roost-client'
+import { setBlocked } from '../chat_actions'
 import { Avatar } from '../components/avatar'
 import { Icon } from '../components/icon'
 import { ErrorMessage, Panel, Row, useAsyncAction } from '../components/panel'
@@ -13,7 +14,7 @@ import {
   isTrusted,
   shortName,
 } from '../display_names'
-import { setBlocked, useChat, useRoost } from '../hooks'
+import { useChat, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath } from '../routes'
 import { GroupInfo } from './group'

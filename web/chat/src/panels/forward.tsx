@@ -9,13 +9,13 @@ import {
   type Roost,
   SYSTEM_CHAT,
 } from 'roost-client'
-import { hueFor, useDisplayName } from '../components/avatar'
+import { hueFor } from '../components/avatar'
 import { IconButton } from '../components/icon'
 import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
-import { useChats, useMessage, useQuery, useRoost } from '../hooks'
+import { useChats, useDisplayName, useMessage, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack, replaceRoute } from '../routes'
 import { ChatPicker } from './new_chat'

@@ -2,7 +2,7 @@
 
 import { type ReactNode, useState } from 'react'
 import { type ChatView, Code, GroupRole, type Roost, ServerError } from 'roost-client'
-import { Avatar, StatusTick, useDisplayName } from '../components/avatar'
+import { Avatar } from '../components/avatar'
 import { BirdLogo } from '../components/icon'
 import {
   AvatarPicker,
@@ -16,9 +16,10 @@ import {
   UserRow,
   useAsyncAction,
 } from '../components/panel'
+import { StatusTick } from '../components/status_tick'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
-import { affectsChat, useMembers, useMessage, useQuery, useRoost } from '../hooks'
+import { affectsChat, useDisplayName, useMembers, useMessage, useQuery, useRoost } from '../hooks'
 import { formatDay, formatTime, strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { chatPath, joinPath, navigate, replaceRoute } from '../routes'
@@ -110,7 +111,7 @@ export function GroupInfo({
         ))}
         {isAdmin && <Row icon="plus" name={strings.addMembers} onPress={() => setUsersToAdd([])} />}
       </ul>
-      {isAdmin && !IS_ELEMENT && <InviteLink group={id} name={name} />}
+      {isAdmin && !IS_EMBEDDED && <InviteLink group={id} name={name} />}
       {children}
       <ul className="rows">
         {!hasLeft && (

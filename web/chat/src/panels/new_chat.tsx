@@ -3,9 +3,15 @@
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
 import { type ChatView, Code } from 'roost-client'
 import { InviteButton } from '../chat_list/chat_list'
-import { Avatar, matchesQuery } from '../components/avatar'
+import { Avatar } from '../components/avatar'
 import { ErrorMessage, Field, Panel, Row, UserRow, useAsyncAction } from '../components/panel'
-import { displayName, formatPhoneNumber, isDirectChat, isTrusted } from '../display_names'
+import {
+  displayName,
+  formatPhoneNumber,
+  isDirectChat,
+  isTrusted,
+  matchesQuery,
+} from '../display_names'
 import { elementStrings } from '../element/strings'
 import { useChats, useRoost } from '../hooks'
 import { strings } from '../i18n'
@@ -38,7 +44,7 @@ export function NewChat(): ReactNode {
   )
   const phone = query.trim()
   const isPhoneNumber =
-    !IS_ELEMENT &&
+    !IS_EMBEDDED &&
     /^[\s\d+()/.-]+$/.test(query) &&
     phone.replace(/\D/g, '').length >= LOOKUP_DIGITS_MIN
   // biome-ignore lint/correctness/useExhaustiveDependencies: `action` changes on every render
@@ -63,7 +69,7 @@ export function NewChat(): ReactNode {
   return (
     <Panel title={strings.newChat}>
       <Field
-        label={IS_ELEMENT ? elementStrings.name : strings.nameOrNumber}
+        label={IS_EMBEDDED ? elementStrings.name : strings.nameOrNumber}
         value={query}
         onChange={setQuery}
         input={{ autoFocus: true, autoComplete: 'off', onKeyDown }}
@@ -77,7 +83,7 @@ export function NewChat(): ReactNode {
       )}
       {users.length > 0 && (
         <section>
-          <h2 className="section-title">{IS_ELEMENT ? strings.people : strings.onRoost}</h2>
+          <h2 className="section-title">{IS_EMBEDDED ? strings.people : strings.onRoost}</h2>
           <ul className="rows">
             {users.map((id) => (
               <UserRow

@@ -2,6 +2,7 @@
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
 import { SYSTEM_CHAT } from 'roost-client'
+import { setBlocked } from '../chat_actions'
 import { Avatar } from '../components/avatar'
 import { Icon } from '../components/icon'
 import {
@@ -17,7 +18,7 @@ import {
   useAsyncAction,
 } from '../components/panel'
 import { formatPhoneNumber } from '../display_names'
-import { affectsChat, setBlocked, useChat, useConnection, useQuery, useRoost } from '../hooks'
+import { affectsChat, useChat, useConnection, useQuery, useRoost } from '../hooks'
 import { formatDay, strings } from '../i18n'
 import {
   areNotificationsEnabled,
@@ -67,12 +68,12 @@ export function Settings(): ReactNode {
         <AvatarPicker onSelect={(avatar) => saveProfile({ avatar, avatarType: 'image/jpeg' })}>
           <Avatar id={me} profile={{ id: me, name, avatar, fetchedAtMs: 0 }} />
         </AvatarPicker>
-        {IS_ELEMENT && <h2 dir="auto">{name}</h2>}
+        {IS_EMBEDDED && <h2 dir="auto">{name}</h2>}
         <p>
           <bdi>{formatPhoneNumber(me)}</bdi>
         </p>
       </div>
-      {!IS_ELEMENT && (
+      {!IS_EMBEDDED && (
         <NameForm
           label={strings.yourName}
           name={name}
@@ -80,15 +81,15 @@ export function Settings(): ReactNode {
           onSave={(name) => saveProfile({ name })}
         />
       )}
-      {!IS_ELEMENT && <p className="footnote">{strings.yourNameHint}</p>}
+      {!IS_EMBEDDED && <p className="footnote">{strings.yourNameHint}</p>}
       <ErrorMessage text={action.error} />
       <ul className="rows">
         {panelRow('laptop', strings.devices, 'devices')}
-        {!IS_ELEMENT && panelRow('lock', strings.registrationLock, 'lock')}
-        {!IS_ELEMENT && <Notifications />}
+        {!IS_EMBEDDED && panelRow('lock', strings.registrationLock, 'lock')}
+        {!IS_EMBEDDED && <Notifications />}
         {panelRow('block', strings.blockedUsers, 'blocked')}
       </ul>
-      {!IS_ELEMENT && (
+      {!IS_EMBEDDED && (
         <ul className="rows">
           <Row
             icon="sign-out"
@@ -176,7 +177,7 @@ export function Devices(): ReactNode {
         ))}
       </ul>
       <ul className="rows">
-        {!IS_ELEMENT && <Row icon="plus" name={strings.linkDevice} href={panelPath('link')} />}
+        {!IS_EMBEDDED && <Row icon="plus" name={strings.linkDevice} href={panelPath('link')} />}
       </ul>
       {deviceToRemove && (
         <ConfirmDialog

@@ -435,8 +435,8 @@ class EntryHandler {
 }
 
 /**
- * Turns a previously unseen group into a message request. The server does not track which groups a
- * user has accepted, so a device that did not see the user join must ask for consent again.
+ * Turns a previously unseen group into a message request. A device that did not see the user join
+ * cannot tell from the queue whether the user has accepted the group; `listGroups` reports that.
  */
 function requireConsent(chat: Chat): void {
   if (needsConsent(chat.id) && chat.lastSortKey === undefined) chat.isMessageRequest ??= true
@@ -456,9 +456,11 @@ function appendMessage(tx: WriteTransaction, chat: Chat, message: Message): stri
 
 /**
  * Returns the skipped ranges above `afterSeq` that this device should have received. Ranges that
- * held only copies of this device's own messages are not gaps.
+ * held only copies of this device's own messages or short-lived messages are ignored.
  */
-function findGaps({ skipped, own }: Entries, afterSeq: number): Entries['skipped'] {
+function findGaps(frame: Entries, afterSeq: number): Entries['skipped'] {
+  const { skipped, own, areGapsShortLived } = frame
+  if (areGapsShortLived) return []
   return skipped.filter(
     ({ first, last }) => last > afterSeq && !own.some((range) => range.first === first),
   )
@@ -540,7 +542,7 @@ async function handleReadOnOtherDevice(
   { from, upTo }: ReadNotice,
 ): Promise<string | undefined> {
   const chat = await tx.get('chats', from)
-  if (!chat?.lastIncoming || !upTo) return undefined
+  if (!chat || !upTo) return undefined
   const readPosition = fromWire(upTo)
   let unread = 0
   for await (const { queuePosition, isOwn } of newestFirst(tx, from)) {
@@ -552,9 +554,10 @@ async function handleReadOnOtherDevice(
   tx.put('chats', {
     ...chat,
     unread,
-    readUpTo: covers(readPosition, chat.lastIncoming.queuePosition)
-      ? chat.lastIncoming.sortKey
-      : chat.readUpTo,
+    readUpTo:
+      chat.lastIncoming && covers(readPosition, chat.lastIncoming.queuePosition)
+        ? chat.lastIncoming.sortKey
+        : chat.readUpTo,
   })
   return from
 }

@@ -111,7 +111,6 @@ export async function enqueueMessage(
     unread: 0,
     isMessageRequest: false,
     hasSentMessage: true,
-    draft: undefined,
   })
   if (draft.type === 'text')
     return tx.put('outbox', { sortKey, id, to, relatesTo, ...encodeBody(content) })

@@ -19,7 +19,7 @@ export interface Chat {
   lastSortKey?: number
   /** Number of unread messages. */
   unread: number
-  /** Position of the last incoming message. */
+  /** Position of the last incoming message. Seq 0 in an accepted group that has none yet. */
   lastIncoming?: ReadPosition
   /** Sort key of the last message that the server has confirmed as read. */
   readUpTo?: number
