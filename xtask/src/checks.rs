@@ -507,7 +507,7 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
 }
 
 /// Runs the process tests. Fails if there are none, so that a missing suite does not look like a
-/// pass. `seed` is set only in a full run.
+/// pass. `seed` is set only in a full run, which includes the ignored tests.
 fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     let mut suites = integration_tests(&workspace.root.join(PROCESS_TESTS_PACKAGE))?;
     suites.retain(|name| can_run(name, seed.is_some(), is_root()));
@@ -529,10 +529,13 @@ fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
     tests.env("PATH", path_with_node(&workspace.target)?);
-    select_suites(&mut tests, &suites);
+    select_suites(&mut tests, &suites).arg("--");
+    if seed.is_some() {
+        tests.arg("--include-ignored");
+    }
     if !has_browsers {
         println!("skipped: the browser tests; install `chromium` and `firefox-esr` to run them");
-        tests.args(["--", "--skip", BROWSER_TESTS]);
+        tests.args(["--skip", BROWSER_TESTS]);
     }
     run(&mut tests)
 }

@@ -84,6 +84,7 @@ async fn clients_verify_the_certificate() -> Result<()> {
 
 /// A renewed certificate is served without a restart, and existing sessions continue.
 #[tokio::test]
+#[ignore = "slow; runs with --full"]
 async fn serves_renewed_certificate_without_restart() -> Result<()> {
     const EXPIRY_METRIC: &str = "roost_node_certificate_expiry_timestamp_seconds";
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -159,6 +160,7 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
 /// the new token, switch to it, and remove the old one. Every message must be accepted and
 /// delivered exactly once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
 async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
     let mut cluster = TestCluster::start(
         Setup::nodes(3)
