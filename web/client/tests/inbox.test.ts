@@ -333,6 +333,14 @@ test('messages that expired after a short time to live leave no gap notice', asy
   assert.deepEqual([cursor.seq, await transcript(SYSTEM_CHAT)], [2, []])
 })
 
+test('a new invitation brings a declined group back from the archive', async () => {
+  const declined = { id: GROUP, timestampMs: 0, unread: 0, hasLeft: true, isArchived: true }
+  await store.write(async (tx) => tx.put('chats', declined))
+  await receive(1, notice({ case: 'groupChanged', value: { group: GROUP, by: BOB, added: [ANN] } }))
+  const chat = await chatRow(GROUP)
+  assert.deepEqual([chat?.isArchived, chat?.isMessageRequest], [false, true])
+})
+
 test("a stranger's message creates a message request, but a contact's does not", async () => {
   const contact = { user: '+4915100000003', isListed: true, isSubscribed: true }
   await receive(1, notice({ case: 'contactChanged', value: { contact } }))

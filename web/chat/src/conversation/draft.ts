@@ -39,8 +39,10 @@ export function useDraft(
   }, [roost, id, key])
   useEffect(() => {
     void flush()
+    addEventListener('blur', flush)
     document.addEventListener('visibilitychange', flush)
     return () => {
+      removeEventListener('blur', flush)
       document.removeEventListener('visibilitychange', flush)
       void flush()
     }

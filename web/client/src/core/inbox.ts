@@ -393,10 +393,11 @@ class EntryHandler {
     const isNewMember =
       added.includes(account.user) && (chat.lastSortKey === undefined || chat.hasLeft)
     if (isNewMember && by !== account.user) {
+      // Declining an invitation archives the chat.
+      if (chat.hasLeft) chat.isArchived = false
       if (await this.#isStranger(by)) Object.assign(chat, { isMessageRequest: true, addedBy: by })
       // A contact re-added the user to a group that the user had left or declined.
-      else if (chat.hasLeft)
-        Object.assign(chat, { isMessageRequest: false, isArchived: false, addedBy: undefined })
+      else if (chat.hasLeft) Object.assign(chat, { isMessageRequest: false, addedBy: undefined })
     }
     if (!isNewMember && by !== account.user) requireConsent(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))

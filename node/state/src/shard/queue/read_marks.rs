@@ -39,14 +39,15 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
     }
     // The cursor in an ack response skips expired entries, so a read mark up to that cursor is also
     // valid.
-    if up_to.seq > user.devices[index].cursor_seq.max(user.trimmable_seq) {
+    let acked_seq = user.devices[index].cursor_seq.max(user.trimmable_seq);
+    if up_to.seq > acked_seq {
         return Ok(rejected(
             Code::NotDelivered,
             "only entries that this device has acknowledged can be marked as read",
         ));
     }
     if UserId::is_group(&read.from) {
-        return mark_group_read(ctx, read);
+        return mark_group_read(ctx, read, acked_seq);
     }
     let sender = ctx.user_hash(&read.from);
     let mark = read_up_to(ctx, &read.user, sender)?;
@@ -74,9 +75,13 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
     Ok(done(false))
 }
 
-/// Reports to a group how far this member has read its messages. Any read mark also accepts the
+/// Reports to a group how far this member has read its messages. A read mark also accepts the
 /// group if it is a message request, even a mark that covers no messages.
-fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
+fn mark_group_read(
+    ctx: &mut ApplyContext<'_, '_>,
+    read: &MarkRead,
+    acked_seq: u64,
+) -> Result<Outcome, Error> {
     let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
         return Ok(rejected(
@@ -87,7 +92,8 @@ fn mark_group_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Ou
     let message_ref = read.message_ref.unwrap_or_default();
     let was_message_request = std::mem::take(&mut membership.is_message_request);
     if message_ref.seq <= membership.read_seq {
-        if was_message_request {
+        // A device that has not received the invitation is responding to an earlier one.
+        if was_message_request && acked_seq >= membership.joined_at.unwrap_or_default().seq {
             ctx.txn.put_row(&key, &membership);
         }
         return Ok(done(false));

@@ -205,17 +205,22 @@ fn first_read_mark_accepts_group_on_all_devices() {
     assert!(!is_message_request(&shard, "alice"));
     assert!(is_message_request(&shard, "bob"));
 
+    let empty_mark = Command::MarkRead(MarkRead {
+        user: "bob".into(),
+        device: 1,
+        from: GROUP.into(),
+        up_to: cursor_at(0),
+        message_ref: None,
+        has_other_devices: true,
+    });
+    assert_eq!(shard.execute(empty_mark.clone()), Ok(false));
+    assert!(
+        is_message_request(&shard, "bob"),
+        "the device has not received the invitation yet"
+    );
     ack_all(&mut shard, "bob");
     for _ in 0..2 {
-        let invitation = MarkRead {
-            user: "bob".into(),
-            device: 1,
-            from: GROUP.into(),
-            up_to: cursor_at(1),
-            message_ref: cursor_at(1),
-            has_other_devices: true,
-        };
-        assert_eq!(shard.execute(Command::MarkRead(invitation)), Ok(false));
+        assert_eq!(shard.execute(empty_mark.clone()), Ok(false));
     }
     assert!(!is_message_request(&shard, "bob"));
     let mut read_notices = notices(&shard, "bob");
