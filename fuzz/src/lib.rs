@@ -104,7 +104,7 @@ thread_local! {
 }
 
 /// Runs a future on this thread's runtime. Spawned tasks run on this thread too, so that
-/// [`mutation_runner`] detects their panics.
+/// `mutation_runner` detects their panics.
 fn block_on<F: Future>(future: F) -> F::Output {
     let runtime = || {
         let mut builder = Builder::new_current_thread();

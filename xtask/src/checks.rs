@@ -151,6 +151,13 @@ const CHECKS: &[Check] = &[
         run: |workspace, _| documentation_tests(workspace).map(passed),
     },
     Check {
+        name: "rustdoc",
+        description: "Links in the API documentation",
+        min_mode: Some(Mode::Full),
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, _| rustdoc(workspace).map(passed),
+    },
+    Check {
         name: "simulation",
         description: "Deterministic simulation of a cluster",
         min_mode: Some(Mode::Quick),
@@ -463,6 +470,15 @@ fn unit_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     let suites = other_integration_tests(&workspace.root)?;
     let skips = ["--", "--skip", SIMULATION, "--skip", MUTATION_TESTS];
     unit.and(run(select_suites(&mut tests(), &suites).args(skips)))
+}
+
+/// Builds the documentation of all items, with warnings as errors. Links to private items are
+/// allowed, because module overviews use them.
+fn rustdoc(workspace: &Workspace) -> Result<()> {
+    let mut doc = workspace_command(workspace, "doc");
+    let flags = "--deny warnings --allow rustdoc::private_intra_doc_links";
+    doc.env("RUSTDOCFLAGS", flags).args(["--profile", PROFILE]);
+    run(doc.args(["--no-deps", "--document-private-items"]))
 }
 
 fn documentation_tests(workspace: &Workspace) -> Result<()> {

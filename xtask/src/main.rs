@@ -8,9 +8,10 @@
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
 //! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
 //! dependencies, [`linter_install`] installs third-party checkers, [`doc_checks`] checks links and
-//! commands in the documentation, [`checks`] implements `test`, [`chaos`] injects faults into a
-//! cluster, [`fuzz`] fuzzes the decoders, [`bench`] runs benchmarks, [`instruction_counts`] counts
-//! instructions, [`web`] builds the web app, and [`demo`] implements `up` and `demo`.
+//! commands in the documentation, [`checks`] implements `test`, [`mod@chaos`] injects faults into a
+//! cluster, [`fuzz`] fuzzes the decoders, [`mod@bench`] runs benchmarks, [`instruction_counts`]
+//! counts instructions, [`mod@web`] builds the web app, and [`mod@demo`] implements `up` and
+//! `demo`.
 
 mod bench;
 mod chaos;

@@ -1,7 +1,7 @@
 //! Translates between XMPP messages (RFC 6121, section 5) and envelopes. All functions are pure.
 //!
 //! A message with only plain text is sent as text, so that every client can read it. A message with
-//! other content is sent as a [`v1::Stanza`] that contains all of its elements that are on the
+//! other content is sent as a `v1::Stanza` that contains all of its elements that are on the
 //! [`element_allowlist`]. The server itself needs to understand only a few of those elements.
 
 use std::time::{Duration, UNIX_EPOCH};

@@ -5,7 +5,7 @@
 //! client ([`receive`]) and commits the client's acks ([`acks`]). [`ephemeral`] handles best-effort
 //! presence and typing events. [`rebalance`] evens out the number of sessions across nodes.
 //!
-//! The edge only decodes bytes into [`ClientFrame`]s and encodes [`ServerFrame`]s. All durable
+//! The edge only decodes bytes into [`ClientFrame`]s and encodes `ServerFrame`s. All durable
 //! state is in the shards. If a session dies, the client can resume on any other node, using its
 //! cursor and the ids of its pending messages.
 

@@ -61,7 +61,7 @@ pub struct CompletedBackup {
 #[error("the cluster sent incomplete data")]
 struct Incomplete;
 
-/// The state of one call to [`write`].
+/// The state of one call to [`write()`].
 struct Writer<'a> {
     admin: &'a Admin,
     repository: &'a Repository,
