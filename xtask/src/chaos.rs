@@ -1,6 +1,7 @@
 //! `chaos`: injects faults into a cluster through the `chaos` binary, and installs the tools that
 //! it needs.
 
+use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
@@ -37,6 +38,32 @@ pub(crate) fn has_network_namespaces() -> bool {
 /// guarantee.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     run(&mut prepare_command(workspace, options)?).context("the chaos test failed")
+}
+
+/// Runs two chaos tests at the same time. The second one writes its reports and output to the
+/// `concurrent` subdirectory, and its output is printed at the end.
+///
+/// # Errors
+///
+/// See [`run_with`].
+pub(crate) fn run_concurrently(
+    workspace: &Workspace,
+    first: &[&str],
+    second: &[&str],
+) -> Result<()> {
+    let directory = workspace.target.join("chaos/concurrent");
+    fs::create_dir_all(&directory)?;
+    let log_path = directory.join("output.log");
+    let log = File::create(&log_path)?;
+    let out = directory.to_string_lossy();
+    let mut first = prepare_command(workspace, first)?;
+    let mut second = prepare_command(workspace, &[second, &["--out", &out]].concat())?;
+    let mut second = second.stdout(log.try_clone()?).stderr(log).spawn()?;
+    let first_result = run(&mut first);
+    let status = second.wait()?;
+    print!("{}", String::from_utf8_lossy(&fs::read(log_path)?));
+    ensure!(status.success(), "the chaos test failed with {status}");
+    first_result.context("the chaos test failed")
 }
 
 /// Runs the `mixed-versions` scenario with a second binary whose formats actually differ from the

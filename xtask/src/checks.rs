@@ -38,10 +38,15 @@ const SEEDED_SIMULATION: &str = "simulation::every_seed_upholds_all_guarantees";
 /// Name prefix of the process tests that need browsers.
 const BROWSER_TESTS: &str = "web_app::";
 
-/// Scenarios that together cover every fault. A test next to the scenario definitions enforces
+/// The scenario with the floods. It runs alone, because it saturates the CPU.
+const FLOOD_SCENARIO: &str = "smoke";
+/// Two lists of scenarios that run concurrently and take about equally long. Together with
+/// [`FLOOD_SCENARIO`], they cover every fault; a test next to the scenario definitions enforces
 /// this.
-const ALL_FAULT_SCENARIOS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,\
-     backup-restore+mixed-versions,membership";
+const CONCURRENT_SCENARIOS: [&str; 2] = [
+    "kill-minority+pair+triple,accounts,backup-restore+mixed-versions",
+    "wan,kill-half,membership",
+];
 
 /// The scenarios that do not require root.
 const ROOTLESS_SCENARIOS: &str =
@@ -563,17 +568,19 @@ fn chaos_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     if !chaos::has_network_namespaces() {
         return Ok(skipped("network namespaces require root on this system"));
     }
-    let run_scenarios = |scenarios, seed, hold| {
-        let args = ["--scenario", scenarios, "--seed", seed, "--hold", hold];
-        chaos::run_with(workspace, &args)
+    let args = |scenarios, seed, hold| ["--scenario", scenarios, "--seed", seed, "--hold", hold];
+    let run_all_faults = |seed, hold| {
+        let floods = chaos::run_with(workspace, &args(FLOOD_SCENARIO, seed, hold));
+        let [first, second] = CONCURRENT_SCENARIOS.map(|scenarios| args(scenarios, seed, hold));
+        floods.and(chaos::run_concurrently(workspace, &first, &second))
     };
     if !is_root() {
         println!("skipped: faults that mount disks or limit memory; run as root");
-        return run_scenarios(ROOTLESS_SCENARIOS, "1", "2").map(passed);
+        return chaos::run_with(workspace, &args(ROOTLESS_SCENARIOS, "1", "2")).map(passed);
     }
-    run_scenarios(ALL_FAULT_SCENARIOS, "1", "2")?;
+    run_all_faults("1", "2")?;
     if plan.mode == Mode::Full {
-        run_scenarios(ALL_FAULT_SCENARIOS, "2", "6")?;
+        run_all_faults("2", "6")?;
         chaos::upgrade(workspace, &["--seed", "3"])?;
     }
     Ok(Outcome::Passed)
