@@ -427,8 +427,8 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
 }
 
 /// A chat whose webhook call hangs does not block other chats. The bot never responds to the first
-/// call with Ann's messages, and the number of her messages queued ahead of Bob's exceeds a regular
-/// session window.
+/// call with Ann's messages, and the number of her messages queued ahead of Bob's is several times
+/// a session's window.
 #[tokio::test]
 async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
@@ -436,7 +436,7 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
     let bob = listen(&cluster, &cluster.add_device(BOB, "phone").await?)?;
-    send_numbers(&ann, "bot", 0..4_000).await?;
+    send_numbers(&ann, "bot", 0..6_000).await?;
     send_numbers(&bob, "bot", 0..1).await?;
     let mut stuck_calls = Vec::new();
     let call = loop {
@@ -453,7 +453,30 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
     call.respond("200 OK", &reply.to_string()).await;
     ensure!(receive(&bob).await?.0 == "Hello");
-    ensure!(cluster.queued_entries("bot").await? == 4_001);
+    ensure!(cluster.queued_entries("bot").await? == 6_001);
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn retry_omits_a_message_that_was_deleted() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    let webhook = Webhook::bind().await?;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
+    let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
+    let message_ref = send_numbers(&ann, "bot", 0..1).await?.message_ref;
+    let message_ref = message_ref.context("the response has no `message_ref`")?;
+    let first_call = webhook.next().await?;
+    let deletion = relating_to(Relation::Deletion, ANN, message_ref);
+    ann.send("bot", "", deletion).await?.await?;
+    first_call.respond("500 Internal Server Error", "").await;
+    let retry = webhook.next().await?;
+    let kinds: Vec<_> = retry
+        .messages
+        .iter()
+        .map(|message| &message["kind"])
+        .collect();
+    ensure!(kinds == ["deletion"], "{kinds:?}");
+    retry.respond("200 OK", "").await;
     cluster.finish().await
 }
 

@@ -1,7 +1,7 @@
 //! Service accounts, which backends and bots access with a token. Their incoming messages are
 //! delivered to a webhook.
 
-use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use roost_base::admission_policy::Budget;
 use roost_base::auth::Hash;
 use roost_base::ids::UserId;
@@ -18,6 +18,9 @@ use crate::limiter::{Caller, too_many_requests};
 
 /// Retry delay suggested after too many invalid tokens from one network.
 const INVALID_TOKEN_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// Maximum number of a service account's read marks that one request proposes concurrently.
+const READ_MARKS_IN_FLIGHT_MAX: usize = 256;
 
 impl Accounts {
     /// Verifies a service account's token (`SERVICE.SECRET`) and checks that it grants `scope`.
@@ -110,7 +113,8 @@ impl Accounts {
             });
             self.propose_as(&identity, read)
         });
-        join_all(proposals).await.into_iter().collect()
+        let outcomes = stream::iter(proposals).buffer_unordered(READ_MARKS_IN_FLIGHT_MAX);
+        outcomes.collect::<Vec<_>>().await.into_iter().collect()
     }
 
     /// Changes a service account on behalf of an administrator.

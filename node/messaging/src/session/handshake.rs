@@ -13,9 +13,7 @@ use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, We
 use roost_state::shard;
 
 use super::receive::SessionMode;
-use super::{
-    FrameReadError, LOCAL_WINDOW_MAX, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX,
-};
+use super::{FrameReadError, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
 use crate::accounts::{Accounts, Credential, Identity};
 
 /// Time within which a client must send `Hello`. On every port, a connection that has not made a
@@ -211,19 +209,15 @@ fn receive_options(
     epoch: Epoch,
     connection: &Connection,
 ) -> super::receive::ReceiveOptions {
-    let (entries_max, bytes_max) = match connection.address {
-        Some(_) => (WINDOW_ENTRIES_MAX, WINDOW_BYTES_MAX),
-        None => LOCAL_WINDOW_MAX,
-    };
     super::receive::ReceiveOptions {
         cursor,
         window_entries: match attach.window_entries {
             0 => WINDOW_ENTRIES_MAX,
-            requested => requested.min(entries_max),
+            requested => requested.min(WINDOW_ENTRIES_MAX),
         },
         window_bytes: match attach.window_bytes {
             0 => WINDOW_BYTES_MAX,
-            requested => requested.min(bytes_max),
+            requested => requested.min(WINDOW_BYTES_MAX),
         },
         epoch,
         // A term higher than the current one can only come from a different restore of the cluster.
@@ -233,6 +227,7 @@ fn receive_options(
         },
         attach_on_first_frame: attach.on_first_frame,
         is_browser: connection.is_browser,
+        frees_credits_on_send: false,
     }
 }
 

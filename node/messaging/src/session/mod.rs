@@ -65,11 +65,6 @@ pub const WINDOW_ENTRIES_MAX: u32 = 1024;
 /// A single entry that is larger than the window is still sent.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum window of an in-process session, in entries and in bytes. A webhook's session reads this
-/// far ahead to find chats that are not held up by a failed delivery. The byte limit is larger than
-/// one user's default burst.
-pub const LOCAL_WINDOW_MAX: (u32, u64) = (4096, 16 << 20);
-
 /// Minimum window size, in bytes. Each additional session that a user opens on a node gets half the
 /// window of the previous one, down to this value.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
@@ -339,10 +334,12 @@ impl Sessions {
                 };
                 // The canary is never rebalanced, because it tests this particular node.
                 can_rebalance.store(!user.as_str().starts_with(CANARY_PREFIX), Ordering::Relaxed);
-                let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
-                if let Some(start) = login.mode.attach.as_mut().filter(|_| !is_webhook) {
+                if let Some(start) = &mut login.mode.attach {
                     let share = WINDOW_BYTES_MAX.unbounded_shr(permit.rank as u32);
                     start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
+                    // A webhook's session must be able to read past a stuck chat.
+                    start.frees_credits_on_send =
+                        connection.address.is_none() && UserId::is_service(user.as_str());
                 }
                 outgoing.hold_guards(permit, connection.pin_session());
                 self.start_session(login, outgoing)

@@ -58,6 +58,8 @@ pub(super) struct ReceiveOptions {
     pub(super) attach_on_first_frame: bool,
     /// Whether the client runs in a browser, and must acknowledge within [`BROWSER_ACK_TIMEOUT`].
     pub(super) is_browser: bool,
+    /// Whether an entry frees its credits when it is sent, rather than when it is acknowledged.
+    pub(super) frees_credits_on_send: bool,
 }
 
 /// An event for the session's event loop to handle.
@@ -277,7 +279,13 @@ impl ReceiveState {
     fn on_push(&mut self, push: Option<Push>) -> Option<ReceiveEvent> {
         match push.and_then(|push| push.push) {
             Some(push::Push::Entries(entries)) => {
-                self.window.as_mut()?.record_sent(&entries);
+                let window = self.window.as_mut()?;
+                window.record_sent(&entries);
+                if window.options.frees_credits_on_send {
+                    let (count, bytes) = window.free_up_to(u64::MAX);
+                    self.pending_credits.entries += count;
+                    self.pending_credits.bytes += bytes;
+                }
                 self.free_notice_credits(usize::from(entries.entries.is_empty()));
                 Some(ReceiveEvent::Frame(Frame::Entries(entries)))
             }

@@ -46,6 +46,7 @@ fn receive_with_window(
             },
             attach_on_first_frame: on_first_frame,
             is_browser: false,
+            frees_credits_on_send: false,
         }),
         watch: false,
     };

@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 use roost_base::ids::UserId;
 use roost_base::logging::Throttle;
 use roost_base::metrics;
-use roost_cluster::replica::ExternalJob;
+use roost_cluster::raft::Role;
+use roost_cluster::replica::{ExternalJob, reader};
 use roost_proto::storage::job;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{Attach, Code, Error, ReadMark};
@@ -29,13 +30,14 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Call, Progress};
+use super::batch_reader::read_batch;
 use super::local_session::LocalSession;
 use super::payload::{Batch, Reply};
 use super::ssrf_guard::{WebhookClients, validate_url};
 use crate::jobs::egress_proxy_config::EgressProxy;
 use crate::jobs::{AttemptOutcome, JobHandler, http_client};
-use crate::session::{LOCAL_WINDOW_MAX, Sessions};
+use crate::session::Sessions;
 
 /// Maximum size of a webhook's response, in bytes. A larger one counts as a failure.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -99,16 +101,12 @@ impl Dispatcher {
     /// Delivers a service account's queue until it is empty. Fails if the session ends.
     async fn deliver(self: Arc<Self>, name: String) -> anyhow::Result<()> {
         let service = UserId::parse(&name)?;
-        let attach = Attach {
-            window_entries: LOCAL_WINDOW_MAX.0,
-            window_bytes: LOCAL_WINDOW_MAX.1,
-            ..Attach::default()
-        };
-        let session = LocalSession::open(&self.sessions, &service, Some(attach)).await;
+        let session = LocalSession::open(&self.sessions, &service, Some(Attach::default())).await;
         let mut session = session.map_err(to_anyhow)?;
         let (mut calls, mut read_marks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
         let mut entries_deadline = Some(Instant::now() + FIRST_ENTRIES_TIMEOUT);
+        let mut next_retry_at = None;
         while entries_deadline.is_some()
             || is_acking
             || !backlog.is_empty()
@@ -128,17 +126,20 @@ impl Dispatcher {
                     }
                     _ => {}
                 },
-                Some((batch, result)) = calls.next() => {
-                    backlog.finish_call(batch, record_result(&service, result)?, Instant::now());
+                Some(result) = calls.next() => {
+                    let (chat, progress) = result?;
+                    backlog.finish_call(chat, progress, Instant::now());
                 }
                 Some(()) = read_marks.next() => {}
-                () = sleep_until_or_forever(entries_deadline.or(backlog.next_retry_at())) => {
+                () = sleep_until_or_forever(entries_deadline.or(next_retry_at)) => {
                     entries_deadline = None;
                 }
             }
-            while let Some(batch) = backlog.start_call(Instant::now()) {
-                calls.push(self.deliver_batch(&service, batch));
+            let now = Instant::now();
+            while let Some(call) = backlog.start_call(now) {
+                calls.push(self.run_call(&service, call));
             }
+            next_retry_at = backlog.next_retry_at(now);
             let finished_cursor = backlog.finished_cursor();
             if !is_acking && finished_cursor.seq > acked_seq {
                 (acked_seq, is_acking) = (finished_cursor.seq, true);
@@ -148,14 +149,36 @@ impl Dispatcher {
         Ok(())
     }
 
-    async fn deliver_batch(&self, service: &UserId, batch: Batch) -> (Batch, anyhow::Result<()>) {
+    /// Returns the call's chat and, if the call succeeded, its progress. Fails if no further call
+    /// can succeed, because the webhook was removed or this node no longer leads the shard.
+    async fn run_call(
+        &self,
+        service: &UserId,
+        call: Call,
+    ) -> anyhow::Result<(String, Option<Progress>)> {
+        const NOT_LEADER: &str = "this node no longer leads the service account's shard";
+        let router = &self.sessions.router;
+        let replica = router.replicas.get(router.shard_of(service));
+        let replica =
+            replica.filter(|replica| replica.group().leader_info().borrow().role == Role::Leader);
+        let replica = replica.context(NOT_LEADER)?;
+        // The entries are known to be committed, so the read does not need a quorum.
+        let read = read_batch(&reader(&replica.view()), service.as_str(), &call);
+        let read = read.map_err(|error| replica.handle_read_error(error))?;
+        let (batch, progress) = read.context(NOT_LEADER)?;
         let result = timeout(CALL_TIMEOUT, self.call_and_reply(service, &batch)).await;
-        (
-            batch,
-            result
-                .context("timed out calling the webhook and sending its replies")
-                .flatten(),
-        )
+        let result = result.context("timed out calling the webhook and sending its replies");
+        match result.flatten() {
+            Ok(()) => {
+                metrics::WEBHOOK_CALLS.of("done").increment(1);
+                Ok((call.chat, Some(progress)))
+            }
+            Err(error) if error.is::<WebhookRemoved>() => Err(error),
+            Err(error) => {
+                log_failure(service.as_str(), &error);
+                Ok((call.chat, None))
+            }
+        }
     }
 
     async fn call_and_reply(&self, service: &UserId, batch: &Batch) -> anyhow::Result<()> {
@@ -268,17 +291,6 @@ impl JobHandler for Webhooks {
             .of(self.metric_label)
             .set(count as f64);
     }
-}
-
-/// Records a call's result and returns whether the call succeeded. Fails if the webhook was
-/// removed, because no further call can succeed.
-fn record_result(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
-    match &result {
-        Ok(()) => metrics::WEBHOOK_CALLS.of("done").increment(1),
-        Err(error) if error.is::<WebhookRemoved>() => return Err(WebhookRemoved.into()),
-        Err(error) => log_failure(service.as_str(), error),
-    }
-    Ok(result.is_ok())
 }
 
 fn log_failure(service: &str, error: &anyhow::Error) {

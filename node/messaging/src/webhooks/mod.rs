@@ -7,6 +7,7 @@
 //! webhook may point to.
 
 mod backlog;
+mod batch_reader;
 mod dispatcher;
 mod local_session;
 mod payload;

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use roost_base::app_id_mapping;
 use roost_base::ids::UserId;
 use roost_client::{message_file, message_text};
-use roost_proto::v1::{Envelope, Relation};
+use roost_proto::v1::{Envelope, Kind, Relation};
 use roost_state::shard::message_id;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -102,12 +102,15 @@ fn public_id(envelope: &Envelope) -> String {
     hex::encode(message_id(envelope))
 }
 
-/// Returns the user or group that identifies a message's chat.
-pub(super) fn chat_id(envelope: &Envelope) -> &str {
-    if envelope.group.is_empty() {
-        &envelope.from
+/// Returns the user or group that identifies a message's chat, or `None` for notices and copies,
+/// which webhooks do not receive.
+pub(super) fn chat_id(envelope: &Envelope) -> Option<&str> {
+    if envelope.kind() == Kind::Notice || !envelope.to.is_empty() {
+        None
+    } else if envelope.group.is_empty() {
+        Some(&envelope.from)
     } else {
-        &envelope.group
+        Some(&envelope.group)
     }
 }
 
@@ -117,7 +120,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
         "from": app_id_mapping::address(&envelope.from),
-        "chat": app_id_mapping::address(chat_id(envelope)),
+        "chat": app_id_mapping::address(chat_id(envelope)?),
         "sent_at_ms": envelope.sent_at_ms,
     });
     let file = message_file(envelope);
@@ -159,7 +162,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use roost_proto::v1::{Cursor, Kind};
+    use roost_proto::v1::Cursor;
 
     use super::*;
 
