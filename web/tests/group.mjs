@@ -29,7 +29,8 @@ await runTest(async () => {
   const [[uploaded], [downloaded]] = [await bob.storedImages(1), await ann.storedImages(1)]
   assert.equal(downloaded.bytes, uploaded.bytes)
 
-  // A reaction, a reply, an edit and a deletion. The draft is restored after the edit.
+  // A reaction, a reply, an edit and a deletion. The edit survives a reload, and the draft is
+  // restored after it.
   await bob.selectFromMenu('Welcome', '👍')
   await ann.waitForText('👍')
   await ann.selectFromMenu('Who wants one?', 'Reply')
@@ -38,7 +39,10 @@ await runTest(async () => {
   await bob.page.waitForSelector('.bubble .quote ::-p-text(Who wants one?)')
   await ann.page.keyboard.type('Without sugar')
   await ann.selectFromMenu('Welcome', 'Edit')
-  await ann.sendText(', Bob')
+  await ann.page.keyboard.type(', B')
+  await ann.page.reload()
+  await ann.until(() => document.querySelector('textarea')?.value === 'Welcome, B')
+  await ann.sendText('ob')
   await bob.waitForText('Welcome, Bob')
   await ann.until(() => document.querySelector('textarea').value === 'Without sugar')
   await ann.sendText('!')

@@ -20,7 +20,7 @@ import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { type Attachments, AttachmentTray, type PendingAttachment } from './attachment_tray'
 import type { ComposerMode } from './composer_mode'
-import { useDraft } from './draft'
+import { loadEditDraft, saveEditDraft, useDraft } from './draft'
 import { EmojiButton } from './emoji_picker'
 
 /** Idle time after the last keystroke before the typing indicator stops. */
@@ -47,7 +47,11 @@ export function Composer(props: {
     if (mode?.type !== 'edit' && inFlight.current.length === 0)
       setText((current) => (current === oldText ? newText : current))
   })
-  const [text, setText] = useState(mode?.type === 'edit' ? getText(mode.message.content) : draft)
+  const [text, setText] = useState(() =>
+    mode?.type === 'edit'
+      ? (loadEditDraft(roost, chat.id)?.text ?? getText(mode.message.content))
+      : draft,
+  )
   const [error, setError] = useState('')
   const textarea = useRef<HTMLTextAreaElement>(null)
   // Submissions that are still being stored. Text is removed from the input only after it is
@@ -79,7 +83,9 @@ export function Composer(props: {
     inFlight.current.reduce((rest, submission) => stripPrefix(rest, submission.text), text)
   const handleChange = (text: string): void => {
     setText(text)
-    if (mode?.type !== 'edit') saveDraft(unsubmittedText(text))
+    if (mode?.type === 'edit')
+      saveEditDraft(roost, chat.id, { sortKey: mode.message.sortKey, text })
+    else saveDraft(unsubmittedText(text))
     notifyTyping(text !== '')
   }
   const sendAll = async (): Promise<void> => {

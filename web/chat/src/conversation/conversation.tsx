@@ -6,6 +6,7 @@ import {
   GroupRole,
   isGroup,
   isServiceAccount,
+  type MessageView,
   type Roost,
   SYSTEM_CHAT,
 } from 'roost-client'
@@ -22,6 +23,7 @@ import { chatInfoPath, navigate, navigateBack } from '../routes'
 import { type Attachments, useAttachments } from './attachment_tray'
 import { Composer } from './composer'
 import { CanSendContext, type ComposerMode } from './composer_mode'
+import { loadEditDraft, saveEditDraft } from './draft'
 import { Timeline } from './timeline'
 
 /** Interval at which the open chat's name and avatar are refetched. */
@@ -156,17 +158,46 @@ export function Conversation({
   )
 }
 
-/** Holds the reply or edit in progress. It is cleared when its message is deleted. */
+/**
+ * Holds the reply or edit in progress, starting with the chat's unsaved edit if there is one. It is
+ * cleared when its message is deleted.
+ */
 function useComposerMode(
   chat: string,
 ): [ComposerMode | undefined, (mode: ComposerMode | undefined) => void] {
+  const roost = useRoost()
   const [mode, setMode] = useState<ComposerMode>()
+  useEffect(() => {
+    const draft = loadEditDraft(roost, chat)
+    if (!draft) return
+    void findMessage(roost, chat, draft.sortKey).then((message) =>
+      message ? setMode((mode) => mode ?? { type: 'edit', message }) : saveEditDraft(roost, chat),
+    )
+  }, [roost, chat])
   const sortKey = mode?.message.sortKey ?? 0
-  const isDeleted = async (roost: Roost): Promise<boolean> => {
-    const [message] = await roost.getMessagesFrom(chat, sortKey, 1)
-    return message?.sortKey !== sortKey || message.content.type === 'deleted'
+  const isDeleted = async (): Promise<boolean> => {
+    if (!mode || (await findMessage(roost, chat, sortKey))) return false
+    saveEditDraft(roost, chat)
+    return true
   }
-  return [useQuery(`${chat} ${sortKey}`, isDeleted, affectsChat(chat)) ? undefined : mode, setMode]
+  const changeMode = (newMode: ComposerMode | undefined): void => {
+    saveEditDraft(roost, chat)
+    setMode(newMode)
+  }
+  return [
+    useQuery(`${chat} ${sortKey}`, isDeleted, affectsChat(chat)) ? undefined : mode,
+    changeMode,
+  ]
+}
+
+/** Returns a message, unless it has been deleted. */
+async function findMessage(
+  roost: Roost,
+  chat: string,
+  sortKey: number,
+): Promise<MessageView | undefined> {
+  const [message] = await roost.getMessagesFrom(chat, sortKey, 1)
+  return message?.sortKey === sortKey && message.content.type !== 'deleted' ? message : undefined
 }
 
 /** Accepts files dropped onto the conversation. */

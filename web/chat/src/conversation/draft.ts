@@ -5,7 +5,7 @@
  */
 
 import { useCallback, useEffect, useRef, useState } from 'react'
-import type { ChatView } from 'roost-client'
+import type { ChatView, Roost } from 'roost-client'
 import { useRoost } from '../hooks'
 
 /** Delay after the last keystroke before a draft is stored. */
@@ -23,7 +23,7 @@ export function useDraft(
   const roost = useRoost()
   const key = keyPrefix(roost.account?.user) + id
   const [recoveredDraft] = useState(
-    () => withLocalStorage((storage) => storage.getItem(key)) ?? undefined,
+    () => withStorage('localStorage', (storage) => storage.getItem(key)) ?? undefined,
   )
   const pendingText = useRef(recoveredDraft)
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
@@ -35,7 +35,10 @@ export function useDraft(
     pendingText.current = undefined
     if (text !== lastRead.current) lastWritten.current = text
     await roost.updateChat(id, { draft: text || undefined })
-    withLocalStorage((storage) => storage.getItem(key) === text && storage.removeItem(key))
+    withStorage(
+      'localStorage',
+      (storage) => storage.getItem(key) === text && storage.removeItem(key),
+    )
   }, [roost, id, key])
   useEffect(() => {
     void flush()
@@ -56,7 +59,7 @@ export function useDraft(
   })
   const setDraft = (text: string | undefined): void => {
     pendingText.current = text
-    withLocalStorage((storage) =>
+    withStorage('localStorage', (storage) =>
       text === undefined ? storage.removeItem(key) : storage.setItem(key, text),
     )
     clearTimeout(timer.current)
@@ -65,23 +68,48 @@ export function useDraft(
   return [recoveredDraft ?? draft, setDraft]
 }
 
-/** Deletes a user's drafts that have not reached the store. */
+/** An edit that the user has not saved yet. */
+interface EditDraft {
+  /** The `sortKey` of the edited message. */
+  sortKey: number
+  text: string
+}
+
+/** Returns a chat's unsaved edit. Each tab has its own, which lasts until the tab is closed. */
+export function loadEditDraft(roost: Roost, chat: string): EditDraft | undefined {
+  const key = keyPrefix(roost.account?.user) + chat
+  return withStorage(
+    'sessionStorage',
+    (storage) => JSON.parse(storage.getItem(key) ?? 'null') ?? undefined,
+  )
+}
+
+/** Stores a chat's unsaved edit, or deletes it if `draft` is undefined. */
+export function saveEditDraft(roost: Roost, chat: string, draft?: EditDraft): void {
+  const key = keyPrefix(roost.account?.user) + chat
+  withStorage('sessionStorage', (storage) =>
+    draft ? storage.setItem(key, JSON.stringify(draft)) : storage.removeItem(key),
+  )
+}
+
+/** Deletes a user's unsaved edits, and the drafts that have not reached the store. */
 export function clearPendingDrafts(user: string | undefined): void {
-  withLocalStorage((storage) => {
-    for (const key of Object.keys(storage))
-      if (key.startsWith(keyPrefix(user))) storage.removeItem(key)
-  })
+  for (const name of ['localStorage', 'sessionStorage'] as const)
+    withStorage(name, (storage) => {
+      for (const key of Object.keys(storage))
+        if (key.startsWith(keyPrefix(user))) storage.removeItem(key)
+    })
 }
 
 const keyPrefix = (user: string | undefined): string => `roost-draft ${user} `
 
-/**
- * Calls `fn` and ignores errors, because `localStorage` throws when it is full or disabled. The
- * draft is then saved only to the store.
- */
-function withLocalStorage<Result>(fn: (storage: Storage) => Result): Result | undefined {
+/** Calls `fn` and ignores errors, because Web Storage throws when it is full or disabled. */
+function withStorage<Result>(
+  name: 'localStorage' | 'sessionStorage',
+  fn: (storage: Storage) => Result,
+): Result | undefined {
   try {
-    return fn(localStorage)
+    return fn(window[name])
   } catch {
     return undefined
   }
