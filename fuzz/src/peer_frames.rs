@@ -64,7 +64,10 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         Kind::Push(push),
         Kind::Reply(reply),
         Kind::GrantCredits(grant),
-        Kind::Detach(Detach { attachment: 1 }),
+        Kind::Detach(Detach {
+            attachment: 1,
+            shard: 0,
+        }),
     ];
     let messages = messages.map(|message| Message {
         message: Some(message),

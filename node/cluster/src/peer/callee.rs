@@ -111,14 +111,19 @@ impl Callee {
         let deadline = Duration::from_millis(call.timeout_ms.into()).min(DEADLINE_MAX);
         match request.request {
             Some(RequestKind::Attach(attach)) => {
-                let attachment_id = attach.attachment;
-                self.pending_attaches.lock().insert(attachment_id, false);
+                let detach = Detach {
+                    attachment: attach.attachment,
+                    shard: attach.shard,
+                };
+                self.pending_attaches
+                    .lock()
+                    .insert(attach.attachment, false);
                 let pushes = self.pushes.clone();
                 let response = self.service.attach(self.from, self.link, pushes, attach);
                 let callee = self.clone();
                 tokio::spawn(async move {
                     callee.respond(call.id, deadline, response, credit).await;
-                    callee.finish_attach(attachment_id);
+                    callee.finish_attach(detach);
                 });
             }
             Some(_) => {
@@ -163,19 +168,14 @@ impl Callee {
     }
 
     /// Ends a new attachment if the caller detached or the link closed while it was being created.
-    fn finish_attach(&self, attachment_id: u64) {
+    fn finish_attach(&self, detach: Detach) {
         let is_detached = self
             .pending_attaches
             .lock()
-            .remove(&attachment_id)
+            .remove(&detach.attachment)
             .unwrap_or(false);
         if is_detached || self.closed.is_cancelled() {
-            self.service.detach(
-                self.link,
-                Detach {
-                    attachment: attachment_id,
-                },
-            );
+            self.service.detach(self.link, detach);
         }
     }
 

@@ -34,7 +34,8 @@ pub(super) struct Caller {
 #[derive(Debug, Default)]
 struct InFlight {
     calls: BTreeMap<u64, oneshot::Sender<Response>>,
-    attachments: BTreeMap<u64, PushSink>,
+    /// The destination of each attachment's pushes, and the message that ends the attachment.
+    attachments: BTreeMap<u64, (PushSink, Detach)>,
 }
 
 impl Caller {
@@ -93,24 +94,24 @@ impl Caller {
     /// [`OpenAttachment::keep`] was called.
     pub(super) fn open_attachment(
         self: &Arc<Self>,
-        attachment_id: u64,
+        detach: Detach,
         pushes: PushSink,
     ) -> Result<OpenAttachment, Error> {
         let mut in_flight = self.in_flight.lock();
         let in_flight = in_flight.as_mut().ok_or(Error::Unreachable(self.node))?;
-        in_flight.attachments.insert(attachment_id, pushes);
+        in_flight
+            .attachments
+            .insert(detach.attachment, (pushes, detach));
         Ok(OpenAttachment {
             caller: Some(Arc::clone(self)),
-            attachment_id,
+            detach,
         })
     }
 
     /// Ends an attachment locally and notifies the other side.
-    pub(super) fn detach(&self, attachment_id: u64) {
-        self.remove_attachment(attachment_id);
-        self.send_counted(Kind::Detach(Detach {
-            attachment: attachment_id,
-        }));
+    pub(super) fn detach(&self, detach: Detach) {
+        self.remove_attachment(detach.attachment);
+        self.send_counted(Kind::Detach(detach));
     }
 
     /// Allows the other side to send more pushes.
@@ -178,13 +179,13 @@ impl Caller {
         let attachment_id = push.attachment;
         let is_last = matches!(push.push, Some(PushKind::AttachmentEnded(_)));
         // Drop late pushes for an attachment that has ended.
-        let Some(sink) =
+        let Some((sink, detach)) =
             self.with_in_flight(|in_flight| in_flight.attachments.get(&attachment_id).cloned())
         else {
             return;
         };
         if sink.unbounded_send(push).is_err() {
-            self.detach(attachment_id);
+            self.detach(detach);
         } else if is_last {
             self.remove_attachment(attachment_id);
         }
@@ -219,7 +220,7 @@ impl Drop for OpenCall<'_> {
 /// Guard that ends an attachment on drop, for when the caller stops waiting or the node rejects it.
 pub(super) struct OpenAttachment {
     caller: Option<Arc<Caller>>,
-    attachment_id: u64,
+    detach: Detach,
 }
 
 impl OpenAttachment {
@@ -233,7 +234,7 @@ impl OpenAttachment {
 impl Drop for OpenAttachment {
     fn drop(&mut self) {
         if let Some(caller) = self.caller.take() {
-            caller.detach(self.attachment_id);
+            caller.detach(self.detach);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use roost_base::ids::NodeId;
-use roost_proto::peer::{Frame, Message};
+use roost_proto::peer::{Detach, Frame, Message};
 use tokio_util::sync::CancellationToken;
 
 use super::callee::Callee;
@@ -37,7 +37,13 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     let (caller, _calls) = Caller::new(node, &limits, closed.clone());
     // Bounded by the number of messages in the frame.
     let (pushes, _push_receiver) = futures::channel::mpsc::unbounded();
-    let attachment = caller.open_attachment(1, pushes);
+    let attachment = caller.open_attachment(
+        Detach {
+            attachment: 1,
+            shard: 0,
+        },
+        pushes,
+    );
     caller.handle_frame(frame.clone());
     drop(attachment);
 

@@ -243,12 +243,16 @@ impl Peers for Links {
         Box::pin(async move {
             let attachment_id = self.allocate_id();
             request.attachment = attachment_id;
+            let detach = Detach {
+                attachment: attachment_id,
+                shard: request.shard,
+            };
             let request = Request {
                 request: Some(RequestKind::Attach(request)),
             };
             let result = self
                 .call_over_link(node, Lane::Traffic, deadline, request, |caller| {
-                    caller.open_attachment(attachment_id, pushes)
+                    caller.open_attachment(detach, pushes)
                 })
                 .await;
             let (attachment, response) = result.inspect_err(count_failure)?;
@@ -272,7 +276,7 @@ impl Peers for Links {
 
     fn detach(&self, node: NodeId, detach: Detach) {
         if let Some(caller) = self.open_caller(node, Lane::Traffic) {
-            caller.detach(detach.attachment);
+            caller.detach(detach);
         }
     }
 

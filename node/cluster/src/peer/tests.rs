@@ -726,6 +726,7 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         node(2),
         Detach {
             attachment: attachment.0,
+            shard: 0,
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
@@ -893,9 +894,17 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
         let value = lines.find_map(|line| line.strip_prefix("roost_peer_pending_grants "));
         value.map(str::to_owned)
     };
-    let detach = |attachment| Kind::Detach(Detach { attachment });
-    for number in 0..6 {
-        caller.detach(number);
+    let detach = |attachment| {
+        Kind::Detach(Detach {
+            attachment,
+            shard: 0,
+        })
+    };
+    for attachment in 0..6 {
+        caller.detach(Detach {
+            attachment,
+            shard: 0,
+        });
     }
     assert_eq!(pending_grants().as_deref(), Some("6"));
     let large_message = Kind::Push(Push {

@@ -66,6 +66,8 @@ pub struct Replicas {
     pub outbox: Arc<OutboxSignals>,
     external_jobs: (JobQueues, Mutex<Vec<mpsc::Receiver<ExternalJob>>>),
     pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
+    /// The same replicas as `by_shard`.
+    by_id: RwLock<BTreeMap<ReplicaId, Arc<Replica>>>,
     /// The last observed state generation of each replica. An increase means that a snapshot was
     /// installed.
     pub(super) generations: Mutex<BTreeMap<ReplicaId, u32>>,
@@ -102,6 +104,7 @@ impl Replicas {
             outbox: Arc::default(),
             external_jobs: (jobs, Mutex::new(receivers)),
             by_shard: RwLock::default(),
+            by_id: RwLock::default(),
             generations: Mutex::default(),
             recoveries: Mutex::default(),
             reported_shards: Mutex::default(),
@@ -190,6 +193,7 @@ impl Replicas {
                 disk_stalled: self.faults.disk_stalled.subscribe(),
             },
         );
+        self.by_id.write().insert(id, Arc::clone(&replica));
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         if let Some(members) = members {
             match group.initialize(members).await {
@@ -229,6 +233,7 @@ impl Replicas {
     pub async fn close(&self, shard: ShardId) {
         let replica = self.by_shard.write().remove(&shard);
         if let Some(replica) = replica {
+            self.by_id.write().remove(&replica.id());
             replica.stop().await;
         }
     }
@@ -268,10 +273,9 @@ impl Replicas {
         }
     }
 
-    /// Removes the attachment of a session that has ended. The request does not identify the shard,
-    /// so all replicas are checked.
+    /// Removes the attachment of a session that has ended.
     pub fn detach(&self, link: LinkId, detach: &Detach) {
-        for replica in self.by_shard.read().values() {
+        if let Some(replica) = self.get(ShardId(detach.shard)) {
             replica.delivery().detach(link, detach.attachment);
         }
     }
@@ -310,11 +314,7 @@ impl Replicas {
     }
 
     pub(super) fn by_id(&self, id: ReplicaId) -> Option<Arc<Replica>> {
-        self.by_shard
-            .read()
-            .values()
-            .find(|replica| replica.id() == id)
-            .cloned()
+        self.by_id.read().get(&id).cloned()
     }
 
     fn apply_effects(&self, shard: ShardId, mut effects: Effects) {

@@ -62,6 +62,7 @@ impl Drop for PushStream {
             self.node,
             Detach {
                 attachment: self.attachment_id.0,
+                shard: self.shard.0,
             },
         );
     }

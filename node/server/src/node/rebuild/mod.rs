@@ -12,6 +12,7 @@
 //! corruption may be repairable. If the store is missing, the node always fetches the cluster state
 //! from its peers.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -167,9 +168,10 @@ pub(crate) fn find_lost_replicas(
             replica_move.node == node_id.to_string() && replica_move.store_id != store_id
         })
         .map(|replica_move| (replica_move.shard, replica_move.to));
+    let local_ids: BTreeSet<u64> = local_rows.iter().map(|local| local.replica).collect();
     assigned
         .chain(incoming)
-        .filter(|(_, id)| !local_rows.iter().any(|local| local.replica == *id))
+        .filter(|(_, id)| !local_ids.contains(id))
         .map(|(shard, id)| super::replica_records::lost(shard, id))
         .collect()
 }
@@ -186,14 +188,15 @@ pub(crate) fn progress(
                 .to_owned(),
         );
     }
-    let is_lost = |id: ReplicaId| {
-        let mut lost_replicas = local_rows
-            .iter()
-            .filter(|local| local.state() == ReplicaState::Lost);
-        lost_replicas.any(|local| local.replica == id.0)
-    };
+    let lost_rows = local_rows
+        .iter()
+        .filter(|local| local.state() == ReplicaState::Lost);
+    let lost_ids: BTreeSet<u64> = lost_rows.map(|local| local.replica).collect();
     let assigned: Vec<_> = assigned_replicas(node_id, placement).collect();
-    let pending_count = assigned.iter().filter(|(_, id)| is_lost(*id)).count();
+    let pending_count = assigned
+        .iter()
+        .filter(|(_, id)| lost_ids.contains(&id.0))
+        .count();
     (pending_count > 0).then(|| {
         let (replaced, total) = (assigned.len() - pending_count, assigned.len());
         format!("rebuilding: {replaced} of {total} replicas replaced")
