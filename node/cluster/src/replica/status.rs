@@ -160,26 +160,20 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
     let shard = replica.shard();
     let view = replica.view();
     let reader = super::reader(&view);
-    let (applied, time, heads) = if is_leader {
-        (
-            reader.applied().unwrap_or_default(),
-            replica.time(),
-            reader.outbox_heads().unwrap_or_default(),
-        )
+    let (applied, time) = if is_leader {
+        (reader.applied().unwrap_or_default(), replica.time())
     } else {
         Default::default()
     };
-    let rows: u64 = heads.iter().map(|(_, head)| head.rows).sum();
-    let copy_bytes: u64 = heads.iter().map(|(_, head)| head.copy_bytes).sum();
     let values = [
         time.ahead_ms as f64 / 1_000.0,
         applied.queued_entries as f64,
         applied.queued_bytes as f64,
         applied.receipt_bytes as f64,
         oldest_entry_age_ms(&reader, time) as f64 / 1_000.0,
-        rows as f64,
+        applied.outbox_rows as f64,
         applied.sms_count as f64,
-        copy_bytes as f64,
+        applied.outbox_copy_bytes as f64,
     ];
     for (gauge, value) in LEADER_GAUGES.iter().zip(values) {
         gauge.of(shard).set(value);

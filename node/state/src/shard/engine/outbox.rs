@@ -26,7 +26,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{Code, Envelope, Receipt, Status, Subscription};
 
-use super::apply_context::ApplyContext;
+use super::apply_context::{ApplyContext, subtract};
 use super::numbered_rows;
 use super::rejection::{done, rejected};
 use crate::shard::queue::entries::entry_bytes;
@@ -126,7 +126,7 @@ pub(crate) fn enqueue_copy(
     ttl_ms: u64,
 ) -> Result<(), Error> {
     let destination = ctx.shard_of(&message.from).copy_outbox();
-    let mut head = load_head(ctx, destination)?;
+    let head = load_head(ctx, destination)?;
     let item = OutboxItem {
         to: message.from.clone(),
         content: Some(Content::Copy(MessageCopy {
@@ -134,7 +134,6 @@ pub(crate) fn enqueue_copy(
             expires_ms: ctx.now().saturating_add(ttl_ms),
         })),
     };
-    head.copy_bytes += copy_bytes(&item);
     append_row(ctx, destination, head, item);
     Ok(())
 }
@@ -175,7 +174,7 @@ pub(crate) fn enqueue_group_message(
     ctx.record_fan_out(to.len(), message.encoded_len());
     for (destination, members) in group_by_shard(ctx, to) {
         for members in members.chunks(GROUP_ROW_USERS_MAX) {
-            let mut head = load_head(ctx, destination)?;
+            let head = load_head(ctx, destination)?;
             let item = OutboxItem {
                 to: String::new(),
                 content: Some(Content::GroupMessage(GroupMessage {
@@ -185,7 +184,6 @@ pub(crate) fn enqueue_group_message(
                     membership: membership.into(),
                 })),
             };
-            head.copy_bytes += copy_bytes(&item);
             append_row(ctx, destination, head, item);
         }
     }
@@ -307,8 +305,7 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
     ctx.txn.prefetch(indexes)?;
     for (number, item) in rows {
         delete_row(ctx, destination, number, &item)?;
-        head.rows -= 1;
-        head.copy_bytes -= copy_bytes(&item);
+        uncount_row(ctx, &mut head, copy_bytes(&item));
     }
     let more = head.trimmed_number < number;
     put_head(ctx, destination, head);
@@ -360,7 +357,7 @@ fn enqueue_receipt(
         }
         ctx.txn
             .delete_row(&Key::Outbox(prefix, destination, number));
-        head.rows -= 1;
+        uncount_row(ctx, &mut head, 0);
     }
     let number = head.next_number;
     let index = as_receipt(&content)
@@ -387,9 +384,20 @@ fn append_row(
     let key = Key::Outbox(ctx.prefix(), destination, head.next_number);
     head.next_number += 1;
     head.rows += 1;
+    head.copy_bytes += copy_bytes(&item);
+    ctx.applied.outbox_rows += 1;
+    ctx.applied.outbox_copy_bytes += copy_bytes(&item);
     ctx.txn.put_new_row(&key, &OutboxRow { item: Some(item) });
     put_head(ctx, destination, head);
     ctx.wake_relay(destination);
+}
+
+/// Subtracts a deleted row from the totals of its outbox and of the shard.
+fn uncount_row(ctx: &mut ApplyContext<'_, '_>, head: &mut OutboxHead, copy_bytes: u64) {
+    head.rows = subtract(head.rows, 1);
+    head.copy_bytes = subtract(head.copy_bytes, copy_bytes);
+    ctx.applied.outbox_rows = subtract(ctx.applied.outbox_rows, 1);
+    ctx.applied.outbox_copy_bytes = subtract(ctx.applied.outbox_copy_bytes, copy_bytes);
 }
 
 fn as_receipt(content: &Content) -> Option<&Receipt> {

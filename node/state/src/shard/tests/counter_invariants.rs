@@ -37,6 +37,8 @@ struct Totals {
     published_bytes: BTreeMap<String, u64>,
     media_bytes: BTreeMap<String, u64>,
     outbox: BTreeMap<ShardId, u64>,
+    /// Rows and bytes of copies in all outboxes.
+    all_outboxes: (u64, u64),
 }
 
 /// Scans all rows. Returns the totals computed from the rows and the totals recorded in the
@@ -50,7 +52,11 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             };
         }
         match Key::decode(Column::State, &key).unwrap() {
-            Key::AppliedState(_) => recorded.accounts = decode!(AppliedState).accounts,
+            Key::AppliedState(_) => {
+                let applied = decode!(AppliedState);
+                recorded.accounts = applied.accounts;
+                recorded.all_outboxes = (applied.outbox_rows, applied.outbox_copy_bytes);
+            }
             Key::User(_, user_id) => {
                 let user = decode!(User);
                 actual.accounts += u64::from(!user.removed && !user.is_group);
@@ -133,9 +139,10 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             }
             Key::Outbox(_, destination, _) => *actual.outbox.entry(destination).or_default() += 1,
             Key::OutboxHead(_, destination) => {
-                recorded
-                    .outbox
-                    .insert(destination, decode!(OutboxHead).rows);
+                let head = decode!(OutboxHead);
+                recorded.outbox.insert(destination, head.rows);
+                actual.all_outboxes.0 += head.rows;
+                actual.all_outboxes.1 += head.copy_bytes;
             }
             _ => {}
         }
