@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
 /// Number of slots per interval over which the shards' checks are staggered.
 const STAGGER_SLOTS: u32 = 32;
-/// Interval between sweeps of dedup entries, which are removed a whole day at a time.
+/// Interval between checks for a day that has left the dedup window. Such a day starts a sweep, which
+/// then advances by one command per round.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
@@ -60,8 +61,8 @@ pub(super) async fn run(replica: &Replica) {
             replica.last_seen.flush(replica).await?;
             if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
                 let command = command::Command::SweepDedupEntries(SweepDedupEntries {});
-                while has_more(&replica.propose(command.clone()).await?) {}
-                last_sweep = Some(Instant::now());
+                let is_finished = !has_more(&replica.propose(command).await?);
+                last_sweep = is_finished.then(Instant::now);
             }
             Ok::<(), Error>(())
         };

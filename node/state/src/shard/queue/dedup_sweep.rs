@@ -12,18 +12,22 @@ use crate::storage::keys::{self, Key, StatePrefix};
 use crate::storage::{Column, Error, value};
 
 /// Maximum number of sender rows that one sweep command scans.
-const STEP_ROWS_MAX: usize = 4096;
+const STEP_ROWS_MAX: usize = 256;
 
-/// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows.
+/// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows. A sweep starts
+/// only when a day has left the dedup window.
 pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     let prefix = ctx.prefix();
     if ctx.applied.swept_day < ctx.applied.first_dedup_day {
         let expired_range = keys::dedup_entries_before(prefix, ctx.applied.first_dedup_day);
         ctx.txn.delete_range(expired_range);
         ctx.applied.swept_day = ctx.applied.first_dedup_day;
+        ctx.applied.sweep.get_or_insert_default();
     }
+    let Some(position) = ctx.applied.sweep.take() else {
+        return Ok(done(false));
+    };
     ctx.txn.flush();
-    let position = ctx.applied.sweep.take().unwrap_or_default();
     let next_position = delete_empty(ctx, &position)?;
     ctx.applied.sweep = next_position.or_else(|| {
         (!position.is_scanning_usage).then(|| SweepPosition {

@@ -337,6 +337,17 @@ fn sweep_deletes_rows_of_inactive_senders() {
 }
 
 #[test]
+fn sweep_scans_senders_once_per_day() {
+    let mut shard = Shard::new();
+    fill_queue(&mut shard, 1..=1);
+    shard.sweep();
+    let sweep = Command::SweepDedupEntries(SweepDedupEntries {});
+    assert_eq!(shard.execute(sweep.clone()), Ok(false));
+    shard.now_ms += DAY_MS;
+    assert_eq!(shard.execute(sweep), Ok(true));
+}
+
+#[test]
 fn evicts_least_recently_used_producer() {
     let mut shard = Shard::new();
     shard.limits.producers_max = 2;
