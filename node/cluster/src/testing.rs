@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blobs::Blobs;
 use crate::context::{Health, JoinRequests, NodeContext, Placement, REQUEST_TIMEOUT};
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, SyncCounts};
-use crate::raft::{GroupConfig, RaftGroup, Timing};
+use crate::raft::{GroupConfig, LogCacheLimit, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
 use crate::replica::{
     self, BatchRules, JobQueues, ProposerLimits, ReplicaConfig, Replicas, RulesProvider,
@@ -66,7 +66,7 @@ pub async fn follower() -> Arc<RaftGroup> {
         }),
         peers: Arc::new(MockPeers::new(|_, _| None)),
         timing: Timing::LOCAL,
-        log_cache_bytes_max: 1 << 20,
+        log_cache_limit: LogCacheLimit::new(1 << 20),
         snapshot_limits: Arc::default(),
         effects: Arc::new(|_| ()),
     });

@@ -48,7 +48,7 @@ pub use group::{
     ChangeError, DesiredReplicas, GroupConfig, GroupFailure, LeaderInfo, LogEnd, Members,
     MembershipStep, RaftGroup, Role, State, StateWatch, heartbeat,
 };
-pub use log::LogRetention;
+pub use log::{LogCacheLimit, LogRetention};
 pub use recovery::{Import, Survivor, recover};
 pub use snapshot::{Export, ExportedRows, ReceiveProgress, SNAPSHOTS_MAX, SnapshotLimits};
 pub use timing::Timing;

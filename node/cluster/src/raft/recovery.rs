@@ -59,7 +59,14 @@ pub async fn recover(survivor: Survivor) -> Result<(), Error> {
     // Opening the generations removes any leftovers of an earlier, incomplete recovery.
     let old_generations = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
     let applied = old_generations.progress()?.applied;
-    let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
+    let log = LogStore::open(
+        survivor.replica,
+        store,
+        syncer,
+        super::LogCacheLimit::new(0),
+        applied,
+    )
+    .await?;
     let log_handle = log.clone();
     let task = tokio::task::spawn_blocking(move || survivor.replace(&old_generations, &log));
     task.await.map_err(|error| Error::Io {

@@ -28,7 +28,8 @@ use super::{
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
-    GroupConfig, InitError, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing, heartbeat,
+    GroupConfig, InitError, LogCacheLimit, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing,
+    heartbeat,
 };
 
 /// Maximum number of attachments and watches on a shard's leader. `session.sessions_max` applies
@@ -80,6 +81,7 @@ pub struct Replicas {
     pub timing: Timing,
     pub(super) snapshot_throttle: Arc<SnapshotLimits>,
     pub(super) faults: NodeFaults,
+    log_cache_limit: LogCacheLimit,
 }
 
 impl Replicas {
@@ -109,6 +111,7 @@ impl Replicas {
             recoveries: Mutex::default(),
             reported_shards: Mutex::default(),
             faults: NodeFaults::default(),
+            log_cache_limit: LogCacheLimit::default(),
         }
     }
 
@@ -166,7 +169,7 @@ impl Replicas {
             peers: Arc::clone(&self.peers),
             machine: self.machine(shard),
             timing: self.timing,
-            log_cache_bytes_max: self.log_cache_bytes_max(),
+            log_cache_limit: self.log_cache_limit.clone(),
             snapshot_limits: Arc::clone(&self.snapshot_throttle),
             effects: Arc::new(move |effects| {
                 if let Some(replicas) = weak_self.upgrade() {
@@ -195,6 +198,7 @@ impl Replicas {
         );
         self.by_id.write().insert(id, Arc::clone(&replica));
         self.by_shard.write().insert(shard, Arc::clone(&replica));
+        self.divide_log_cache();
         if let Some(members) = members {
             match group.initialize(members).await {
                 // `Stopped` means that the group stopped immediately, because of corruption or
@@ -234,6 +238,7 @@ impl Replicas {
         let replica = self.by_shard.write().remove(&shard);
         if let Some(replica) = replica {
             self.by_id.write().remove(&replica.id());
+            self.divide_log_cache();
             replica.stop().await;
         }
     }
@@ -339,12 +344,12 @@ impl Replicas {
         })
     }
 
-    /// Returns one replica's share of the node's log cache. This node may host a replica of every
-    /// user shard and of the meta shard.
-    fn log_cache_bytes_max(&self) -> usize {
-        let shares = u64::from(self.context.placement().shards) + 1;
-        usize::try_from(self.context.config.storage.log_cache_bytes() / shares)
-            .unwrap_or(usize::MAX)
+    /// Divides the node's log cache equally among its replicas.
+    fn divide_log_cache(&self) {
+        let replica_count = self.by_shard.read().len().max(1) as u64;
+        let share = self.context.config.storage.log_cache_bytes() / replica_count;
+        self.log_cache_limit
+            .set(usize::try_from(share).unwrap_or(usize::MAX));
     }
 
     fn disk_low(&self) -> Arc<dyn Fn() -> bool + Send + Sync> {

@@ -19,7 +19,7 @@ use rand::{Rng as _, SeedableRng as _};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
-use roost_cluster::raft::{GroupConfig, LogRetention, RaftGroup, Timing, heartbeat};
+use roost_cluster::raft::{GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Timing, heartbeat};
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
 use roost_proto::peer::{
@@ -246,7 +246,7 @@ impl RunningReplica {
             machine: Arc::new(command_generator::machine()),
             peers: Arc::clone(&peers),
             timing,
-            log_cache_bytes_max: 1 << 20,
+            log_cache_limit: LogCacheLimit::new(1 << 20),
             snapshot_limits: Arc::default(),
             effects: Arc::new(|_| ()),
         });

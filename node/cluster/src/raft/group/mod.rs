@@ -43,7 +43,7 @@ use super::adapter::{self, LinkFactory, StateMachine};
 use super::apply::{Applier, EffectSink, StateGenerations, View};
 use super::election::{Candidate, Voter};
 use super::error::{InitError, ProposeError, ReadError, failure};
-use super::log::{LogStore, PurgeTracker};
+use super::log::{LogCacheLimit, LogStore, PurgeTracker};
 use super::replication::{Follower, LastContact, Local, Remotes};
 use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver};
 use super::timing::Timing;
@@ -68,8 +68,8 @@ pub struct GroupConfig {
     pub peers: Arc<dyn Peers>,
     /// Timeouts, which must be the same across the cluster.
     pub timing: Timing,
-    /// Maximum bytes of recent log entries cached in memory.
-    pub log_cache_bytes_max: usize,
+    /// Limit on the recent log entries cached in memory.
+    pub log_cache_limit: LogCacheLimit,
     /// The node's rate limit for snapshots.
     pub snapshot_limits: Arc<SnapshotLimits>,
     /// Receives the effects of applied entries; see [`EffectSink`].
@@ -124,7 +124,7 @@ impl RaftGroup {
             replica,
             config.store,
             config.syncer,
-            config.log_cache_bytes_max,
+            config.log_cache_limit,
             generations.progress()?.applied,
         )
         .await?;

@@ -3,28 +3,47 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
 use super::super::types::codec::entry_bytes;
 use super::super::types::{BatchBytes, Entry, Payload};
 
+/// The maximum size of each replica's cache, in bytes. Clones share the value.
+#[derive(Clone, Debug, Default)]
+pub struct LogCacheLimit(Arc<AtomicUsize>);
+
+impl LogCacheLimit {
+    /// Creates a limit.
+    #[must_use]
+    pub fn new(bytes: usize) -> Self {
+        Self(Arc::new(AtomicUsize::new(bytes)))
+    }
+
+    /// Changes the limit. A cache shrinks to a lower limit when its next entry is added.
+    pub fn set(&self, bytes: usize) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
+}
+
 /// Consecutive entries, ending with the last entry of the log.
 pub(super) struct Cache {
     entries: VecDeque<Entry>,
     bytes: usize,
-    bytes_max: usize,
+    limit: LogCacheLimit,
     /// Total size of all caches on the node.
     gauge: ::metrics::Gauge,
 }
 
 impl Cache {
-    /// Creates a cache of at most `bytes_max` bytes. Larger entries are not cached.
-    pub(super) fn new(bytes_max: usize) -> Self {
+    /// Creates a cache. Entries that exceed the limit are not cached.
+    pub(super) fn new(limit: LogCacheLimit) -> Self {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
-            bytes_max,
+            limit,
             gauge: roost_base::metrics::LOG_CACHE_BYTES.handle(),
         }
     }
@@ -40,7 +59,7 @@ impl Cache {
         self.bytes += bytes;
         self.gauge.increment(bytes as f64);
         self.entries.push_back(entry);
-        while self.bytes > self.bytes_max {
+        while self.bytes > self.limit.0.load(Ordering::Relaxed) {
             self.pop_front();
         }
     }
@@ -135,7 +154,7 @@ mod tests {
 
     #[test]
     fn keeps_newest_entries_within_byte_limit() {
-        let mut cache = Cache::new(BYTES_MAX);
+        let mut cache = Cache::new(LogCacheLimit::new(BYTES_MAX));
         (5..15).for_each(|index| cache.push(entry(index, BYTES_MAX / 4)));
         assert!(cache.bytes <= BYTES_MAX);
         assert_eq!(indexes(cache.read(5..15, usize::MAX)), None);
@@ -149,7 +168,7 @@ mod tests {
 
     #[test]
     fn reflects_purge_and_truncation() {
-        let mut cache = Cache::new(BYTES_MAX);
+        let mut cache = Cache::new(LogCacheLimit::new(BYTES_MAX));
         (0..10).for_each(|index| cache.push(entry(index, 100)));
         cache.purge(3);
         cache.truncate(8);

@@ -28,6 +28,7 @@ use roost_state::storage::{Batch, Column, Error, Store, value};
 use tokio::sync::oneshot;
 
 use self::cache::Cache;
+pub use self::cache::LogCacheLimit;
 use self::recovery::recover;
 use self::retention::Extent;
 pub use self::retention::LogRetention;
@@ -82,15 +83,10 @@ impl LogStore {
         replica: ReplicaId,
         store: Arc<dyn Store>,
         syncer: Arc<Syncer>,
-        cache_bytes_max: usize,
+        cache_limit: LogCacheLimit,
         applied: Option<LogId>,
     ) -> Result<Self, Error> {
-        let log = recover(
-            replica,
-            store.as_ref(),
-            Cache::new(cache_bytes_max),
-            applied,
-        )?;
+        let log = recover(replica, store.as_ref(), Cache::new(cache_limit), applied)?;
         let log_store = Self(Arc::new(LogInner {
             replica,
             store,

@@ -23,8 +23,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::super::{
-    GroupConfig, LogRetention, RaftGroup, Role, SnapshotLimits, Survivor, Timing, heartbeat,
-    recover,
+    GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Role, SnapshotLimits, Survivor, Timing,
+    heartbeat, recover,
 };
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
 use crate::syncer::Syncer;
@@ -340,7 +340,7 @@ impl Cluster {
                 snapshot_lifetime: self.snapshots.ttl,
                 ..Timing::LOCAL
             },
-            log_cache_bytes_max: 1 << 20,
+            log_cache_limit: LogCacheLimit::new(1 << 20),
             snapshot_limits: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
             effects: Arc::new(|_| ()),
         });

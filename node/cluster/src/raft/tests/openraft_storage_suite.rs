@@ -20,9 +20,15 @@ const REPLICA: ReplicaId = ReplicaId(1);
 
 async fn open(store: Arc<dyn Store>, syncer: Arc<Syncer>) -> (LogStore, StateMachine) {
     let generations = Arc::new(StateGenerations::open(store.clone(), ShardId(0), REPLICA).unwrap());
-    let log = LogStore::open(REPLICA, store, syncer, 1 << 20, None)
-        .await
-        .unwrap();
+    let log = LogStore::open(
+        REPLICA,
+        store,
+        syncer,
+        crate::raft::LogCacheLimit::new(1 << 20),
+        None,
+    )
+    .await
+    .unwrap();
     let effects = Arc::new(|_| ());
     let applier = Applier::open(REPLICA, generations.clone(), Arc::new(Counter), effects).unwrap();
     let machine = StateMachine::new(applier, generations, log.clone());
