@@ -21,7 +21,8 @@ pub struct Options {
     pub wal_bytes_max: u64,
     /// Maximum number of open table files.
     pub open_files_max: i32,
-    /// Target size of a table file. Removing one deleted row rewrites at least this much.
+    /// Target size of a table file in L1. It doubles with each level, so that a large store does not
+    /// need too many files. Removing one deleted row rewrites at least this much.
     pub table_file_bytes: u64,
     /// Size of L1, the first fully sorted level. Each purge rewrites at least this much.
     pub first_level_bytes: u64,
@@ -103,6 +104,7 @@ impl Options {
         .map(|(column, write_buffer_bytes)| {
             let mut options = column_options(&cache, write_buffer_bytes);
             options.set_target_file_size_base(self.table_file_bytes);
+            options.set_target_file_size_multiplier(2);
             options.set_max_bytes_for_level_base(self.first_level_bytes);
             if column == Column::Log {
                 // Logs are purged from the front and rarely read. Compacting late means that most

@@ -577,7 +577,7 @@ fn state_files(store: &RocksStore) -> BTreeMap<String, u64> {
 
 fn small_files() -> Options {
     Options {
-        table_file_bytes: 64 << 10,
+        table_file_bytes: 32 << 10,
         first_level_bytes: 128 << 10,
         ..Options::default()
     }

@@ -6,8 +6,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The limit assumed if the process has none. This is the usual value of `fs.nr_open`.
 const FALLBACK_LIMIT: usize = 1 << 20;
 
-/// Descriptors for the table files that the store keeps open.
-const STORE_FDS: usize = 512;
+/// Minimum and maximum descriptors for the table files that the store keeps open. In between, the
+/// store gets 1/32 of the limit. The maximum is enough for 2 TiB in files of 128 MiB.
+const STORE_FDS: (usize, usize) = (512, 16_384);
 /// Descriptors for inbound peer links, three per node. Outbound links get the same number.
 const LINK_FDS: usize = 2048;
 /// Descriptors for connections from health probes and metrics scrapers. Admin connections get the
@@ -59,7 +60,7 @@ impl FdBudget {
 
     /// Splits `total` descriptors, giving clients at least half.
     fn split(total: usize, sessions_max: usize) -> Self {
-        let store = STORE_FDS.min(total / 4);
+        let store = (total / 32).clamp(STORE_FDS.0, STORE_FDS.1).min(total / 4);
         let links = LINK_FDS.min(total / 16);
         let probes = PROBE_FDS.min(total / 32);
         let others = OTHER_FDS.min(total / 16);

@@ -121,10 +121,15 @@ pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
 /// the log can be truncated. Startup replays the whole log twice, so this also limits startup time.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 
-/// Derives the store options from the node's settings.
+/// Number of CPUs per flush or compaction thread.
+const CPUS_PER_BACKGROUND_JOB: usize = 4;
+
+/// Derives the store options from the node's settings and the machine's resources.
 fn store_options(config: &Config, open_files_max: usize) -> Options {
     let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     Options {
+        background_jobs_max: (cpus / CPUS_PER_BACKGROUND_JOB).clamp(2, 16) as i32,
         block_cache_bytes: bytes(config.storage.block_cache_bytes()),
         write_buffer_bytes: bytes(config.storage.write_buffer_bytes()),
         wal_bytes_max: WAL_BYTES_MAX,
