@@ -3,7 +3,8 @@
 //! All of a user's sessions share one rate limit. If the user has several devices, each device may
 //! use at most half of it. A message over the limit is rejected with a retryable `OVERLOADED` error
 //! and a retry delay. Each rejected message gets a different delay, so that the retries are
-//! staggered.
+//! staggered. Rejecting a message also takes CPU time, so a session stops reading for a while if its
+//! user keeps ignoring the delays.
 //!
 //! The queue entries created by the fan-out of a user's group messages count against a second rate
 //! limit of the same size. Only the group's shard knows the number of entries, so they are charged
@@ -48,6 +49,13 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Maximum suggested retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
+/// Cost of a rejected frame. Once a user's rejections exceed [`BURST`], the node reads one of their
+/// rejected frames in this time, on average. The burst covers several full send windows.
+const REJECTION_COST: Duration = Duration::from_millis(2);
+/// Minimum time for which a session stops reading. Reading in batches is cheaper than waking up for
+/// each frame.
+const READ_PAUSE_MIN: Duration = Duration::from_millis(20);
+
 /// Number of fan-out entries that cost as much as one message.
 const ENTRIES_PER_MESSAGE: u64 = 10;
 /// Maximum size of an envelope excluding its body, in bytes.
@@ -84,6 +92,8 @@ struct RateState {
     /// image to a thousand members can keep sending direct messages.
     fan_out: Meter,
     devices: BTreeMap<u32, Gcra>,
+    /// Usage from rejected frames; see [`REJECTION_COST`].
+    rejections: Gcra,
     /// Retry time assigned to the most recently rejected message.
     next_retry_at: Instant,
 }
@@ -99,6 +109,17 @@ struct Meter {
 pub(crate) struct DeviceRate {
     device: u32,
     user: Arc<UserRate>,
+}
+
+impl DeviceRate {
+    /// Records a rejected frame. Returns the time until which the session must not read, if its user
+    /// has caused too many rejections.
+    pub(crate) fn record_rejection(&self) -> Option<Instant> {
+        let (mut state, now) = (self.user.state.lock(), Instant::now());
+        state.rejections.charge(now, REJECTION_COST);
+        let pause = state.rejections.outstanding(now).saturating_sub(BURST);
+        (pause >= READ_PAUSE_MIN).then(|| now + pause)
+    }
 }
 
 impl SendRates {
@@ -286,6 +307,7 @@ impl UserRate {
                 messages: Meter::new(now),
                 fan_out: Meter::new(now),
                 devices: BTreeMap::new(),
+                rejections: Gcra(now),
                 next_retry_at: now,
             }),
         }

@@ -1,6 +1,7 @@
 //! A session's event loop: dispatches each client frame to the responsible component and forwards
 //! the responses.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadResponse};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::acks::Acks;
 use super::ephemeral::EphemeralEvents;
@@ -45,6 +46,8 @@ pub(super) struct Session<'a> {
     outgoing: &'a Outgoing,
     /// The time at which the outgoing queue became half full, if it still is.
     congested_since: Option<Instant>,
+    /// Set while the session is not reading, because too many frames were rejected.
+    read_pause: Option<Pin<Box<Sleep>>>,
 }
 
 impl<'a> Session<'a> {
@@ -62,6 +65,7 @@ impl<'a> Session<'a> {
             rate: None,
             outgoing,
             congested_since: None,
+            read_pause: None,
         }
     }
 
@@ -72,7 +76,7 @@ impl<'a> Session<'a> {
     {
         loop {
             let response = tokio::select! {
-                frame = incoming.next() => match frame {
+                frame = next_frame(incoming, &mut self.read_pause) => match frame {
                     Some(Ok(frame)) => match self.on_frame(frame) {
                         Ok(response) => response,
                         Err(goodbye) => return self.close(goodbye),
@@ -151,6 +155,8 @@ impl<'a> Session<'a> {
         self.receive.on_client_frame();
         let cost = frame.frame.as_ref().and_then(admission_policy::frame_cost);
         if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
+            let resume_at = self.rate.as_ref().and_then(DeviceRate::record_rejection);
+            self.read_pause = resume_at.map(|resume_at| Box::pin(sleep_until(resume_at)));
             return Ok(frame.frame.and_then(|frame| rejection_frame(frame, error)));
         }
         Ok(match frame.frame {
@@ -238,6 +244,18 @@ fn echoed_bytes(frame: &ClientFrame) -> usize {
         Some(In::Read(mark)) => mark.from.len(),
         _ => 0,
     }
+}
+
+/// Returns the client's next frame once `pause` has ended.
+async fn next_frame<S: Stream + Unpin>(
+    incoming: &mut S,
+    pause: &mut Option<Pin<Box<Sleep>>>,
+) -> Option<S::Item> {
+    if let Some(sleep) = pause {
+        sleep.await;
+        *pause = None;
+    }
+    incoming.next().await
 }
 
 /// Returns the next push once the outgoing queue has capacity for it. A send-only session does not

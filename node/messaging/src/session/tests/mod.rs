@@ -109,6 +109,33 @@ async fn rate_limited_messages_get_retry_delay() {
     assert!(rejected.into_iter().flatten().all(has_retry_delay));
 }
 
+/// A client that ignores retry delays is slowed down, but every frame still gets a response.
+#[tokio::test(start_paused = true)]
+async fn flood_of_rejected_frames_is_read_slowly() {
+    const FRAMES: usize = 20_000;
+    let hello = In::Hello(Hello {
+        user: "alice".to_owned(),
+        key: vec![7; 32].into(),
+        ..Hello::default()
+    });
+    // The empty messages are invalid, so even those within the rate limit get a response at once.
+    let frames =
+        std::iter::once(hello).chain(std::iter::repeat_n(In::Send(Send::default()), FRAMES));
+    let incoming = futures::stream::iter(frames).then(async |frame| {
+        tokio::task::yield_now().await;
+        Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) })
+    });
+    let incoming = Box::pin(incoming.chain(futures::stream::pending()));
+    let peers =
+        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
+    let sessions = Sessions::new(router(&Arc::new(peers)));
+    let start = tokio::time::Instant::now();
+    let responses = sessions.spawn(incoming, Connection::default());
+    assert_eq!(responses.take(1 + FRAMES).count().await, 1 + FRAMES);
+    let elapsed = start.elapsed().as_secs();
+    assert!((15..30).contains(&elapsed), "{elapsed} s");
+}
+
 fn authenticated_response() -> Response {
     Response {
         response: Some(response::Response::Shard(ShardResponse {
