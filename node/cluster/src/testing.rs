@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blobs::Blobs;
 use crate::context::{Health, JoinRequests, NodeContext, Placement, REQUEST_TIMEOUT};
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, SyncCounts};
-use crate::raft::{GroupConfig, LogCacheLimit, RaftGroup, Timing};
+use crate::raft::{CampaignLimit, GroupConfig, LogCacheLimit, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
 use crate::replica::{
     self, BatchRules, JobQueues, ProposerLimits, ReplicaConfig, Replicas, RulesProvider,
@@ -41,9 +41,7 @@ use crate::syncer::Syncer;
 
 /// Creates a single-replica group and waits until its replica becomes the leader.
 pub async fn leader() -> Arc<RaftGroup> {
-    let group = follower().await;
-    let members = BTreeMap::from([(group.replica(), node(1))]);
-    group.initialize(members).await.unwrap();
+    let group = open_group(Some(BTreeMap::from([(ReplicaId(1), node(1))]))).await;
     let mut leader_info = group.leader_info();
     let election = leader_info
         .wait_for(|leader_info| leader_info.applied_own_term && leader_info.has_quorum_ack);
@@ -53,6 +51,10 @@ pub async fn leader() -> Arc<RaftGroup> {
 
 /// Creates an uninitialized single-replica group.
 pub async fn follower() -> Arc<RaftGroup> {
+    open_group(None).await
+}
+
+async fn open_group(initial_members: Option<BTreeMap<ReplicaId, NodeId>>) -> Arc<RaftGroup> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let group = RaftGroup::open(GroupConfig {
         shard: SHARD,
@@ -68,6 +70,9 @@ pub async fn follower() -> Arc<RaftGroup> {
         timing: Timing::LOCAL,
         log_cache_limit: LogCacheLimit::new(1 << 20),
         snapshot_limits: Arc::default(),
+        initial_members,
+        first_election_delay: Duration::ZERO,
+        campaign_limit: CampaignLimit::default(),
         effects: Arc::new(|_| ()),
     });
     Arc::new(group.await.unwrap())

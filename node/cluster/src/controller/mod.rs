@@ -42,8 +42,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed leader transfer. Each attempt stalls the shard's proposals.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of leader transfers to preferred nodes per round, so that a returning node is not
-/// overwhelmed.
+/// overwhelmed. The limit increases by one for every [`REPLICAS_PER_TRANSFER`] local replicas.
 const PREFERRED_TRANSFERS_MAX: usize = 4;
+/// See [`PREFERRED_TRANSFERS_MAX`].
+const REPLICAS_PER_TRANSFER: usize = 64;
 
 /// The controller of one node.
 pub struct Controller {
@@ -340,7 +342,11 @@ impl Controller {
         self.failed_transfers
             .retain(|_, time| time.elapsed() < TRANSFER_RETRY_DELAY);
         let mut preferred_transfers = 0;
-        for replica in self.router.replicas.all() {
+        let replicas = self.router.replicas.all();
+        let transfers_max = PREFERRED_TRANSFERS_MAX + replicas.len() / REPLICAS_PER_TRANSFER;
+        // Transfers take longer on slow disks and networks, and must not delay the health probes.
+        let deadline = Instant::now() + ROUND_INTERVAL;
+        for replica in replicas {
             if !replica.is_serving() {
                 continue;
             }
@@ -348,7 +354,8 @@ impl Controller {
             // The retry delay does not apply to a leader that must step down: it is rejecting
             // messages, so a transfer would not stall any proposals.
             if !should_step_down
-                && (preferred_transfers == PREFERRED_TRANSFERS_MAX
+                && (preferred_transfers == transfers_max
+                    || Instant::now() > deadline
                     || self.failed_transfers.contains_key(&shard))
             {
                 continue;

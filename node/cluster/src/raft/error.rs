@@ -46,17 +46,6 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Error returned when a group cannot be initialized with the given members.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InitError {
-    /// The member list does not include this replica.
-    #[error("the initial members do not include this replica")]
-    NotAMember,
-    /// The group has stopped.
-    #[error("the replica has stopped")]
-    Stopped,
-}
-
 /// The group has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the replica has stopped")]

@@ -43,7 +43,8 @@ mod types;
 mod tests;
 
 pub use apply::{EffectSink, View};
-pub use error::{InitError, ProposeError, ReadError, Stopped};
+pub use election::CampaignLimit;
+pub use error::{ProposeError, ReadError, Stopped};
 pub use group::{
     ChangeError, DesiredReplicas, GroupConfig, GroupFailure, LeaderInfo, LogEnd, Members,
     MembershipStep, RaftGroup, Role, State, StateWatch, heartbeat,

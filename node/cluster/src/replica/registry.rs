@@ -16,6 +16,7 @@ use roost_proto::peer::{
 use roost_proto::storage::{Limits, LocalReplica};
 use roost_state::meta::MetaShard;
 use roost_state::shard::{Effects, Machine, UserShard};
+use roost_state::storage;
 use tokio::sync::mpsc;
 
 use super::clock::{PeerHealth, ShardClock};
@@ -28,7 +29,7 @@ use super::{
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
-    GroupConfig, InitError, LogCacheLimit, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing,
+    CampaignLimit, GroupConfig, LogCacheLimit, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing,
     heartbeat,
 };
 
@@ -81,6 +82,8 @@ pub struct Replicas {
     pub timing: Timing,
     pub(super) snapshot_throttle: Arc<SnapshotLimits>,
     pub(super) faults: NodeFaults,
+    /// Limits the concurrent campaigns of all replicas.
+    pub campaign_limit: CampaignLimit,
     log_cache_limit: LogCacheLimit,
 }
 
@@ -111,6 +114,7 @@ impl Replicas {
             recoveries: Mutex::default(),
             reported_shards: Mutex::default(),
             faults: NodeFaults::default(),
+            campaign_limit: CampaignLimit::default(),
             log_cache_limit: LogCacheLimit::default(),
         }
     }
@@ -157,7 +161,7 @@ impl Replicas {
         self: &Arc<Self>,
         local: &LocalReplica,
         members: Option<BTreeMap<ReplicaId, NodeId>>,
-    ) -> Result<Arc<Replica>, OpenError> {
+    ) -> Result<Arc<Replica>, storage::Error> {
         let (shard, id) = (ShardId(local.shard), ReplicaId(local.replica));
         let config = &self.context.config;
         let weak_self = Arc::downgrade(self);
@@ -171,6 +175,9 @@ impl Replicas {
             timing: self.timing,
             log_cache_limit: self.log_cache_limit.clone(),
             snapshot_limits: Arc::clone(&self.snapshot_throttle),
+            initial_members: members,
+            first_election_delay: self.first_election_delay(shard, id),
+            campaign_limit: self.campaign_limit.clone(),
             effects: Arc::new(move |effects| {
                 if let Some(replicas) = weak_self.upgrade() {
                     replicas.apply_effects(shard, effects);
@@ -199,15 +206,21 @@ impl Replicas {
         self.by_id.write().insert(id, Arc::clone(&replica));
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         self.divide_log_cache();
-        if let Some(members) = members {
-            match group.initialize(members).await {
-                // `Stopped` means that the group stopped immediately, because of corruption or
-                // another failure. The supervisor determines the cause.
-                Ok(()) | Err(InitError::Stopped) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
         Ok(replica)
+    }
+
+    /// Returns how long a replica leaves a new shard's first election to the preferred leader.
+    fn first_election_delay(&self, shard: ShardId, id: ReplicaId) -> Duration {
+        /// Allowance for each of the other elections on the preferred leader's node.
+        const DELAY_PER_SHARD: Duration = Duration::from_millis(10);
+        let placement = self.context.placement();
+        match placement.replicas(shard).first() {
+            Some((preferred, _)) if *preferred != id => {
+                let node_count = u32::try_from(placement.nodes().len()).unwrap_or(u32::MAX);
+                self.timing.sync_max + DELAY_PER_SHARD * placement.shards / node_count.max(1)
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     pub(super) fn machine(&self, shard: ShardId) -> Arc<dyn Machine> {
@@ -392,30 +405,5 @@ pub fn limits(config: &Config) -> Limits {
         device_idle_max_ms: session.device_idle_max_ms,
         sms_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
-    }
-}
-
-/// Error returned when a replica cannot be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// Corruption, an unknown format, or a disk failure.
-    #[error(transparent)]
-    Storage(#[from] roost_state::storage::Error),
-    /// The group could not be initialized with its bootstrap members.
-    #[error(transparent)]
-    Bootstrap(#[from] crate::raft::InitError),
-}
-
-impl OpenError {
-    /// Returns a description of the corruption if the replica is corrupt. A corrupt replica must be
-    /// replaced, and the node continues without it.
-    #[must_use]
-    pub fn corruption(&self) -> Option<String> {
-        match self {
-            Self::Storage(error @ roost_state::storage::Error::Corrupt { .. }) => {
-                Some(error.to_string())
-            }
-            Self::Storage(_) | Self::Bootstrap(_) => None,
-        }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::{failpoints, metrics};
@@ -19,7 +20,7 @@ use roost_cluster::raft::GroupFailure;
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
 use roost_proto::storage::{BootstrapPlan, LocalReplica, ReplicaState};
-use roost_state::placement;
+use roost_state::{placement, storage};
 use tokio::time::MissedTickBehavior;
 
 use super::moves::Moves;
@@ -27,6 +28,8 @@ use super::{rebuild, replica_records};
 
 /// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of replicas that are opened concurrently at startup, so that they share syncs.
+const CONCURRENT_OPENS_MAX: usize = 64;
 
 /// Opens the replicas on disk. A corrupt replica is marked as failed, and the node continues with
 /// the remaining replicas. `plan` is the cluster's bootstrap plan.
@@ -38,7 +41,9 @@ pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &BootstrapPlan) -> 
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
     let replica_rows = replica_records::all(&*context.store)?;
     let is_active = |row: &&LocalReplica| row.state() == ReplicaState::Active;
-    for row in replica_rows.iter().filter(is_active) {
+    // This node does not respond to other nodes yet, so it could not act as a leader.
+    let _campaign_pause = replicas.campaign_limit.pause().await;
+    let opens = replica_rows.iter().filter(is_active).map(|row| {
         let members = initial_placement
             .replicas(ShardId(row.shard))
             .iter()
@@ -47,8 +52,10 @@ pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &BootstrapPlan) -> 
         // Only the initial replicas initialize their group, all with the same members from the
         // plan. Later replicas are added by their shard's leader.
         let is_initial = members.contains_key(&ReplicaId(row.replica));
-        open(replicas, row, is_initial.then_some(members)).await?;
-    }
+        open(replicas, row, is_initial.then_some(members))
+    });
+    let opens = stream::iter(opens.collect::<Vec<_>>()).buffer_unordered(CONCURRENT_OPENS_MAX);
+    opens.try_collect::<()>().await?;
     // Set this before responding to any probe, so that a rebuilding node is never reported as
     // ready.
     let progress = rebuild::progress(context.node_id, &context.placement(), &replica_rows);
@@ -65,9 +72,10 @@ async fn open(
     let Err(error) = replicas.open(row, members).await else {
         return Ok(());
     };
-    let Some(reason) = error.corruption() else {
+    if !matches!(error, storage::Error::Corrupt { .. }) {
         return Err(error).with_context(|| format!("failed to open shard {shard}"));
-    };
+    }
+    let reason = error.to_string();
     tracing::error!(%shard, replica = %id, reason, "replica is corrupt; not starting it");
     Ok(replica_records::mark_failed(
         &*replicas.context.store,

@@ -19,7 +19,9 @@ use rand::{Rng as _, SeedableRng as _};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
-use roost_cluster::raft::{GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Timing, heartbeat};
+use roost_cluster::raft::{
+    CampaignLimit, GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Timing, heartbeat,
+};
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
 use roost_proto::peer::{
@@ -195,10 +197,6 @@ fn replicate(seed: u64) -> Vec<u128> {
 
         let rocks_replica = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
         let memory_replica = RunningReplica::open(&network, 2, Arc::new(MemoryStore::new())).await;
-        for replica in [&rocks_replica, &memory_replica] {
-            let result = replica.group.initialize(members()).await;
-            result.expect("the replica is a member");
-        }
         propose(&[&rocks_replica, &memory_replica], first, &mut rng).await;
         rocks_replica.stop(&network).await;
         let rocks_replica = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
@@ -248,6 +246,9 @@ impl RunningReplica {
             timing,
             log_cache_limit: LogCacheLimit::new(1 << 20),
             snapshot_limits: Arc::default(),
+            initial_members: Some(members()),
+            first_election_delay: Duration::ZERO,
+            campaign_limit: CampaignLimit::default(),
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.expect("the store is healthy"));

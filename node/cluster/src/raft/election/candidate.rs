@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use roost_base::ids::{NodeId, ReplicaId};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use super::super::replication::{Local, Remotes, is_majority};
@@ -15,44 +15,121 @@ use super::super::types::{
     Metrics, ServerState, StoredMembership, Vote, VoteRequest, random_below,
 };
 
+/// Maximum number of replicas on a node that campaign at the same time. Without a limit, thousands
+/// of simultaneous elections would delay heartbeats, which would cause more elections.
+const CAMPAIGNS_MAX: u32 = 32;
+
+/// Minimum time for which a campaign counts toward the limit. This also limits the rate of campaigns
+/// that fail quickly.
+const CAMPAIGN_TIME_MIN: Duration = Duration::from_millis(100);
+/// Number of consecutive failed campaigns after which a group is assumed to have lost its majority.
+const FAILED_CAMPAIGNS_MAX: u32 = 4;
+
+/// Limits the concurrent campaigns of a node's replicas. Clones share the limit.
+#[derive(Clone, Debug)]
+pub struct CampaignLimit {
+    first_attempts: Arc<Semaphore>,
+    /// A separate limit for groups that have lost their majority, so that they cannot delay other
+    /// groups.
+    retries: Arc<Semaphore>,
+}
+
+impl Default for CampaignLimit {
+    fn default() -> Self {
+        let permits = || Arc::new(Semaphore::new(CAMPAIGNS_MAX as usize));
+        Self {
+            first_attempts: permits(),
+            retries: permits(),
+        }
+    }
+}
+
+impl CampaignLimit {
+    /// Prevents newly opened replicas from campaigning until the returned guard is dropped.
+    pub async fn pause(&self) -> impl Sized + use<> {
+        Arc::clone(&self.first_attempts)
+            .acquire_many_owned(CAMPAIGNS_MAX)
+            .await
+    }
+}
+
 /// Starts elections for this replica.
 pub(crate) struct Candidate {
     pub local: Local,
     pub remotes: Remotes,
+    pub limit: CampaignLimit,
+    /// See [`GroupConfig::first_election_delay`](crate::raft::GroupConfig::first_election_delay).
+    pub first_election_delay: Duration,
 }
 
 impl Candidate {
     /// Runs until the group stops.
     pub(crate) async fn run(self) {
-        let metrics = self.local.raft.metrics();
+        self.wait_for_preferred_leader().await;
         let mut unreachable = self.remotes.peers.unreachable_nodes();
-        // Earliest time for the next attempt.
-        let mut next_attempt_at = Instant::now();
-        loop {
-            let jitter = self.random_duration(self.local.timing.election_jitter());
-            loop {
-                let check_at = match self
-                    .election_deadline(&metrics.borrow(), &unreachable.borrow_and_update())
-                {
-                    ElectionDeadline::Stopped => return,
-                    // If another replica becomes leader in the meantime, give it at least the full
-                    // timeout to make contact.
-                    ElectionDeadline::Never => Instant::now() + self.election_timeout(true),
-                    ElectionDeadline::At(deadline) => {
-                        let deadline = (deadline + jitter).max(next_attempt_at);
-                        if deadline <= Instant::now() {
-                            break;
-                        }
-                        deadline.min(self.next_check_at())
-                    }
-                };
-                tokio::select! {
-                    () = tokio::time::sleep_until(check_at) => {}
-                    () = wait_for_change(&mut unreachable) => {}
-                }
+        let (mut failures, mut contact_after_campaign) = (0_u32, None);
+        while let Some(last_contact) = self.wait_for_timeout(&mut unreachable).await {
+            let has_failed = contact_after_campaign == Some(last_contact);
+            failures = if has_failed {
+                failures.saturating_add(1)
+            } else {
+                0
+            };
+            let permit = match failures {
+                ..FAILED_CAMPAIGNS_MAX => self.limit.first_attempts.acquire().await,
+                _ => self.limit.retries.acquire().await,
+            };
+            // A leader may have been elected while this replica was waiting for the permit.
+            if self.local.contact.last_leader_contact() != last_contact {
+                continue;
             }
             self.campaign().await;
-            next_attempt_at = Instant::now() + self.local.timing.election_min / 2;
+            contact_after_campaign = Some(self.local.contact.last_leader_contact());
+            let retry_delay = self.local.timing.election_min / 2;
+            tokio::time::sleep(retry_delay.min(CAMPAIGN_TIME_MIN)).await;
+            drop(permit);
+            tokio::time::sleep(retry_delay.saturating_sub(CAMPAIGN_TIME_MIN)).await;
+        }
+    }
+
+    /// In a new group, waits until the first leader is elected or the first election delay ends.
+    async fn wait_for_preferred_leader(&self) {
+        // Start the delay only once campaigns are no longer paused.
+        drop(self.limit.first_attempts.acquire().await);
+        if self.local.log.last().is_none_or(|last| last.index == 0) {
+            let mut server_metrics = self.local.raft.server_metrics();
+            let first_leader = server_metrics.wait_for(|metrics| metrics.vote.is_committed());
+            drop(tokio::time::timeout(self.first_election_delay, first_leader.map(drop)).await);
+        }
+    }
+
+    /// Waits until the election timeout expires. Returns the time of the last leader contact, or
+    /// `None` if the group has stopped.
+    async fn wait_for_timeout(
+        &self,
+        unreachable: &mut watch::Receiver<BTreeSet<NodeId>>,
+    ) -> Option<Instant> {
+        let metrics = self.local.raft.metrics();
+        let jitter = self.random_duration(self.local.timing.election_jitter());
+        loop {
+            let last_contact = self.local.contact.last_leader_contact();
+            let deadline =
+                self.election_deadline(&metrics.borrow(), &unreachable.borrow_and_update());
+            let check_at = match deadline {
+                ElectionDeadline::Stopped => return None,
+                // If another replica becomes leader in the meantime, give it at least the full
+                // timeout to make contact.
+                ElectionDeadline::Never => Instant::now() + self.election_timeout(true),
+                ElectionDeadline::Now => return Some(last_contact),
+                ElectionDeadline::At(deadline) if deadline + jitter <= Instant::now() => {
+                    return Some(last_contact);
+                }
+                ElectionDeadline::At(deadline) => (deadline + jitter).min(self.next_check_at()),
+            };
+            tokio::select! {
+                () = tokio::time::sleep_until(check_at) => {}
+                () = wait_for_change(unreachable) => {}
+            }
         }
     }
 
@@ -81,10 +158,10 @@ impl Candidate {
         if !is_voter || metrics.state == ServerState::Leader {
             return ElectionDeadline::Never;
         }
-        let last_contact = self.local.contact.last_leader_contact();
         if members.voter_ids().count() == 1 {
-            return ElectionDeadline::At(last_contact);
+            return ElectionDeadline::Now;
         }
+        let last_contact = self.local.contact.last_leader_contact();
         // An uncommitted vote refers to a candidate, which means that there is no leader.
         let leader = Some(metrics.vote.leader_id.node_id).filter(|_| metrics.vote.is_committed());
         let node = leader.and_then(|leader| members.get_node(&leader));
@@ -170,6 +247,8 @@ impl Candidate {
 enum ElectionDeadline {
     /// Expires at this time, unless the leader makes contact first.
     At(Instant),
+    /// Expired: the replica is the only voter.
+    Now,
     /// No deadline: the replica is the leader or is not a voter.
     Never,
     /// The group has stopped.

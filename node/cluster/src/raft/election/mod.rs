@@ -29,5 +29,6 @@
 mod candidate;
 mod voter;
 
+pub use self::candidate::CampaignLimit;
 pub(super) use self::candidate::Candidate;
 pub(super) use self::voter::Voter;

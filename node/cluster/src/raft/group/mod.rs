@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
+use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use parking_lot::Mutex;
 use prost::Message as _;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
@@ -41,8 +41,8 @@ use self::state::RestartPoint;
 pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
 use super::adapter::{self, LinkFactory, StateMachine};
 use super::apply::{Applier, EffectSink, StateGenerations, View};
-use super::election::{Candidate, Voter};
-use super::error::{InitError, ProposeError, ReadError, failure};
+use super::election::{CampaignLimit, Candidate, Voter};
+use super::error::{ProposeError, ReadError, failure};
 use super::log::{LogCacheLimit, LogStore, PurgeTracker};
 use super::replication::{Follower, LastContact, Local, Remotes};
 use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver};
@@ -72,6 +72,14 @@ pub struct GroupConfig {
     pub log_cache_limit: LogCacheLimit,
     /// The node's rate limit for snapshots.
     pub snapshot_limits: Arc<SnapshotLimits>,
+    /// The members of a new group. Every initial member must pass the same members. Ignored if the
+    /// replica already has a log.
+    pub initial_members: Option<BTreeMap<ReplicaId, NodeId>>,
+    /// Additional time that this replica waits for a group's first leader before it campaigns. This
+    /// lets the preferred leader win the first election.
+    pub first_election_delay: Duration,
+    /// The node's limit on concurrent campaigns.
+    pub campaign_limit: CampaignLimit,
     /// Receives the effects of applied entries; see [`EffectSink`].
     pub effects: EffectSink,
 }
@@ -128,6 +136,9 @@ impl RaftGroup {
             generations.progress()?.applied,
         )
         .await?;
+        if let Some(members) = config.initial_members {
+            log.initialize(members).await?;
+        }
         let has_effects_on_all_replicas = config.machine.has_effects_on_all_replicas();
         let applier = Applier::open(replica, generations.clone(), config.machine, config.effects)?;
         let has_deferred = applier.deferred_flag();
@@ -172,6 +183,8 @@ impl RaftGroup {
         let candidate = Candidate {
             local: local.clone(),
             remotes,
+            limit: config.campaign_limit,
+            first_election_delay: config.first_election_delay,
         };
         Ok(Self {
             replica,
@@ -197,28 +210,6 @@ impl RaftGroup {
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.replica
-    }
-
-    /// Initializes a new group. Every initial member calls this with the same members. Does nothing
-    /// if the group is already initialized.
-    ///
-    /// # Errors
-    /// [`InitError`] if `members` omits this replica or the group has stopped.
-    pub async fn initialize(&self, members: BTreeMap<ReplicaId, NodeId>) -> Result<(), InitError> {
-        if !members.contains_key(&self.replica) {
-            return Err(InitError::NotAMember);
-        }
-        let members: BTreeMap<u64, NodeId> = members
-            .into_iter()
-            .map(|(replica, node)| (replica.0, node))
-            .collect();
-        match self.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-                Err(InitError::NotAMember)
-            }
-            Err(RaftError::Fatal(_)) => Err(InitError::Stopped),
-        }
     }
 
     /// Proposes an encoded `storage.Batch` and waits until this replica has applied it or lost

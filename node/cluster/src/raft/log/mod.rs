@@ -14,6 +14,7 @@ mod cache;
 mod recovery;
 mod retention;
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::ids::ReplicaId;
+use roost_base::ids::{NodeId, ReplicaId};
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Batch, Column, Error, Store, value};
 use tokio::sync::oneshot;
@@ -35,7 +36,7 @@ pub use self::retention::LogRetention;
 pub(super) use self::retention::PurgeTracker;
 use super::error::FirstError;
 use super::types::codec::{self, entry_bytes};
-use super::types::{AppendRequest, Entry, LogId, Vote};
+use super::types::{AppendRequest, Entry, LogId, Membership, Payload, Vote};
 use crate::syncer::Syncer;
 
 /// Upper limit on the typical sync time that election timeouts allow for. A slower disk is treated
@@ -97,6 +98,24 @@ impl LogStore {
         }));
         log_store.sync().await?;
         Ok(log_store)
+    }
+
+    /// Writes and syncs the first entry of a new group, unless the log has been used. This replaces
+    /// openraft's `initialize`, which would also start an election on every member.
+    pub(super) async fn initialize(
+        &self,
+        members: BTreeMap<ReplicaId, NodeId>,
+    ) -> Result<(), Error> {
+        if self.last().is_some() || self.vote() != Vote::default() {
+            return Ok(());
+        }
+        let nodes: BTreeMap<_, _> = members.into_iter().map(|(id, node)| (id.0, node)).collect();
+        let voters = nodes.keys().copied().collect();
+        self.write_entries([Entry {
+            log_id: LogId::default(),
+            payload: Payload::Membership(Membership::new(vec![voters], nodes)),
+        }])?;
+        self.sync().await
     }
 
     /// Returns the shared cell that holds the group's first error. The group's other components

@@ -23,8 +23,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::super::{
-    GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Role, SnapshotLimits, Survivor, Timing,
-    heartbeat, recover,
+    CampaignLimit, GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Role, SnapshotLimits,
+    Survivor, Timing, heartbeat, recover,
 };
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
 use crate::syncer::Syncer;
@@ -217,6 +217,7 @@ pub(super) struct Cluster {
     /// The replica on each node.
     replicas: BTreeMap<u64, ReplicaId>,
     nodes: BTreeMap<u64, Node>,
+    initial_members: BTreeMap<ReplicaId, NodeId>,
     snapshots: SnapshotSettings,
     /// Duration of each sync. If `None`, syncs are instantaneous.
     sync_latency: Option<Arc<Mutex<Duration>>>,
@@ -268,19 +269,16 @@ impl Cluster {
             disks: BTreeMap::new(),
             replicas: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            initial_members: (1..=nodes)
+                .map(|number| (ReplicaId(number), node(number)))
+                .collect(),
             snapshots,
             sync_latency,
         };
-        let members: BTreeMap<ReplicaId, NodeId> = (1..=nodes)
-            .map(|number| (ReplicaId(number), node(number)))
-            .collect();
         for number in 1..=nodes {
             cluster.disks.insert(number, MemoryStore::new());
             cluster.replicas.insert(number, ReplicaId(number));
             cluster.start_replica(number).await;
-            let group = cluster.group(number);
-            group.initialize(members.clone()).await.unwrap();
-            group.initialize(members.clone()).await.unwrap();
         }
         cluster.leader().await;
         cluster
@@ -342,6 +340,10 @@ impl Cluster {
             },
             log_cache_limit: LogCacheLimit::new(1 << 20),
             snapshot_limits: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
+            initial_members: Some(self.initial_members.clone())
+                .filter(|members| members.contains_key(&replica)),
+            first_election_delay: Duration::ZERO,
+            campaign_limit: CampaignLimit::default(),
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.unwrap());
