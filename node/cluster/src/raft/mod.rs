@@ -46,8 +46,8 @@ pub use apply::{EffectSink, View};
 pub use election::CampaignLimit;
 pub use error::{ProposeError, ReadError, Stopped};
 pub use group::{
-    ChangeError, DesiredReplicas, GroupConfig, GroupFailure, LeaderInfo, LogEnd, Members,
-    MembershipStep, RaftGroup, Role, State, StateWatch, heartbeat,
+    ChangeError, DesiredReplicas, GroupConfig, GroupFailure, Heartbeater, LeaderInfo, LogEnd,
+    Members, MembershipStep, RaftGroup, Role, State, StateWatch,
 };
 pub use log::{LogCacheLimit, LogRetention};
 pub use recovery::{Import, Survivor, recover};

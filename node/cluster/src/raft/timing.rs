@@ -94,6 +94,12 @@ impl Timing {
         Duration::from_secs(1).max(self.heartbeat * 5)
     }
 
+    /// Time without activity after which a group quiesces. By then, a core heartbeat has carried the
+    /// last commit index to the followers.
+    pub(super) fn idle_time(&self) -> Duration {
+        self.core_heartbeat_interval() * 3
+    }
+
     /// Delay before retrying a replica that was unreachable. It is one heartbeat interval, because
     /// with a longer delay, a follower that has reconnected would not be contacted by its leader in
     /// time and would start an election.

@@ -40,8 +40,10 @@ impl Replicas {
             );
             metrics::SYNC_STALLS.handle().increment(1);
         }
-        let running_groups = self
-            .groups()
+        let replicas = self.by_shard.read();
+        let running_groups = replicas
+            .values()
+            .map(|replica| replica.group())
             .filter(|group| group.leader_info().borrow().role != Role::Stopped);
         let times_since_contact = running_groups.map(|group| group.time_since_contact());
         let election_max = self.timing.election_max;
@@ -94,6 +96,7 @@ impl Replicas {
         let placement = self.context.placement();
         let mut established_replicas = replicas
             .iter()
+            .filter(|replica| !replica.group().is_quiesced())
             .filter(|replica| !placement.is_incoming_replica(replica.shard(), replica.id()));
         established_replicas.try_for_each(|replica| check_replica_ready(replica))
     }

@@ -199,6 +199,7 @@ impl Replica {
         &self,
         excluded_node: &str,
     ) -> Result<CheckQuorumResponse, Error> {
+        self.group.refresh_responsiveness().await;
         self.barrier.confirm().await?;
         let state = self.group.state().current();
         let is_on_node = |id: &ReplicaId| {

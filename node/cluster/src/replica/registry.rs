@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -29,8 +30,8 @@ use super::{
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
-    CampaignLimit, GroupConfig, LogCacheLimit, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing,
-    heartbeat,
+    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, RaftGroup, Role, SNAPSHOTS_MAX,
+    SnapshotLimits, Timing,
 };
 
 /// Maximum number of attachments and watches on a shard's leader. `session.sessions_max` applies
@@ -78,10 +79,13 @@ pub struct Replicas {
     pub(super) recoveries: Mutex<BTreeMap<ShardId, RecoveryFuture>>,
     /// The shards whose gauges this node has set.
     pub(super) reported_shards: Mutex<BTreeSet<ShardId>>,
+    /// The number of times that the gauges have been updated.
+    pub(super) metrics_round: AtomicU32,
     /// The timeouts and intervals of all groups.
     pub timing: Timing,
     pub(super) snapshot_throttle: Arc<SnapshotLimits>,
     pub(super) faults: NodeFaults,
+    heartbeater: Heartbeater,
     /// Limits the concurrent campaigns of all replicas.
     pub campaign_limit: CampaignLimit,
     log_cache_limit: LogCacheLimit,
@@ -103,6 +107,7 @@ impl Replicas {
                 ..base_timing
             },
             snapshot_throttle: Arc::new(snapshot_limits),
+            heartbeater: Heartbeater::new(Arc::clone(&peers), base_timing),
             context,
             peers,
             peer_health: Arc::default(),
@@ -113,6 +118,7 @@ impl Replicas {
             generations: Mutex::default(),
             recoveries: Mutex::default(),
             reported_shards: Mutex::default(),
+            metrics_round: AtomicU32::default(),
             faults: NodeFaults::default(),
             campaign_limit: CampaignLimit::default(),
             log_cache_limit: LogCacheLimit::default(),
@@ -138,18 +144,16 @@ impl Replicas {
     }
 
     /// Sends the batched heartbeats of all shards that this node leads.
-    pub async fn send_heartbeats(&self) {
-        heartbeat::send(self.groups(), &self.peers).await;
+    pub fn send_heartbeats(&self) {
+        let replicas = self.by_shard.read();
+        self.heartbeater
+            .send(replicas.values().map(|replica| replica.group()));
     }
 
     /// Handles another node's heartbeats.
-    pub fn handle_heartbeats(&self, heartbeats: &Heartbeats) -> HeartbeatsResponse {
-        heartbeat::handle(self.groups(), heartbeats)
-    }
-
-    pub(super) fn groups(&self) -> impl Iterator<Item = Arc<RaftGroup>> + use<> {
-        let replicas = self.all().into_iter();
-        replicas.map(|replica| Arc::clone(replica.group()))
+    pub fn handle_heartbeats(&self, from: NodeId, heartbeats: &Heartbeats) -> HeartbeatsResponse {
+        let find_group = |id| Some(Arc::clone(self.by_id(id)?.group()));
+        self.heartbeater.handle(from, heartbeats, find_group)
     }
 
     /// Opens a replica from this node's disk and starts it. `members` initializes a group that does
@@ -252,6 +256,12 @@ impl Replicas {
         if let Some(replica) = replica {
             self.by_id.write().remove(&replica.id());
             self.divide_log_cache();
+            let role = replica.group().leader_info().borrow().role;
+            if matches!(role, Role::Leader | Role::Stopped) {
+                let others = self.by_shard.read();
+                self.heartbeater
+                    .revoke_leases(others.values().map(|other| other.group()));
+            }
             replica.stop().await;
         }
     }

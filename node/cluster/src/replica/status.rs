@@ -1,6 +1,7 @@
 //! Operator-facing status and gauges of a node's replicas.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use roost_base::failure_detector::QUORUM_SILENCE_MAX;
 use roost_base::ids::ShardId;
@@ -14,6 +15,9 @@ use roost_state::shard::{Effects, UserUsage};
 use super::clock::Time;
 use super::{Replica, Replicas};
 use crate::raft::{Role, State};
+
+/// Number of rounds between updates of a quiesced replica's gauges, which rarely change.
+const QUIESCED_ROUNDS: u32 = 10;
 
 /// Gauges that every replica reports for its shard.
 static REPLICA_GAUGES: [&Gauge; 6] = [
@@ -43,8 +47,9 @@ impl Replicas {
         self.all().iter().map(|replica| status(replica)).collect()
     }
 
-    /// Updates the gauges of every shard.
+    /// Updates the gauges of every shard. Call this once per second.
     pub fn update_metrics(&self) {
+        let round = self.metrics_round.fetch_add(1, Ordering::Relaxed);
         let replicas = self.all();
         metrics::SENDING_SNAPSHOTS
             .handle()
@@ -60,6 +65,12 @@ impl Replicas {
         );
         let placement = self.context.placement();
         for replica in replicas {
+            let is_due = round
+                .wrapping_add(replica.shard().0)
+                .is_multiple_of(QUIESCED_ROUNDS);
+            if !is_due && replica.group().is_quiesced() {
+                continue;
+            }
             let state = replica.group().state().current();
             let previous = self
                 .generations

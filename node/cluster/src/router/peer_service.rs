@@ -40,7 +40,7 @@ impl Service for PeerService {
             }
             Some(PeerRequest::Heartbeats(heartbeats)) => respond(async move {
                 Ok(PeerResponse::Heartbeats(
-                    replicas.handle_heartbeats(&heartbeats),
+                    replicas.handle_heartbeats(from, &heartbeats),
                 ))
             })
             .boxed(),

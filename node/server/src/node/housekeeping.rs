@@ -49,7 +49,7 @@ async fn send_heartbeats(replicas: Arc<Replicas>) {
     loop {
         interval.tick().await;
         if replicas.check_node() {
-            replicas.send_heartbeats().await;
+            replicas.send_heartbeats();
         }
     }
 }

@@ -165,7 +165,10 @@ impl Supervisor {
     /// Restarts failed replicas or takes them out of service.
     async fn check_replicas(&self) -> anyhow::Result<()> {
         for replica in self.replicas.all() {
-            let failure = replica.group().state().current().failure.clone();
+            let group = replica.group();
+            let failure = (!group.is_quiesced())
+                .then(|| group.state().current().failure)
+                .flatten();
             match failure.or_else(|| replica.corruption().map(GroupFailure::Corrupt)) {
                 None => {}
                 Some(GroupFailure::Corrupt(reason)) => {

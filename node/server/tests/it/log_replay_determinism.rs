@@ -20,7 +20,7 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
 use roost_cluster::raft::{
-    CampaignLimit, GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Timing, heartbeat,
+    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, LogRetention, RaftGroup, Timing,
 };
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
@@ -252,13 +252,15 @@ impl RunningReplica {
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.expect("the store is healthy"));
-        network.serve(node(number), Arc::new(RaftOnlyService(Arc::clone(&group))));
+        let heartbeater = Arc::new(Heartbeater::new(peers, timing));
+        let service = RaftOnlyService(Arc::clone(&group), Arc::clone(&heartbeater));
+        network.serve(node(number), Arc::new(service));
         let (heartbeat_group, stopped) = (Arc::clone(&group), shutdown.clone());
         tokio::spawn(async move {
             let heartbeats = async {
                 loop {
                     tokio::time::sleep(timing.heartbeat).await;
-                    heartbeat::send([Arc::clone(&heartbeat_group)], &peers).await;
+                    heartbeater.send([&heartbeat_group]);
                 }
             };
             stopped.run_until_cancelled(heartbeats).await
@@ -311,11 +313,11 @@ impl RunningReplica {
 }
 
 /// Handles only Raft requests.
-struct RaftOnlyService(Arc<RaftGroup>);
+struct RaftOnlyService(Arc<RaftGroup>, Arc<Heartbeater>);
 
 impl Service for RaftOnlyService {
-    fn call(&self, _: NodeId, request: Request) -> BoxFuture<'static, Response> {
-        let group = Arc::clone(&self.0);
+    fn call(&self, from: NodeId, request: Request) -> BoxFuture<'static, Response> {
+        let (group, heartbeater) = (Arc::clone(&self.0), Arc::clone(&self.1));
         async move {
             let response = match request.request {
                 Some(request::Request::Raft(raft)) => match group.handle(raft).await {
@@ -323,7 +325,9 @@ impl Service for RaftOnlyService {
                     Err(failure) => Some(response::Response::Failure(failure)),
                 },
                 Some(request::Request::Heartbeats(heartbeats)) => Some(
-                    response::Response::Heartbeats(heartbeat::handle([group], &heartbeats)),
+                    response::Response::Heartbeats(
+                        heartbeater.handle(from, &heartbeats, |_| Some(Arc::clone(&group))),
+                    ),
                 ),
                 _ => None,
             };

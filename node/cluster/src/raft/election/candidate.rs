@@ -112,6 +112,7 @@ impl Candidate {
         let metrics = self.local.raft.metrics();
         let jitter = self.random_duration(self.local.timing.election_jitter());
         loop {
+            self.local.contact.wait_while_leased().await;
             let last_contact = self.local.contact.last_leader_contact();
             let deadline =
                 self.election_deadline(&metrics.borrow(), &unreachable.borrow_and_update());
@@ -179,6 +180,7 @@ impl Candidate {
 
     /// Sends a pre-vote request to the voters, and starts an election if a majority grants it.
     async fn campaign(&self) {
+        self.local.contact.wake();
         let previous_contact = self.local.contact.last_leader_contact();
         if !self
             .local

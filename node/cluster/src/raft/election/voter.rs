@@ -24,7 +24,7 @@ impl Voter {
     /// Handles a pre-vote request. The pre-vote is granted if there has been no leader contact for
     /// a while (on a leader, no response from a majority), the candidate's log is at least as up to
     /// date as the local log, and the disk is fast enough to sync a vote in time. This does not
-    /// change any state, and it bypasses openraft's core, which may be blocked on the disk.
+    /// change the Raft state, and it bypasses openraft's core, which may be blocked on the disk.
     pub(crate) fn handle_pre_vote(&self, bytes: Bytes) -> Result<Bytes, Failure> {
         let request: VoteRequest =
             decode_message("pre-vote request", bytes).map_err(decode_failure)?;
@@ -32,6 +32,11 @@ impl Voter {
         let metrics = metrics.borrow();
         if metrics.running_state.is_err() {
             return Err(stopped_failure("the replica has stopped"));
+        }
+        // The candidate is not getting heartbeats, so a leader must resume them. A follower keeps its
+        // lease, because its leader would not know that it needs heartbeats again.
+        if metrics.state == ServerState::Leader {
+            self.0.contact.wake();
         }
         let time_since_contact = match metrics.state {
             ServerState::Leader => self.0.contact.time_since_quorum(),

@@ -151,6 +151,7 @@ impl RaftGroup {
             | MembershipStep::TransferLeader
             | MembershipStep::Done => return Ok(()),
         };
+        self.contact.wake();
         // A demoted voter remains a learner until it is removed.
         let response = self.raft.change_membership(change, true).await;
         let response = response.map_err(|error| match error {

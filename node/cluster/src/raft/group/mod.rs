@@ -4,12 +4,12 @@
 //! durable on a majority. Votes and log entries are durable before they are acknowledged. A group
 //! never retries, batches or reads the wall clock: the layer above decides what to propose, when,
 //! and how long to wait. A group does *not* send heartbeats itself. The node's ticker sends them
-//! for all groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
+//! for all groups every [`Timing::heartbeat`] ([`Heartbeater`]), and stops when the disk hangs.
 //!
 //! Submodules: [`state`] exposes a group's state to higher layers, [`membership`] changes its
 //! membership, [`leader_transfer`] transfers leadership, and [`purge`] removes old log entries.
 
-pub mod heartbeat;
+mod heartbeat;
 mod leader_transfer;
 mod membership;
 mod purge;
@@ -36,6 +36,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+pub use self::heartbeat::Heartbeater;
 pub use self::membership::{ChangeError, DesiredReplicas, Members, MembershipStep};
 use self::state::RestartPoint;
 pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
@@ -220,6 +221,7 @@ impl RaftGroup {
     /// [`ProposeError`] if this replica is not the leader, the outcome is unknown, or the group has
     /// stopped.
     pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
+        self.contact.wake();
         let leadership_ended = self.wait_for_leadership_end();
         let response = self.raft.client_write_ff(BatchBytes(batch)).await;
         let response = response.map_err(|_| ProposeError::Stopped)?;
@@ -269,6 +271,7 @@ impl RaftGroup {
     /// [`ReadError`] if this replica is not the leader, a majority does not respond, or the group
     /// has stopped.
     pub async fn confirm_read(&self) -> Result<(), ReadError> {
+        self.contact.wake();
         // Retry, because openraft waits for only one heartbeat interval, and a follower does not
         // respond while it syncs entries.
         let deadline = Instant::now() + self.log.election_sync_time();
@@ -341,6 +344,12 @@ impl RaftGroup {
     pub fn take_check_snapshot(&self) -> Option<Export> {
         let snapshot = self.generations.take_check_snapshot()?;
         Some(Export::new(snapshot, self.timing.snapshot_lifetime))
+    }
+
+    /// Returns [`State::last_applied`] without building the rest of the state.
+    #[must_use]
+    pub fn last_applied(&self) -> Option<u64> {
+        self.state.last_applied()
     }
 
     /// Returns a watch on the group's state.

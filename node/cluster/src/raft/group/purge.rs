@@ -55,7 +55,7 @@ impl RaftGroup {
         };
         // Only applied entries can be purged. A group that has not applied anything does not have a
         // snapshot either.
-        let up_to = target.min(self.state.current().last_applied);
+        let up_to = target.min(self.last_applied());
         let Some(up_to) = up_to.filter(|_| up_to > extent.purged) else {
             return Ok(None);
         };

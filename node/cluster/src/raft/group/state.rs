@@ -224,6 +224,23 @@ impl StateWatch {
         }
     }
 
+    /// Returns [`State::last_applied`] without building the rest of the state.
+    pub(super) fn last_applied(&self) -> Option<u64> {
+        self.metrics.borrow().last_applied.map(|id| id.index)
+    }
+
+    /// Leader only: whether the entire log is applied here and stored on `replica`.
+    pub(super) fn is_fully_replicated_to(&self, replica: ReplicaId) -> bool {
+        let metrics = self.metrics.borrow();
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|all| *all.get(&replica.0)?);
+        matched.is_some()
+            && matched == metrics.last_applied
+            && matched.map(|id| id.index) == metrics.last_log_index
+    }
+
     /// Leader only: returns the index of the first log entry that another replica is not known to
     /// have.
     pub(super) fn min_retained_index(&self) -> Option<u64> {
@@ -322,6 +339,7 @@ pub(super) fn watch_leadership(
                 changed = server_metrics.changed() => changed,
                 changed = metrics.changed(), if is_new_leader => changed,
             };
+            contact.wake();
             let mut current = {
                 let server_metrics = server_metrics.borrow_and_update();
                 contact.set_members(&server_metrics.membership_config);

@@ -1,11 +1,14 @@
 //! The receiving side of replication: handles a leader's appends and heartbeats.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use roost_proto::peer::failure::Reason;
+use roost_proto::peer::heartbeat::Kind;
 use roost_proto::peer::{Failure, Heartbeat};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::super::error::{decode_failure, failure, stopped_failure};
 use super::super::log::LogStore;
@@ -13,6 +16,7 @@ use super::super::timing::Timing;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{AppendRequest, Raft, Vote};
 use super::last_contact::LastContact;
+use super::lease::{Lease, NodeContact};
 
 /// Maximum number of pending appends per group. A leader sends entries to a follower one append at
 /// a time, but its heartbeats continue and must not pile up while the disk hangs.
@@ -81,25 +85,34 @@ impl Follower {
     }
 
     /// Handles a heartbeat without involving openraft's core. Returns whether this replica follows
-    /// the sender, is able to store new entries, and has received a commit index.
-    pub(crate) fn handle_heartbeat(&self, heartbeat: &Heartbeat) -> bool {
+    /// the sender, is able to store new entries, and has received a commit index. To accept a
+    /// lease, it must also have passed its entire log to the state machine.
+    pub(crate) fn handle_heartbeat(&self, heartbeat: &Heartbeat, node: &Arc<NodeContact>) -> bool {
+        let Local {
+            raft,
+            log,
+            contact,
+            timing,
+        } = &self.local;
         let vote = Vote::new_committed(heartbeat.term, heartbeat.leader);
-        let server_metrics = self.local.raft.server_metrics();
+        let server_metrics = raft.server_metrics();
         // Check that the channel is still open, because it retains its last value after the core
         // has died.
-        let is_following =
-            server_metrics.has_changed().is_ok() && server_metrics.borrow().vote == vote;
-        if is_following {
-            self.local.contact.record_leader_contact();
-            self.local
-                .contact
-                .set_needed_from(heartbeat.min_retained_index);
+        if server_metrics.has_changed().is_err() || server_metrics.borrow().vote != vote {
+            return false;
         }
-        is_following
-            && self.known_committed() > 0
-            && self
-                .local
-                .log
-                .can_sync_in_time(self.local.timing.election_max)
+        let has_applied_log = || raft.metrics().borrow().last_applied == log.last();
+        let is_accepted = self.known_committed() > 0
+            && log.can_sync_in_time(timing.election_max)
+            && (heartbeat.kind() != Kind::Lease || has_applied_log());
+        match heartbeat.kind() {
+            Kind::Lease if is_accepted => {
+                contact.accept_leader_lease(Lease::new(node, Instant::now()))
+            }
+            Kind::Lease | Kind::Regular => contact.record_leader_contact(),
+            Kind::Probe => {}
+        }
+        contact.set_needed_from(heartbeat.min_retained_index);
+        is_accepted
     }
 }

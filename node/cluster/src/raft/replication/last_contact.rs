@@ -8,15 +8,19 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::ids::{NodeId, ReplicaId};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::super::types::{Membership, StoredMembership};
+use super::lease::Lease;
 
 /// Last contact times, with one entry per current or former member. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct LastContact {
     local_replica: ReplicaId,
     state: Arc<Mutex<ContactState>>,
+    /// Notified when leases are ended early.
+    leases_ended: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -33,6 +37,12 @@ struct ContactState {
     leader_contact: Instant,
     members: Arc<StoredMembership>,
     min_retained_index: u64,
+    /// Time of the last request, election or membership change.
+    last_activity: Instant,
+    /// The lease that this replica holds as a follower.
+    leader_lease: Option<Lease>,
+    /// The leases that this replica has granted as the leader.
+    follower_leases: BTreeMap<ReplicaId, Lease>,
 }
 
 impl LastContact {
@@ -45,10 +55,14 @@ impl LastContact {
             leader_contact: opened_at,
             members: Arc::default(),
             min_retained_index: 0,
+            last_activity: opened_at,
+            leader_lease: None,
+            follower_leases: BTreeMap::new(),
         };
         Self {
             local_replica,
             state: Arc::new(Mutex::new(state)),
+            leases_ended: Arc::default(),
         }
     }
 
@@ -57,32 +71,116 @@ impl LastContact {
         self.state.lock().responses.insert(replica, Instant::now());
     }
 
-    /// Records a response from openraft's core on another replica to the local core.
+    /// Records a response from openraft's core on another replica to the local core. The append has
+    /// ended that replica's lease.
     pub(crate) fn record_core_response(&self, replica: ReplicaId) {
-        self.state
-            .lock()
-            .core_responses
-            .insert(replica, Instant::now());
+        let mut state = self.state.lock();
+        state.core_responses.insert(replica, Instant::now());
+        if state.follower_leases.remove(&replica).is_some() {
+            self.leases_ended.notify_one();
+        }
     }
 
-    /// Whether the cores of all connected members have responded within `window`. A member is
-    /// connected if it has responded to anything within `contact_window`.
+    /// Whether the cores of all connected members without a lease have responded within `window`. A
+    /// member is connected if it has responded to anything within `contact_window`.
     pub(crate) fn have_cores_responded(&self, contact_window: Duration, window: Duration) -> bool {
         let state = self.state.lock();
-        let mut members = state
-            .members
-            .membership()
-            .nodes()
-            .map(|(id, _)| ReplicaId(*id));
-        members.all(|id| {
-            !is_recent(&state.responses, id, contact_window)
-                || is_recent(&state.core_responses, id, window)
+        state.other_members(self.local_replica).all(|(id, _)| {
+            state.follower_leases.contains_key(&id)
+                || !is_recent(state.last_response(id), contact_window)
+                || is_recent(state.core_responses.get(&id).copied(), window)
         })
     }
 
-    /// Records contact from a leader, or from a candidate that this replica voted for.
+    /// Records contact from a leader, or from a candidate that this replica voted for. This ends the
+    /// replica's lease.
     pub(crate) fn record_leader_contact(&self) {
-        self.state.lock().leader_contact = Instant::now();
+        let mut state = self.state.lock();
+        state.leader_contact = Instant::now();
+        if state.leader_lease.take().is_some() {
+            self.leases_ended.notify_one();
+        }
+    }
+
+    /// Records a heartbeat that grants this replica a lease.
+    pub(crate) fn accept_leader_lease(&self, lease: Lease) {
+        let mut state = self.state.lock();
+        (state.leader_contact, state.leader_lease) = (Instant::now(), Some(lease));
+    }
+
+    /// Records that a follower has accepted a lease, unless the group has been active within
+    /// `idle_time`, which means that it woke up while the offer was in flight.
+    pub(crate) fn add_follower_lease(&self, replica: ReplicaId, lease: Lease, idle_time: Duration) {
+        let mut state = self.state.lock();
+        if state.last_activity.elapsed() >= idle_time {
+            state.follower_leases.insert(replica, lease);
+        }
+    }
+
+    /// Records activity, which ends all leases on this side.
+    pub(crate) fn wake(&self) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.last_activity = now;
+        if state.leader_lease.is_none() && state.follower_leases.is_empty() {
+            return;
+        }
+        state.leader_contact = state.last_leader_contact();
+        state.leader_lease = None;
+        for (id, lease) in std::mem::take(&mut state.follower_leases) {
+            let last_response = state.responses.entry(id).or_insert(now);
+            *last_response = lease.last_contact().max(*last_response);
+            // Allow regular heartbeats for a while, because they end the lease on the follower.
+            state.core_responses.insert(id, now);
+        }
+        self.leases_ended.notify_one();
+    }
+
+    /// Whether there has been no activity for `idle_time`.
+    pub(crate) fn is_idle(&self, idle_time: Duration) -> bool {
+        self.state.lock().last_activity.elapsed() >= idle_time
+    }
+
+    /// Whether this replica holds an active lease.
+    pub(crate) fn has_leader_lease(&self) -> bool {
+        let state = self.state.lock();
+        let lease = state.leader_lease.as_ref();
+        lease.is_some_and(|lease| lease.is_active(Instant::now()))
+    }
+
+    /// Whether this replica has granted any leases since the group was last active.
+    pub(crate) fn has_follower_leases(&self) -> bool {
+        !self.state.lock().follower_leases.is_empty()
+    }
+
+    /// Whether the group is idle and all other members hold active leases.
+    pub(crate) fn are_all_followers_leased(&self, idle_time: Duration) -> bool {
+        let (state, now) = (self.state.lock(), Instant::now());
+        let lease = |id| state.follower_leases.get(&id);
+        now - state.last_activity >= idle_time
+            && state
+                .other_members(self.local_replica)
+                .all(|(id, _)| lease(id).is_some_and(|lease| lease.is_active(now)))
+    }
+
+    /// Waits for as long as leases make an election unnecessary.
+    pub(crate) async fn wait_while_leased(&self) {
+        loop {
+            let (leader_lease, has_follower_leases) = {
+                let state = self.state.lock();
+                (
+                    state.leader_lease.clone(),
+                    !state.follower_leases.is_empty(),
+                )
+            };
+            match leader_lease.filter(|lease| lease.is_active(Instant::now())) {
+                Some(lease) => tokio::select! {
+                    () = lease.wait_until_inactive() => {}
+                    () = self.leases_ended.notified() => {}
+                },
+                None if has_follower_leases => self.leases_ended.notified().await,
+                None => return,
+            }
+        }
     }
 
     pub(crate) fn set_members(&self, members: &Arc<StoredMembership>) {
@@ -102,27 +200,26 @@ impl LastContact {
     }
 
     pub(crate) fn has_recent_response(&self, replica: ReplicaId, window: Duration) -> bool {
-        is_recent(&self.state.lock().responses, replica, window)
+        is_recent(self.state.lock().last_response(replica), window)
     }
 
-    /// Returns the other members that have not responded within `window`, and their nodes.
-    pub(crate) fn members_without_recent_response(
-        &self,
-        window: Duration,
-    ) -> Vec<(ReplicaId, NodeId)> {
-        let state = self.state.lock();
-        let members = state.members.membership().nodes();
-        let members = members.map(|(id, node)| (ReplicaId(*id), *node));
-        members
-            .filter(|(id, _)| {
-                *id != self.local_replica && !is_recent(&state.responses, *id, window)
-            })
+    /// Returns the other members that need a heartbeat, and their nodes. A member does not need one
+    /// if it has responded within `window`, or if its lease is active and not due for renewal.
+    pub(crate) fn members_due_for_heartbeat(&self, window: Duration) -> Vec<(ReplicaId, NodeId)> {
+        let (state, now) = (self.state.lock(), Instant::now());
+        let is_due = |(id, _): &(ReplicaId, NodeId)| match state.follower_leases.get(id) {
+            Some(lease) => !lease.is_active(now) || lease.needs_renewal(now),
+            None => !is_recent(state.last_response(*id), window),
+        };
+        state
+            .other_members(self.local_replica)
+            .filter(is_due)
             .collect()
     }
 
     /// Returns the time of the last leader contact.
     pub(crate) fn last_leader_contact(&self) -> Instant {
-        self.state.lock().leader_contact
+        self.state.lock().last_leader_contact()
     }
 
     /// Returns the time since the given replica last responded or, if it never has, since this
@@ -153,21 +250,31 @@ impl LastContact {
 }
 
 impl ContactState {
+    fn other_members(&self, local: ReplicaId) -> impl Iterator<Item = (ReplicaId, NodeId)> {
+        let members = self.members.membership().nodes();
+        let members = members.map(|(id, node)| (ReplicaId(*id), *node));
+        members.filter(move |(id, _)| *id != local)
+    }
+
+    fn last_leader_contact(&self) -> Instant {
+        let leased = self.leader_lease.iter().map(Lease::last_contact);
+        leased.fold(self.leader_contact, Instant::max)
+    }
+
+    fn last_response(&self, replica: ReplicaId) -> Option<Instant> {
+        let leased = self.follower_leases.get(&replica).map(Lease::last_contact);
+        leased.max(self.responses.get(&replica).copied())
+    }
+
     fn time_since_response(&self, replica: ReplicaId) -> Duration {
-        self.responses
-            .get(&replica)
-            .unwrap_or(&self.opened_at)
+        self.last_response(replica)
+            .unwrap_or(self.opened_at)
             .elapsed()
     }
 }
 
-fn is_recent(
-    responses: &BTreeMap<ReplicaId, Instant>,
-    replica: ReplicaId,
-    window: Duration,
-) -> bool {
-    let responded_at = responses.get(&replica);
-    responded_at.is_some_and(|responded_at| responded_at.elapsed() <= window)
+fn is_recent(time: Option<Instant>, window: Duration) -> bool {
+    time.is_some_and(|time| time.elapsed() <= window)
 }
 
 /// Whether the replicas that satisfy `includes` are a majority of the voters. During joint
@@ -226,7 +333,7 @@ mod tests {
         contact.record_response(ReplicaId(2));
         let quiet_ids = |contact: &LastContact| {
             contact
-                .members_without_recent_response(SECOND)
+                .members_due_for_heartbeat(SECOND)
                 .into_iter()
                 .map(|(id, _)| id.0)
         };

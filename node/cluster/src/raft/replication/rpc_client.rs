@@ -143,8 +143,8 @@ impl Remote {
         self.contact.record_core_response(self.replica);
     }
 
-    /// Sends a pre-vote request to check whether the other replica would vote for this one. It has
-    /// no side effects, so it also serves as a liveness probe.
+    /// Sends a pre-vote request to check whether the other replica would vote for this one. It does
+    /// not change any Raft state, so it also serves as a liveness probe.
     pub(crate) async fn pre_vote(
         &self,
         request: &VoteRequest,

@@ -23,8 +23,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::super::{
-    CampaignLimit, GroupConfig, LogCacheLimit, LogRetention, RaftGroup, Role, SnapshotLimits,
-    Survivor, Timing, heartbeat, recover,
+    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, LogRetention, RaftGroup, Role,
+    SnapshotLimits, Survivor, Timing, recover,
 };
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
 use crate::syncer::Syncer;
@@ -105,9 +105,12 @@ pub(super) type ResponseHook = Arc<dyn Fn(u64, &MemoryStore, &Request) + Send + 
 #[derive(Clone, Default)]
 pub(super) struct Net(Arc<Mutex<NetState>>);
 
+/// A running node's number, replica, disk and heartbeater.
+type Endpoint = (u64, Arc<RaftGroup>, MemoryStore, Arc<Heartbeater>);
+
 #[derive(Default)]
 struct NetState {
-    running_nodes: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
+    running_nodes: BTreeMap<NodeId, Endpoint>,
     /// Blocked directed links: nothing passes from the first node to the second.
     blocked: BTreeSet<(NodeId, NodeId)>,
     response_hook: Option<ResponseHook>,
@@ -115,6 +118,8 @@ struct NetState {
     entry_delay: Duration,
     /// A node whose outgoing entries are dropped, while its other messages still arrive.
     muted: Option<NodeId>,
+    /// Number of Raft requests and individual heartbeats delivered so far.
+    group_messages: usize,
     /// Nodes whose processes have died. All other nodes notice this immediately.
     unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
@@ -144,16 +149,24 @@ impl Peers for NetPeers {
                 _ => Duration::ZERO,
             };
             tokio::time::sleep(ONE_WAY_LATENCY + delay).await;
-            let Some((number, group, store)) = self.net.route(self.from, to) else {
+            let Some((number, group, store, heartbeater)) = self.net.route(self.from, to) else {
                 return Err(peer::Error::Unreachable(to));
+            };
+            self.net.0.lock().group_messages += match &request.request {
+                Some(request::Request::Heartbeats(call)) => call.heartbeats.len(),
+                _ => 1,
             };
             let response = match request.request.clone() {
                 Some(request::Request::Raft(raft)) => {
                     group.handle(raft).await.map(response::Response::Raft)
                 }
-                Some(request::Request::Heartbeats(heartbeats)) => Ok(
-                    response::Response::Heartbeats(heartbeat::handle([group], &heartbeats)),
-                ),
+                Some(request::Request::Heartbeats(heartbeats)) => {
+                    Ok(response::Response::Heartbeats(heartbeater.handle(
+                        self.from,
+                        &heartbeats,
+                        |id| (id == group.replica()).then(|| group.clone()),
+                    )))
+                }
                 _ => return Err(peer::Error::Unreachable(to)),
             };
             let hook = self.net.0.lock().response_hook.clone();
@@ -195,7 +208,7 @@ impl Peers for NetPeers {
 }
 
 impl Net {
-    fn route(&self, from: NodeId, to: NodeId) -> Option<(u64, Arc<RaftGroup>, MemoryStore)> {
+    fn route(&self, from: NodeId, to: NodeId) -> Option<Endpoint> {
         let state = self.0.lock();
         let is_open =
             !state.blocked.contains(&(from, to)) && state.running_nodes.contains_key(&from);
@@ -347,7 +360,8 @@ impl Cluster {
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.unwrap());
-        let state = (number, group.clone(), disk);
+        let heartbeater = Arc::new(Heartbeater::new(peers, Timing::LOCAL));
+        let state = (number, group.clone(), disk, heartbeater.clone());
         {
             let mut net = self.net.0.lock();
             net.running_nodes.insert(node(number), state);
@@ -358,7 +372,7 @@ impl Cluster {
         let ticker = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Timing::LOCAL.heartbeat).await;
-                heartbeat::send([Arc::clone(&ticker_group)], &peers).await;
+                heartbeater.send([&ticker_group]);
             }
         });
         self.nodes.insert(number, Node { group, ticker });
@@ -407,6 +421,18 @@ impl Cluster {
         recover(survivor).await.unwrap();
         self.replicas.insert(number, replica.successor());
         self.start_replica(number).await;
+    }
+
+    /// Stops a node's replica, but keeps the node running.
+    pub(super) async fn close_replica(&self, number: u64) {
+        let (_, group, _, heartbeater) = self.net.route(node(number), node(number)).unwrap();
+        heartbeater.revoke_leases([]);
+        group.shutdown().await;
+    }
+
+    /// Returns the number of Raft requests and individual heartbeats delivered so far.
+    pub(super) fn group_messages(&self) -> usize {
+        self.net.0.lock().group_messages
     }
 
     pub(super) fn block(&self, from: u64, to: u64) {

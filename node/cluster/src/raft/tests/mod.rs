@@ -9,4 +9,5 @@ mod instruction_counts;
 mod membership;
 mod openraft_storage_suite;
 mod power_loss;
+mod quiescence;
 mod replication;

@@ -600,7 +600,7 @@ fn config(id: NodeId) -> Config {
 async fn send_heartbeats(replicas: Arc<Replicas>) {
     loop {
         tokio::time::sleep(replicas.timing.heartbeat).await;
-        replicas.send_heartbeats().await;
+        replicas.send_heartbeats();
     }
 }
 
