@@ -38,6 +38,15 @@ impl Replica {
                 || leader_info.has_quorum_ack && has_quorum)
     }
 
+    /// Waits until this replica is the leader. Never completes once the group has stopped.
+    pub(super) async fn wait_until_leader(&self) {
+        let mut leader_info = self.group.leader_info();
+        let election = leader_info.wait_for(|leader_info| leader_info.role == Role::Leader);
+        if election.await.is_err() {
+            std::future::pending().await
+        }
+    }
+
     /// Runs leader-only `work`, but aborts it if the node's disk stalls. Nothing can be committed
     /// or confirmed here during a stall, so the caller should try the next leader instead of
     /// waiting.

@@ -8,8 +8,11 @@
 use std::time::Duration;
 
 use roost_proto::storage::{Expire, Outcome, SweepDedupEntries, Trim, command, outcome};
-use tokio::time::{Instant, MissedTickBehavior};
+use roost_state::shard::read::Reader;
+use roost_state::storage;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use super::due_time::DueTime;
 use super::{Error, Replica};
 
 /// Interval between checks for due work.
@@ -19,8 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// interval is short because a new leader must apply its deferred entries before it can serve
 /// requests.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
-/// Number of slots per interval over which the shards' checks are staggered.
-const STAGGER_SLOTS: u32 = 32;
 /// Interval between checks for a day that has left the dedup window. Such a day starts a sweep, which
 /// then advances by one command per round.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -31,33 +32,50 @@ const PAGES_MAX: usize = 64;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
-    // Stagger the shards: applying the deferred entries of all shards simultaneously would cause a
-    // load spike.
-    let offset = POLL_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
-    let mut ticker = tokio::time::interval_at(Instant::now() + offset, POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut last_sweep: Option<Instant> = None;
-    let mut catch_up_at =
-        Instant::now() + CATCH_UP_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
+    tokio::join!(catch_up(replica), run_leader_tasks(replica));
+}
+
+async fn catch_up(replica: &Replica) {
+    let mut ticker = staggered_ticker(replica, CATCH_UP_INTERVAL);
     loop {
+        ticker.tick().await;
+        if let Err(error) = replica.group().catch_up().await {
+            tracing::error!(shard = %replica.shard(), %error, "failed to purge the log");
+        }
+    }
+}
+
+/// Returns a ticker whose phase depends on the replica's id. Applying the deferred entries of
+/// several replicas simultaneously, on one node or in one shard, would cause a latency spike.
+fn staggered_ticker(replica: &Replica, period: Duration) -> Interval {
+    /// Multiples of the golden ratio are evenly spread (Knuth, TAOCP vol. 3, section 6.4).
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    /// Number of phases. Replicas that share a phase wake their node only once.
+    const SLOTS: u32 = 128;
+    let slot = replica.id().0.wrapping_mul(GOLDEN_RATIO) >> (u64::BITS - SLOTS.ilog2());
+    let start = Instant::now() + period * slot as u32 / SLOTS;
+    let mut ticker = tokio::time::interval_at(start, period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticker
+}
+
+async fn run_leader_tasks(replica: &Replica) {
+    let mut ticker = staggered_ticker(replica, POLL_INTERVAL);
+    let (mut last_sweep, mut due_time) = (None::<Instant>, DueTime::default());
+    loop {
+        replica.wait_until_leader().await;
         tokio::select! {
             _ = ticker.tick() => {}
-            () = replica.trim_needed.notified() => {}
-        }
-        let now = Instant::now();
-        if now >= catch_up_at {
-            // Schedule half a tick early, because the fourth tick may fire slightly ahead of time.
-            catch_up_at = now + CATCH_UP_INTERVAL - POLL_INTERVAL / 2;
-            if let Err(error) = replica.group().catch_up().await {
-                tracing::error!(shard = %replica.shard(), %error, "failed to purge the log");
-            }
+            () = replica.trim_needed.notified() => due_time.reset(),
         }
         if !replica.is_serving() {
             continue;
         }
         let round = async {
-            expire(replica).await?;
-            trim(replica).await?;
+            if due_time.may_be_due(replica, first_due_ms)? {
+                expire(replica).await?;
+                trim(replica).await?;
+            }
             replica.last_seen.flush(replica).await?;
             if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
                 let command = command::Command::SweepDedupEntries(SweepDedupEntries {});
@@ -71,6 +89,13 @@ pub(super) async fn run(replica: &Replica) {
             tracing::debug!(shard = %replica.shard(), %error, "maintenance interrupted");
         }
     }
+}
+
+fn first_due_ms(reader: &Reader<'_>) -> Result<Option<u64>, storage::Error> {
+    if !reader.pending_trims(None, 1)?.is_empty() {
+        return Ok(Some(0));
+    }
+    Ok(reader.queues(None, 1)?.first().map(|(due_ms, _)| *due_ms))
 }
 
 async fn expire(replica: &Replica) -> Result<(), Error> {

@@ -9,6 +9,7 @@ pub mod clock;
 mod consistency_check;
 mod delivery;
 mod device_last_seen;
+mod due_time;
 mod error;
 mod external_job_queues;
 mod global_rate_limit;

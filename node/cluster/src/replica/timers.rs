@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use roost_proto::storage::{Job, JobId, RunJob, command};
 use roost_state::shard::is_external;
+use roost_state::shard::read::Reader;
+use roost_state::storage;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::due_time::DueTime;
 use super::maintenance::has_more;
 use super::{Error, ExternalJob, Replica, reader};
 
@@ -29,10 +32,12 @@ pub(super) async fn run(replica: &Replica) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut dispatched, mut after) = (DispatchTimes::new(), None);
+    let mut due_time = DueTime::default();
     loop {
+        replica.wait_until_leader().await;
         tokio::select! {
             _ = ticker.tick() => {}
-            () = replica.job_added.notified() => {}
+            () = replica.job_added.notified() => due_time.reset(),
         }
         dispatched.retain(|_, at| at.elapsed() < JOB_TIMEOUT);
         if !replica.is_serving() {
@@ -40,13 +45,21 @@ pub(super) async fn run(replica: &Replica) {
         }
         let round = async {
             replica.push_scanner.schedule_pushes(replica).await?;
-            run_due_jobs(replica, &mut dispatched, &mut after).await
+            if due_time.may_be_due(replica, first_due_ms)? {
+                run_due_jobs(replica, &mut dispatched, &mut after).await?;
+            }
+            Ok::<(), Error>(())
         };
         if let Err(error) = round.await {
             // The jobs remain for the next round or the next leader.
             tracing::debug!(shard = %replica.shard(), %error, "timer processing interrupted");
         }
     }
+}
+
+fn first_due_ms(reader: &Reader<'_>) -> Result<Option<u64>, storage::Error> {
+    let jobs = reader.due_jobs(u64::MAX, None, 1)?;
+    Ok(jobs.first().map(|(id, _)| id.due_ms))
 }
 
 /// Processes the due jobs that follow the cursor `after`. Jobs pile up while their service is down,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use roost_base::ids::ShardId;
 use tokio::time::sleep;
 
-use super::cluster::NODES;
+use super::cluster::{Cluster, NODES};
 use super::scenario_driver::Scenario;
 use super::{plan, run};
 
@@ -21,13 +21,7 @@ fn only_replica_diverging_from_majority_is_replaced() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let cluster = &scenario.cluster;
-        for router in (0..NODES).filter_map(|node| cluster.router(node)) {
-            let set_interval = |config: &mut Arc<_>| {
-                let config: &mut roost_base::config::Config = Arc::make_mut(config);
-                config.raft.consistency_check_interval_ms = CHECK_INTERVAL.as_millis() as u64;
-            };
-            router.context.current_config.send_modify(set_interval);
-        }
+        set_check_interval(cluster, CHECK_INTERVAL);
         sleep(3 * CHECK_INTERVAL).await;
         assert!(cluster.is_healthy() && cluster.replaced_count() == 0);
 
@@ -61,6 +55,17 @@ fn only_replica_diverging_from_majority_is_replaced() {
         );
         assert_eq!(cluster.health_problems(), [""; 0]);
         assert_eq!(cluster.replaced_count(), 3);
+        // Each check is a log entry, so stop them and let the followers apply the last one.
+        set_check_interval(cluster, Duration::ZERO);
+        sleep(CHECK_INTERVAL).await;
         assert_eq!(cluster.compare_replicas().diverged, [last_shard]);
     });
+}
+
+fn set_check_interval(cluster: &Cluster, interval: Duration) {
+    for router in (0..NODES).filter_map(|node| cluster.router(node)) {
+        router.context.current_config.send_modify(|config| {
+            Arc::make_mut(config).raft.consistency_check_interval_ms = interval.as_millis() as u64;
+        });
+    }
 }
