@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auto_upgrade_delay::Uptime;
+use rebalance::Rebalancer;
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
@@ -78,6 +79,8 @@ impl Controller {
     /// Runs until the node shuts down.
     pub async fn run(mut self) {
         let shutdown = self.context.shutdown.clone();
+        self.context
+            .spawn(Rebalancer::new(Arc::clone(&self.router)).run());
         let mut interval = tokio::time::interval(ROUND_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshed_at: Option<Instant> = None;
@@ -100,7 +103,6 @@ impl Controller {
             self.record_leader_eligibility();
             self.transfer_leaders().await;
             self.handle_join_requests().await;
-            self.plan_moves().await;
             self.raise_feature_level().await;
             self.record_backup_age();
         }

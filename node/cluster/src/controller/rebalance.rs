@@ -3,20 +3,22 @@
 //! the cluster follows the meta shard's state.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use roost_base::failure_detector::{NODE_DOWN_TIMEOUT, REPORT_AGE_MAX};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_proto::peer::{HealthProbe, Request, request, response};
+use roost_proto::peer::{HealthProbe, RefreshPlacement, Request, request, response};
 use roost_proto::storage::{self, CancelMove, PreferLeader, RetireNode, StartMove, command};
 use roost_state::placement::planner;
 use roost_state::placement::planner::{
     AdminState, Liveness, Move, Node, PlannerInput, Reason, Shard,
 };
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use super::ROUND_INTERVAL;
 use super::join_requests::propose_change;
-use super::{Controller, ROUND_INTERVAL};
 use crate::context::Placement;
 use crate::peer::Lane;
 use crate::router::Router;
@@ -115,10 +117,37 @@ fn to_planned_move(replica_move: &storage::Move) -> Option<Move> {
     })
 }
 
-impl Controller {
+/// The task that runs the planner while this node leads the meta shard.
+pub(super) struct Rebalancer {
+    router: Arc<Router>,
+}
+
+impl Rebalancer {
+    pub(super) fn new(router: Arc<Router>) -> Self {
+        Self { router }
+    }
+
+    /// Runs a round periodically, and after each change to the placement, so that the next move
+    /// starts as soon as one has finished. Never returns.
+    pub(super) async fn run(self) {
+        let mut placements = self.router.context.placements.subscribe();
+        // The first round follows the controller's first health probes.
+        let mut interval = interval_at(Instant::now() + ROUND_INTERVAL, ROUND_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        interval.tick().await;
+        loop {
+            let is_periodic = tokio::select! {
+                biased;
+                _ = interval.tick() => true,
+                Ok(()) = placements.changed() => false,
+            };
+            self.run_round(is_periodic).await;
+        }
+    }
+
     /// Runs one planning round if this node leads the meta shard. An error ends the round; the next
     /// one picks up the remaining work.
-    pub(super) async fn plan_moves(&self) {
+    async fn run_round(&self, is_periodic: bool) {
         let meta = self.router.replicas.get(ShardId::META);
         let placement = self.router.placement();
         metrics::MOVING_REPLICAS
@@ -127,12 +156,12 @@ impl Controller {
         if placement.epoch == 0 || !meta.is_some_and(|meta| meta.is_serving()) {
             return;
         }
-        if let Err(reason) = self.execute_plan(&placement).await {
+        if let Err(reason) = self.execute_plan(&placement, is_periodic).await {
             tracing::warn!(reason, "failed to update the cluster's placement");
         }
     }
 
-    async fn execute_plan(&self, placement: &Placement) -> Result<(), String> {
+    async fn execute_plan(&self, placement: &Placement, is_periodic: bool) -> Result<(), String> {
         let view = ClusterView::new(&self.router);
         let input = view.planner_input();
         let infeasible_shards: BTreeSet<ShardId> = planner::next_cancellations(&input)
@@ -169,7 +198,11 @@ impl Controller {
                 self.submit_change(command::Command::StartMove(start))
                     .await?;
                 tracing::info!(%shard, %node, ?reason, "replica move started");
+                self.notify_participants(placement, &planned_move);
             }
+        }
+        if !is_periodic {
+            return Ok(());
         }
         let leaders = planner::next_leaders(&input).into_iter();
         for (shard, replica) in leaders.take(LEADER_CHANGES_MAX) {
@@ -192,6 +225,26 @@ impl Controller {
             tracing::info!(%node, "a node has left the cluster");
         }
         Ok(())
+    }
+
+    /// Tells the nodes that take part in a new move to read the placement. Errors are ignored,
+    /// because each node also reads it periodically.
+    fn notify_participants(&self, placement: &Placement, planned_move: &Move) {
+        let hosts = placement.replicas(planned_move.shard).iter();
+        let nodes = hosts.map(|(_, node)| *node).chain([planned_move.to]);
+        for node in nodes.filter(|node| *node != self.router.context.node_id) {
+            let peers = Arc::clone(&self.router.peers);
+            self.router.context.spawn(async move {
+                let request = Request {
+                    request: Some(request::Request::RefreshPlacement(RefreshPlacement {})),
+                };
+                drop(
+                    peers
+                        .call(node, Lane::Control, ROUND_INTERVAL, request)
+                        .await,
+                );
+            });
+        }
     }
 
     async fn submit_change(&self, command: command::Command) -> Result<(), String> {
@@ -277,8 +330,6 @@ fn removable_nodes(placement: &Placement) -> Vec<NodeId> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-
-    use std::sync::Arc;
 
     use roost_proto::peer::{HealthProbeResponse, Response};
     use roost_proto::storage::{ClusterState, Member, NodeRecord};

@@ -13,8 +13,9 @@ use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
 use roost_proto::peer::{
-    AttachRequest, Detach, GrantCredits, HealthProbeResponse, MediaRequest, Request, Response,
-    ShardRequest, StatusResponse, TransferLeaderResponse,
+    AttachRequest, Detach, GrantCredits, HealthProbeResponse, MediaRequest,
+    RefreshPlacementResponse, Request, Response, ShardRequest, StatusResponse,
+    TransferLeaderResponse,
 };
 
 use super::Router;
@@ -110,6 +111,15 @@ impl Service for PeerService {
             .boxed(),
             Some(PeerRequest::ReadChecksum(read)) => {
                 respond(async move { replicas.checksum(read).map(PeerResponse::Checksum) }).boxed()
+            }
+            Some(PeerRequest::RefreshPlacement(_)) => {
+                let router = Arc::clone(&self.0);
+                respond(async move {
+                    let result = router.refresh_placement(RELAY_TIMEOUT).await;
+                    result.map_err(|error| Error::Internal(error.to_string()))?;
+                    Ok(PeerResponse::RefreshPlacement(RefreshPlacementResponse {}))
+                })
+                .boxed()
             }
             Some(PeerRequest::Attach(_)) | None => {
                 respond(async { Err(unknown_request()) }).boxed()

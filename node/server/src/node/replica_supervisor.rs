@@ -107,12 +107,15 @@ impl Supervisor {
         let shutdown = &self.context.shutdown;
         let mut interval = tokio::time::interval(ROUND_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while shutdown
-            .run_until_cancelled(interval.tick())
-            .await
-            .is_some()
-        {
-            if let Err(error) = self.run_round().await {
+        let mut placements = self.context.placements.subscribe();
+        loop {
+            let result = tokio::select! {
+                biased;
+                () = shutdown.cancelled() => return,
+                _ = interval.tick() => self.run_round().await,
+                Ok(()) = placements.changed() => self.start_moves().await,
+            };
+            if let Err(error) = result {
                 tracing::error!(%error, "replica supervision failed");
                 if rebuild::mark_if_corrupt(&self.context.config, &error) {
                     self.context.store_failed.cancel();
@@ -137,12 +140,7 @@ impl Supervisor {
         let placement = self.context.placement();
         replica_rows.extend(self.record_lost(&placement, &replica_rows).await?);
         self.report_health(&placement, &replica_rows);
-        for replica_move in placement.moves() {
-            if let Some(row) = self.moves.incoming_replica(replica_move, &replica_rows) {
-                replica_records::write(&*self.context.store, std::slice::from_ref(&row))?;
-                open(&self.replicas, &row, None).await?;
-            }
-        }
+        self.open_incoming(&placement, &replica_rows).await?;
         for replica in self.replicas.all() {
             self.moves.reconcile_membership(&replica);
         }
@@ -158,6 +156,40 @@ impl Supervisor {
         // is no longer needed.
         if placement.epoch > 0 && !replica_rows.iter().any(replica_records::needs_replacement) {
             self.delete_quarantined_stores().await;
+        }
+        Ok(())
+    }
+
+    /// Starts this node's part of new moves without waiting for the next round.
+    async fn start_moves(&self) -> anyhow::Result<()> {
+        let placement = self.context.placement();
+        let mut has_missing_replica = false;
+        for replica_move in placement.moves() {
+            match self.replicas.get(ShardId(replica_move.shard)) {
+                Some(replica) => self.moves.reconcile_membership(&replica),
+                None => {
+                    has_missing_replica |= replica_move.node == self.context.node_id.to_string()
+                }
+            }
+        }
+        if has_missing_replica {
+            let replica_rows = replica_records::all(&*self.context.store)?;
+            self.open_incoming(&placement, &replica_rows).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens the new replicas that moves assign to this node.
+    async fn open_incoming(
+        &self,
+        placement: &Placement,
+        replica_rows: &[LocalReplica],
+    ) -> anyhow::Result<()> {
+        for replica_move in placement.moves() {
+            if let Some(row) = self.moves.incoming_replica(replica_move, replica_rows) {
+                replica_records::write(&*self.context.store, std::slice::from_ref(&row))?;
+                open(&self.replicas, &row, None).await?;
+            }
         }
         Ok(())
     }
