@@ -70,18 +70,15 @@ impl StateGenerations {
             replica_state_range(prefix.replica),
             generation_range(prefix),
         );
-        let mut batch = Batch::default();
-        batch.delete_range(Column::State, all.start..current.start);
-        batch.delete_range(Column::State, current.end..all.end);
         // A completed recovery replaces the replica with its successor. This replica can still be
         // opened, so any successor state is left over from an incomplete recovery.
         let successor = replica_state_range(prefix.replica.successor());
-        if store
-            .scan(Column::State, successor.clone())
-            .next()
-            .is_some()
-        {
-            batch.delete_range(Column::State, successor);
+        let mut batch = Batch::default();
+        for range in [all.start..current.start, current.end..all.end, successor] {
+            // Skip empty ranges, because each range deletion slows down the store's reads.
+            if store.scan(Column::State, range.clone()).next().is_some() {
+                batch.delete_range(Column::State, range);
+            }
         }
         store.write(batch)?;
         Ok(Self {

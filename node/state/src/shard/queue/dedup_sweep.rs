@@ -20,7 +20,10 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     let prefix = ctx.prefix();
     if ctx.applied.swept_day < ctx.applied.first_dedup_day {
         let expired_range = keys::dedup_entries_before(prefix, ctx.applied.first_dedup_day);
-        ctx.txn.delete_range(expired_range);
+        // Skip an empty range, because each range deletion slows down the store's reads.
+        if ctx.txn.scan(expired_range.clone()).next().is_some() {
+            ctx.txn.delete_range(expired_range);
+        }
         ctx.applied.swept_day = ctx.applied.first_dedup_day;
         ctx.applied.sweep.get_or_insert_default();
     }
