@@ -7,6 +7,7 @@
 
 pub mod client_errors;
 mod delivery_stream;
+mod fan_out_pacer;
 mod leader_cache;
 pub mod outbox_relay;
 pub mod peer_service;

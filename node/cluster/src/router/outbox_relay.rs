@@ -22,6 +22,7 @@ use roost_proto::storage::{
 };
 use tokio::sync::Notify;
 
+use super::fan_out_pacer::FanOutPacer;
 use super::{Error, Router};
 use crate::replica::proposal_encoding::encode_lingering;
 use crate::replica::{Linger, Replica};
@@ -49,17 +50,19 @@ type Route = (ShardId, ShardId);
 /// Spawns a task for each route that has rows. Runs until dropped.
 pub async fn run(router: Arc<Router>) {
     let relays = Arc::new(Relays::default());
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let pacer = Arc::new(FanOutPacer::new(u32::try_from(cpus).unwrap_or(u32::MAX)));
     loop {
         let route = router.replicas.outbox.next().await;
         let Some(signal) = relays.start_or_wake(route) else {
             continue;
         };
         let (router, relays) = (Arc::clone(&router), Arc::clone(&relays));
-        let context = Arc::clone(&router.context);
+        let (context, pacer) = (Arc::clone(&router.context), Arc::clone(&pacer));
         context.spawn(async move {
             loop {
                 if let Some(replica) = router.replicas.get(route.0) {
-                    let relay = OutboxRelay::new(&router, &replica, route.1);
+                    let relay = OutboxRelay::new(&router, &pacer, &replica, route.1);
                     relay.run(&signal).await;
                 }
                 if relays.try_finish(route) {
@@ -120,6 +123,7 @@ fn update_gauge(running_relays: &BTreeMap<Route, Arc<WakeSignal>>) {
 /// Forwards the rows of one outbox to their destination.
 struct OutboxRelay<'a> {
     router: &'a Router,
+    pacer: &'a FanOutPacer,
     replica: &'a Replica,
     /// The destination, as identified in the outbox.
     destination: ShardId,
@@ -133,9 +137,15 @@ struct OutboxRelay<'a> {
 }
 
 impl<'a> OutboxRelay<'a> {
-    fn new(router: &'a Router, replica: &'a Replica, destination: ShardId) -> Self {
+    fn new(
+        router: &'a Router,
+        pacer: &'a FanOutPacer,
+        replica: &'a Replica,
+        destination: ShardId,
+    ) -> Self {
         Self {
             router,
+            pacer,
             replica,
             destination,
             committed: 0,
@@ -196,6 +206,9 @@ impl<'a> OutboxRelay<'a> {
         if rows.is_empty() {
             return Ok(false);
         }
+        self.pacer
+            .wait_for_turn(rows.iter().map(|(_, item)| item))
+            .await;
         let items = rows.into_iter().map(|(number, item)| InboundItem {
             number,
             item: Some(item),
