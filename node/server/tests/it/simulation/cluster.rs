@@ -21,7 +21,7 @@ use roost_cluster::syncer::Syncer;
 use roost_messaging::session::Sessions;
 use roost_proto::storage::{
     BootstrapPlan, ClusterState, JoinNode, LocalReplica, NodeRecord, ReplicaState, StartMove,
-    command, outcome,
+    SyncCount, command, outcome,
 };
 use roost_server::node::Core;
 use roost_state::storage::keys::Key;
@@ -55,11 +55,23 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a rejected join request.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// The size of a cluster at bootstrap.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub(super) nodes: usize,
+    pub(super) shards: u32,
+    /// Number of zones, to which the nodes are assigned in turn, or 0 for none.
+    pub(super) zones: usize,
+    /// Whether nodes announce the ids of their stores. If not, the planner cannot start moves.
+    pub(super) announces_stores: bool,
+}
+
 /// The cluster. Nodes are numbered from 0.
 pub(super) struct Cluster {
     pub(super) network: Network,
     pub(super) observer: RefCell<Observer>,
     pub(super) truncations: Arc<AtomicU64>,
+    layout: Layout,
     plan: BootstrapPlan,
     /// The instant at which the wall clock started.
     start: Instant,
@@ -87,15 +99,23 @@ impl Cluster {
     /// Starts a bootstrapped cluster with all nodes running. `offsets_ms` holds their wall clock
     /// offsets.
     pub(super) async fn start(seed: u64, offsets_ms: [u64; NODES]) -> Self {
+        let layout = Layout {
+            nodes: NODES,
+            shards: SHARDS,
+            zones: 0,
+            announces_stores: false,
+        };
+        Self::start_with(seed, layout, &offsets_ms).await
+    }
+
+    /// Like [`Cluster::start`], with any layout. Nodes without an offset have an exact clock.
+    pub(super) async fn start_with(seed: u64, layout: Layout, offsets_ms: &[u64]) -> Self {
         roost_cluster::raft::seed(seed);
-        let ids: Vec<NodeId> = (1..=NODES as u128)
-            .map(|index| NodeId::from_bytes(index.to_be_bytes()))
-            .collect();
-        let records = ids.iter().copied().map(node_record);
+        let records = (0..layout.nodes).map(|index| layout.node_record(index));
         let plan = roost_state::placement::plan(
             "simulated".to_owned(),
             records.collect(),
-            SHARDS,
+            layout.shards,
             NODES as u32,
             bytes::Bytes::new(),
         );
@@ -103,13 +123,15 @@ impl Cluster {
             network: Network::new(seed, LinkLimits::default()),
             observer: RefCell::default(),
             truncations: Arc::default(),
-            plan: plan.expect("the plan for three nodes is valid"),
+            layout,
+            plan: plan.expect("the plan is valid"),
             start: Instant::now(),
             nodes: RefCell::default(),
             skip_syncs: Cell::new(false),
         };
         cluster.network.set_delay(0..=3);
-        for (id, offset_ms) in ids.into_iter().zip(offsets_ms) {
+        for index in 0..layout.nodes {
+            let (id, offset_ms) = (node_id(index), offsets_ms.get(index).copied().unwrap_or(0));
             let node = Node {
                 id,
                 disk: cluster.bootstrapped_disk(id),
@@ -119,7 +141,7 @@ impl Cluster {
             };
             cluster.nodes.borrow_mut().push(node);
         }
-        for index in 0..NODES {
+        for index in 0..layout.nodes {
             cluster.power_on(index).await;
         }
         cluster
@@ -128,9 +150,9 @@ impl Cluster {
     /// Adds a node that does not have any replicas yet.
     pub(super) async fn add_node(&self, router: &Router) {
         let index = self.node_count();
-        let id = NodeId::from_bytes((index as u128 + 1).to_be_bytes());
+        let id = node_id(index);
         let join = JoinNode {
-            node: Some(node_record(id)),
+            node: Some(self.layout.node_record(index)),
         };
         // Retry, because the join is rejected until the meta shard has recorded the plan.
         loop {
@@ -367,7 +389,7 @@ impl Cluster {
         }));
         let context = Arc::new(NodeContext {
             node_id: id,
-            record: node_record(id),
+            record: self.layout.node_record(index),
             current_config: watch::Sender::new(Arc::new(config.clone())),
             config,
             request_timeout: REQUEST_TIMEOUT,
@@ -481,7 +503,7 @@ impl Cluster {
     }
 
     /// Returns the latest placement known to any running node.
-    fn latest_placement(&self) -> Arc<Placement> {
+    pub(super) fn latest_placement(&self) -> Arc<Placement> {
         let nodes = self.nodes.borrow();
         let running = nodes.iter().filter_map(|node| node.running.as_ref());
         let placements = running.map(|node| node.core.router.placement());
@@ -572,13 +594,28 @@ fn all_keys() -> std::ops::Range<bytes::Bytes> {
     bytes::Bytes::new()..bytes::Bytes::from_static(&[u8::MAX; 9])
 }
 
-fn node_record(id: NodeId) -> NodeRecord {
-    NodeRecord {
-        id: id.to_string(),
-        name: id.to_string(),
-        peer_address: id.to_string(),
-        feature_level_max: roost_base::versions::FEATURE_LEVEL,
-        ..NodeRecord::default()
+fn node_id(index: usize) -> NodeId {
+    NodeId::from_bytes((index as u128 + 1).to_be_bytes())
+}
+
+impl Layout {
+    fn node_record(self, index: usize) -> NodeRecord {
+        let id = node_id(index);
+        let zone = index
+            .checked_rem(self.zones)
+            .map(|zone| format!("zone-{zone}"));
+        NodeRecord {
+            id: id.to_string(),
+            name: id.to_string(),
+            peer_address: id.to_string(),
+            zone: zone.unwrap_or_default(),
+            sync_count: self.announces_stores.then(|| SyncCount {
+                store_id: 1,
+                ..SyncCount::default()
+            }),
+            feature_level_max: roost_base::versions::FEATURE_LEVEL,
+            ..NodeRecord::default()
+        }
     }
 }
 

@@ -27,6 +27,7 @@ mod group_workload;
 mod instruction_counts;
 mod instrumented_store;
 mod isolated_leader;
+mod large_cluster;
 mod long_queue;
 mod metrics_capture;
 mod node_absence;
