@@ -362,8 +362,14 @@ impl Replicas {
         let peer_health = Arc::clone(&self.peer_health);
         let leader_info = group.leader_info();
         ShardClock::new(Arc::clone(&self.context.wall_clock), move |wall_ms| {
-            let nodes = leader_info.borrow().voting_nodes();
-            peer_health.is_clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
+            // Only a leader is sure to be one of the voters. Any other replica could confirm its own
+            // wrong clock, and use that time in its first proposal after an election.
+            let (role, nodes) = {
+                let leader_info = leader_info.borrow();
+                (leader_info.role, leader_info.voting_nodes())
+            };
+            role == Role::Leader
+                && peer_health.is_clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
         })
     }
 
@@ -415,5 +421,43 @@ pub fn limits(config: &Config) -> Limits {
         device_idle_max_ms: session.device_idle_max_ms,
         sms_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::testing::{MockPeers, SHARD, node, replicas};
+
+    fn row() -> LocalReplica {
+        LocalReplica {
+            shard: SHARD.0,
+            replica: 1,
+            ..LocalReplica::default()
+        }
+    }
+
+    /// Regression test: a new replica without any members adopted its node's clock, which was ten
+    /// years ahead. When it later became the leader, the shard's messages expired.
+    #[tokio::test(start_paused = true)]
+    async fn replica_without_members_does_not_trust_its_clock() {
+        let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));
+        let replica = replicas.open(&row(), None).await.unwrap();
+        assert_eq!(replica.time().shard_ms, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replica_does_not_campaign_while_campaigns_are_paused() {
+        let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));
+        let pause = replicas.campaign_limit.pause().await;
+        let members = BTreeMap::from([(ReplicaId(1), node(1))]);
+        let replica = replicas.open(&row(), Some(members)).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(!replica.is_serving());
+        drop(pause);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(replica.is_serving());
     }
 }
