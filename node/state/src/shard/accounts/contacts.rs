@@ -100,6 +100,11 @@ pub(crate) fn handle_subscription(
         return Ok(true);
     }
     apply_inbound(&mut after, action);
+    if action == Subscription::Unsubscribed && after != before {
+        // A request from this user may have crossed the denial. Withdraw it, or it would stay
+        // pending only in the peer's entry.
+        outbox::enqueue_subscription(ctx, user_id, peer, &[Subscription::Unsubscribe])?;
+    }
     let change = ContactChange {
         user_id,
         user,
