@@ -52,7 +52,12 @@ impl SyncFault {
         poll_until(
             ATTACH_TIMEOUT,
             "strace to attach to the sync thread",
-            async || Ok((tracer_pid(pid, thread)? == fault.tracer.id()).then_some(())),
+            async || {
+                let tracer = tracer_pid(pid, thread);
+                // A background sync may already have failed and stopped the node.
+                let is_attached = fault.verify_injected().is_ok() || tracer? == fault.tracer.id();
+                Ok(is_attached.then_some(()))
+            },
         )
         .await?;
         Ok(fault)
