@@ -11,9 +11,9 @@ use roost_proto::admin::{
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
     FinishBackupRequest, FinishUpgradeRequest, ListAccountsRequest, PauseMovesRequest,
     ReadBackupRequest, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
-    RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest, SetNodeStateResponse, ShardLoss,
-    StatusRequest, StatusResponse, SuspendAccountRequest, UnlockAccountRequest,
-    read_backup_request,
+    RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest, SetNodeStateResponse,
+    SetShardTargetRequest, ShardLoss, StatusRequest, StatusResponse, SuspendAccountRequest,
+    UnlockAccountRequest, read_backup_request,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{NodeState, ServiceChange};
@@ -378,6 +378,20 @@ impl Admin {
         self.call(PauseMovesRequest { paused }, async |mut client, request| {
             client.pause_moves(request).await
         })
+        .await
+        .map(drop)
+    }
+
+    /// Sets the number of user shards that the cluster grows to, and returns without waiting for the
+    /// splits. A number at or below the current count cancels the remaining splits.
+    ///
+    /// # Errors
+    /// `INVALID` if `shards` exceeds 65,536, and the [common errors](Self#common-errors).
+    pub async fn set_shard_target(&self, shards: u32) -> Result<(), AdminError> {
+        self.call(
+            SetShardTargetRequest { shards },
+            async |mut client, request| client.set_shard_target(request).await,
+        )
         .await
         .map(drop)
     }

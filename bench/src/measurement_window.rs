@@ -109,6 +109,20 @@ impl<'a> MeasurementWindow<'a> {
             memory_bytes: after.memory_bytes,
         })
     }
+
+    /// Measures until `is_done`, which is polled once a second, returns true.
+    pub(crate) async fn measure_until(
+        mut self,
+        mut is_done: impl AsyncFnMut() -> Result<bool>,
+    ) -> Result<Outcome> {
+        self.fleet.broadcast(GeneratorCommand::Measure).await?;
+        while !is_done().await? {
+            self.fleet
+                .run_for(Duration::from_secs(1), |_, _| ())
+                .await?;
+        }
+        self.fleet.stop().await
+    }
 }
 
 fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration, done: u64) {

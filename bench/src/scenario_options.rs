@@ -28,6 +28,8 @@ pub(crate) enum Scenario {
     Fairness,
     /// Growing from three to six nodes with a large data set.
     ScaleOut,
+    /// Doubling the number of shards with 1 GiB of queued messages.
+    ShardSplit,
     /// Groups of 10, 100 and 1,000 members.
     Groups,
     /// Uploads, downloads, and their effect on messages.
@@ -48,6 +50,7 @@ impl Scenario {
             Self::IdleCluster => "idle-cluster",
             Self::Fairness => "fairness",
             Self::ScaleOut => "scale-out",
+            Self::ShardSplit => "shard-split",
             Self::Groups => "groups",
             Self::Files => "files",
         }

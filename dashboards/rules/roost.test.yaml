@@ -108,6 +108,24 @@ tests:
         runbook: "docs/RUNBOOK.md#roostmessagesexpiringsoon"
   - eval_time: 6h
     alertname: RoostMessagesExpiringSoon
+# A shard exceeds 500,000 accounts at 1 h, and splits at 4 h.
+- interval: 1m
+  input_series:
+  - series: 'roost_shard_accounts{job="roost",instance="roost-0:7600",shard="3"}'
+    values: '499000x59 600000x179 300000x60'
+  alert_rule_test:
+  - eval_time: 1h30m
+    alertname: RoostShardTooLarge
+  - eval_time: 3h
+    alertname: RoostShardTooLarge
+    exp_alerts:
+    - exp_labels: {job: roost, severity: warning}
+      exp_annotations:
+        summary: "The cluster has outgrown its shards."
+        description: "The largest shard has 600k accounts. Double the shards."
+        runbook: "docs/RUNBOOK.md#roostshardtoolarge"
+  - eval_time: 4h30m
+    alertname: RoostShardTooLarge
 # All pods in one cluster disappear at 5 min and return at 30 min. Another cluster loses one pod.
 - interval: 1m
   input_series:

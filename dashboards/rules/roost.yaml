@@ -64,6 +64,14 @@ groups:
         The oldest message has been queued for {{ $value | humanizeDuration }}. By default, messages
         expire after 30 days.
       runbook: docs/RUNBOOK.md#roostmessagesexpiringsoon
+  - alert: RoostShardTooLarge
+    expr: max by (job) (roost_shard_accounts) > 500000
+    for: 1h
+    labels: {severity: warning}
+    annotations:
+      summary: The cluster has outgrown its shards.
+      description: The largest shard has {{ $value | humanize }} accounts. Double the shards.
+      runbook: docs/RUNBOOK.md#roostshardtoolarge
 
 - name: roost-nodes
   rules:

@@ -44,13 +44,12 @@ const FLOOD_SCENARIO: &str = "smoke";
 /// [`FLOOD_SCENARIO`], they cover every fault; a test next to the scenario definitions enforces
 /// this.
 const CONCURRENT_SCENARIOS: [&str; 2] = [
-    "kill-minority+pair+triple,accounts,backup-restore+mixed-versions",
+    "kill-minority+pair+triple,accounts,shard-split+backup-restore+mixed-versions",
     "wan,kill-half,membership",
 ];
 
 /// The scenarios that do not require root.
-const ROOTLESS_SCENARIOS: &str =
-    "rootless,wan,kill-half,kill-minority,accounts,backup-restore+mixed-versions,membership";
+const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,shard-split+backup-restore+mixed-versions,membership";
 
 /// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
 /// targets with fixed inputs.

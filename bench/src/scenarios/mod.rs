@@ -14,6 +14,7 @@ pub(crate) mod online_delivery;
 pub(crate) mod reconnect_storm;
 mod scale_out;
 mod scaling;
+mod shard_split;
 
 use anyhow::Result;
 
@@ -36,6 +37,7 @@ pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result
         Scenario::IdleCluster => idle_cluster::run(options).await,
         Scenario::Fairness => fairness::run(options).await,
         Scenario::ScaleOut => scale_out::run(options).await,
+        Scenario::ShardSplit => shard_split::run(options).await,
         Scenario::Groups => groups::run(options).await,
         Scenario::Files => files::run(options).await,
     }

@@ -71,7 +71,7 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 
 /// Returns the users for one phase. Each phase uses new users, so that receivers' queues start
 /// empty.
-fn pairs(phase: u32) -> (Users, Users) {
+pub(super) fn pairs(phase: u32) -> (Users, Users) {
     let (senders, receivers) = (cold_restart::SENDERS, cold_restart::RECIPIENTS);
     let first = phase * PAIRS;
     (
@@ -80,15 +80,20 @@ fn pairs(phase: u32) -> (Users, Users) {
     )
 }
 
-/// Measures p99 delivery latency, with clients connected to the first three nodes.
-async fn measure_p99_ms(roost: &Roost, phase: u32, options: &ScenarioOptions) -> Result<f64> {
+/// Returns the message load for one phase.
+pub(super) fn pair_load(phase: u32) -> Load {
     let (senders, receivers) = pairs(phase);
-    let load = Load::Pairs(Pairs {
+    Load::Pairs(Pairs {
         senders,
         receivers,
         body_bytes: BODY_BYTES,
         pace: Pace::PerSecond(MESSAGES_PER_SECOND),
-    });
+    })
+}
+
+/// Measures p99 delivery latency, with clients connected to the first three nodes.
+async fn measure_p99_ms(roost: &Roost, phase: u32, options: &ScenarioOptions) -> Result<f64> {
+    let load = pair_load(phase);
     let mut target = roost.target();
     target.servers.truncate(NODES.into());
     let window = MeasurementWindow::open("scale-out", &target, load, options).await?;

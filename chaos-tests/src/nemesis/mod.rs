@@ -21,6 +21,7 @@ pub mod memory_pressure;
 pub mod netem;
 pub mod network;
 pub mod process;
+pub mod shard_split;
 pub mod slow_sync;
 pub mod snapshot_corruption;
 pub mod syscall_errors;

@@ -26,6 +26,7 @@ use crate::nemesis::memory_pressure::MemoryLimit;
 use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};
 use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
 use crate::nemesis::process::{Kill, KillTarget, PauseLeader, RollingRestart};
+use crate::nemesis::shard_split::ShardSplit;
 use crate::nemesis::slow_sync::SlowSyncs;
 use crate::nemesis::snapshot_corruption::SnapshotCorruption;
 use crate::nemesis::syscall_errors::{SyscallErrors, Syscalls};
@@ -424,6 +425,12 @@ pub const FAULTS: &[FaultSpec] = &[
              partitions; then the new feature level is activated",
         requirements: BASIC,
         constructor: || Box::<MixedVersions>::default(),
+    },
+    FaultSpec {
+        name: "shard-split",
+        description: "the number of shards doubles, and a node is killed between the splits",
+        requirements: BASIC,
+        constructor: || Box::<ShardSplit>::default(),
     },
     FaultSpec {
         name: "backup-restore",

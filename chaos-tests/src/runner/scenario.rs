@@ -266,6 +266,7 @@ mod tests {
         // The scenarios that `cargo xtask test` runs.
         let regular_faults = parse(
             "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+\
+             shard-split+\
              membership",
         )
         .map(|regular_faults| regular_faults.faults);

@@ -120,6 +120,11 @@ impl TestCluster {
         self.shards
     }
 
+    /// Records that the shards have split into this number.
+    pub fn set_shards(&mut self, shards: u32) {
+        self.shards = shards;
+    }
+
     fn node_number(&self, name: &str) -> Option<u16> {
         let nodes = self.local.nodes();
         nodes
@@ -129,12 +134,9 @@ impl TestCluster {
     }
 }
 
-/// Returns the shard of a user, computed with the documented hash: the top bits of XXH3-64 over the
-/// id's UTF-8 bytes. `shards` must be a power of two.
+/// Returns the shard of a user, computed with the documented hash: XXH3-64 over the id's UTF-8
+/// bytes, modulo `shards`, which must be a power of two.
 #[must_use]
 pub fn shard_of(user: &str, shards: u32) -> u32 {
-    match shards.trailing_zeros() {
-        0 => 0,
-        bits => (xxh3_64(user.as_bytes()) >> (64 - bits)) as u32,
-    }
+    (xxh3_64(user.as_bytes()) % u64::from(shards)) as u32
 }

@@ -42,7 +42,12 @@ pub(crate) async fn upload(
         .await?)
 }
 
-async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -> Result<()> {
+pub(crate) async fn send(
+    cluster: &TestCluster,
+    from: &Credentials,
+    to: &str,
+    text: &str,
+) -> Result<()> {
     let client = Client::connect(cluster.client_options(from))?;
     let response_future = async {
         client
@@ -60,7 +65,7 @@ async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -
 
 /// Receives and acknowledges messages up to the one with the text `last`. The client resumes from
 /// the given cursors, which are ordered newest first. Returns the message texts and the new cursor.
-async fn receive(
+pub(crate) async fn receive(
     cluster: &TestCluster,
     device: &Credentials,
     stored_cursors: &[Cursor],

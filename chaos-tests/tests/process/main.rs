@@ -43,6 +43,7 @@ mod service_accounts;
 mod settings_reload;
 mod sign_up;
 mod snapshot_catch_up;
+mod splits;
 mod stalled_logging;
 mod transport_encryption;
 mod unauthenticated_attacks;

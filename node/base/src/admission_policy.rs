@@ -417,6 +417,9 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         | Command::PreferLeader(_)
         | Command::RecoverShard(_)
         | Command::PauseMoves(_)
+        | Command::SetShardTarget(_)
+        | Command::AddShard(_)
+        | Command::Split(_)
         | Command::RecordBackup(_)
         | Command::RotateAdminToken(_) => Policy::INTERNAL,
     }

@@ -42,6 +42,7 @@ pub enum Action {
     RecoverShard,
     PauseMoves,
     ResumeMoves,
+    SetShardTarget,
     FinishUpgrade,
     ChangeAdminToken,
     Backup,

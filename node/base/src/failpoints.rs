@@ -65,6 +65,14 @@ failpoints! {
     RowsRepeated = "rows-repeated",
     /// Shard time follows the leader's clock without any limit.
     AnyClock = "any-clock",
+    /// Writes during the copy for a split do not reach the two halves.
+    SplitNotMirrored = "split-not-mirrored",
+    /// After a split, the parent answers for the users that have moved, as if they did not exist.
+    MovedUnchecked = "moved-unchecked",
+    /// After a split, pending outbox rows go only to the parent, which drops those for the child.
+    OutboxNotCopied = "outbox-not-copied",
+    /// A child sends the outbox rows that it inherits as if they were its own.
+    ChildRepeatsRows = "child-repeats-rows",
 }
 
 /// Returns the failpoint enabled in this process, if any.

@@ -139,13 +139,20 @@ pub fn validate_device_name(name: &str) -> Result<(), InvalidId> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(pub u32);
 
-/// Identifies a shard: a fixed slice of the key space, replicated by one Raft group.
+/// Identifies a shard: a slice of the users, replicated by one Raft group.
+///
+/// Users are assigned by linear hashing (Litwin, 1980), so the shard count alone locates every user.
+/// When the count grows from N to N + 1, the new shard N takes half of the users of its
+/// [parent](Self::parent), and no other user moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 
 impl ShardId {
     /// The meta shard, which stores the cluster id, nodes, replica ids and placement.
     pub const META: Self = Self(u32::MAX);
+
+    /// Maximum number of user shards. Only the low 16 bits of a hash select a shard.
+    pub const COUNT_MAX: u32 = 1 << 16;
 
     /// Bit that marks the id of a copy outbox. User shard ids are never large enough to have this
     /// bit set.
@@ -175,8 +182,7 @@ impl ShardId {
         }
     }
 
-    /// Returns a user's shard: the top bits of the XXH3-64 hash (seed 0) of the id's UTF-8 bytes.
-    /// `shards` must be a power of two.
+    /// Returns a user's shard in a cluster with this number of shards.
     #[must_use]
     pub fn of(user: &UserId, shards: u32) -> Self {
         Self::of_str(user.as_str(), shards)
@@ -185,16 +191,54 @@ impl ShardId {
     /// Like [`ShardId::of`], for a stored id that has already been validated.
     #[must_use]
     pub fn of_str(user: &str, shards: u32) -> Self {
-        assert!(
-            shards.is_power_of_two(),
-            "the shard count is validated at bootstrap"
-        );
-        let hash = xxh3_64(user.as_bytes());
-        // With a single shard, no bits are needed, and shifting by 64 would overflow.
-        match shards.trailing_zeros() {
-            0 => Self(0),
-            bits => Self((hash >> (64 - bits)) as u32),
+        Self::of_hash(user_hash(user), shards)
+    }
+
+    /// Returns the shard for a [`user_hash`]: the hash modulo the smallest power of two that is at
+    /// least `shards` or, if that shard does not exist yet, its parent.
+    #[must_use]
+    pub fn of_hash(hash: u64, shards: u32) -> Self {
+        let modulus = shards.next_power_of_two();
+        match hash as u32 & (modulus - 1) {
+            shard if shard < shards => Self(shard),
+            shard => Self(shard - modulus / 2),
         }
+    }
+
+    /// Returns the shard that holds this shard's users in a cluster with this number of shards:
+    /// the shard itself if it exists, and otherwise its nearest ancestor.
+    #[must_use]
+    pub fn or_ancestor(self, shards: u32) -> Self {
+        match self {
+            Self::META => self,
+            Self(number) => Self::of_hash(number.into(), shards),
+        }
+    }
+
+    /// Returns the shard that this one splits from: its number without the highest bit.
+    #[must_use]
+    pub fn parent(self) -> Option<Self> {
+        let highest_bit = 1 << self.0.checked_ilog2()?;
+        (self != Self::META).then_some(Self(self.0 - highest_bit))
+    }
+
+    /// Returns the shards that split from this one, in order.
+    pub fn children(self) -> impl DoubleEndedIterator<Item = Self> {
+        let bits = (0..Self::COUNT_MAX.ilog2()).map(|exponent| 1 << exponent);
+        bits.filter(move |bit| *bit > self.0)
+            .map(move |bit| Self(self.0 + bit))
+    }
+
+    /// Returns this shard's newest child in a cluster with this number of shards.
+    #[must_use]
+    pub fn last_child(self, shards: u32) -> Option<Self> {
+        self.children().rfind(|child| child.0 < shards)
+    }
+
+    /// Returns this shard's first child that does not exist in a cluster with this number of shards.
+    #[must_use]
+    pub fn next_child(self, shards: u32) -> Option<Self> {
+        self.children().find(|child| child.0 >= shards)
     }
 }
 
@@ -203,7 +247,7 @@ impl ShardId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserHash(pub [u8; 16]);
 
-/// Returns an unkeyed hash of a user id that is the same on every node. Collisions are possible.
+/// Returns the XXH3-64 hash (seed 0) of a user id's UTF-8 bytes. Collisions are possible.
 #[must_use]
 pub fn user_hash(user: &str) -> u64 {
     xxh3_64(user.as_bytes())
@@ -227,6 +271,16 @@ impl ReplicaId {
     /// Offset from a replica's id to its successor's id. The meta shard assigns only ids below this
     /// value.
     const SUCCESSOR_OFFSET: u64 = 1 << 48;
+
+    /// The ids of the replicas that splits create. The meta shard assigns only lower ids.
+    pub const SPLIT_IDS: std::ops::Range<u64> = 1 << 47..Self::SUCCESSOR_OFFSET;
+
+    /// Returns the id of one of a child shard's initial replicas. `rank` is the position of the
+    /// parent's replica among the parent's members, so all of them derive the same ids.
+    #[must_use]
+    pub fn of_split(child: ShardId, rank: usize) -> Self {
+        Self(Self::SPLIT_IDS.start + (u64::from(child.0) << 16) + rank as u64)
+    }
 
     /// Returns the id of the replica that inherits this replica's data after a recovery. The meta
     /// shard cannot assign this id, because the meta shard itself may be the one being recovered.
@@ -329,15 +383,27 @@ mod tests {
             .0
         };
         assert_eq!(shard("+4915112345678", 1), 0);
-        let shards_of_32: Vec<u32> = ["+4915112345678", "+12025550100", "billing", "a"]
-            .iter()
-            .map(|user| shard(user, 32))
-            .collect();
-        assert_eq!(shards_of_32, [27, 10, 25, 28]);
-        let shards_of_16: Vec<u32> = shards_of_32.iter().map(|shard| shard / 2).collect();
-        assert_eq!(
-            shards_of_16,
-            ["+4915112345678", "+12025550100", "billing", "a"].map(|user| shard(user, 16))
-        );
+        assert_eq!(user_hash("a"), 0xe6c6_32b6_1e96_4e1f);
+        let shards_of_a = [2, 16, 31, 32, 64].map(|shards| shard("a", shards));
+        assert_eq!(shards_of_a, [1, 15, 15, 31, 31]);
+    }
+
+    #[test]
+    fn new_shard_takes_half_of_its_parent_and_nothing_else() {
+        for shards in 1..100 {
+            let (child, parent) = (ShardId(shards), ShardId(shards).parent());
+            let (mut kept, mut moved) = (0, 0);
+            for hash in 0..256 {
+                let old = ShardId::of_hash(hash, shards);
+                let new = ShardId::of_hash(hash, shards + 1);
+                assert!(new == old || (Some(old), new) == (parent, child));
+                kept += u32::from(Some(new) == parent);
+                moved += u32::from(new == child);
+            }
+            assert_eq!(kept, moved);
+            assert_eq!(parent, Some(child.or_ancestor(shards)));
+            assert_eq!(parent.and_then(|id| id.next_child(shards)), Some(child));
+            assert_eq!(parent.and_then(|id| id.last_child(shards + 1)), Some(child));
+        }
     }
 }

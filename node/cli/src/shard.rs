@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
 use roost_base::ids::ShardId;
-use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
+use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard, StatusResponse};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
@@ -18,6 +18,9 @@ const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent
 /// Interval between polls while a shard's data is being copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Time allowed for a new shard to appear in the placement.
+const CHILD_REPORT_TIME: Duration = Duration::from_secs(3);
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -26,6 +29,18 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
+    /// Double the number of shards while the cluster is in use, and show the progress. If a doubling
+    /// is already in progress, follow that one. Interrupting the command does not stop the splits.
+    Double {
+        /// Start the splits and return immediately.
+        #[arg(long)]
+        no_wait: bool,
+        /// Cancel the splits that have not happened yet. Any shard count works.
+        #[arg(long, conflicts_with = "no_wait")]
+        cancel: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
     /// Recover a shard that has lost a majority of its replicas, using the data on one node.
     /// Messages stored only on other nodes are lost.
     Recover {
@@ -109,6 +124,17 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             };
             return recover(shard, &request, &admin.admin(server)?).await;
         }
+        Action::Double {
+            cancel: true,
+            admin,
+            ..
+        } => {
+            admin.admin(server)?.set_shard_target(0).await?;
+            "the remaining splits are canceled"
+        }
+        Action::Double { no_wait, admin, .. } => {
+            return double(&admin.admin(server)?, no_wait).await;
+        }
         Action::PauseMoves(admin) => {
             admin.admin(server)?.pause_moves(true).await?;
             "replica moves are paused; see `roost shard resume-moves`"
@@ -122,6 +148,46 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
+async fn double(admin: &Admin, no_wait: bool) -> Result<Exit, Failure> {
+    /// Interval between progress checks. Each one queries every node.
+    const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+    let mut out = std::io::stdout();
+    let status = admin.status().await?;
+    let mut shards = user_shard_count(&status);
+    let target = (shards + 1).next_power_of_two().max(status.target_shards);
+    admin.set_shard_target(target).await?;
+    writeln!(out, "splitting {shards} shards into {target}")?;
+    if no_wait {
+        return Ok(Exit::Done);
+    }
+    // A node that cannot reach the meta shard may report a status from before the change.
+    let (first_epoch, mut warnings) = (status.epoch, status.warnings);
+    while shards < target {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        let status = admin.status().await?;
+        for warning in status.warnings.iter().filter(|it| !warnings.contains(it)) {
+            eprintln!("warning: {warning}");
+        }
+        if user_shard_count(&status) > shards {
+            shards = user_shard_count(&status);
+            writeln!(out, "{shards} of {target} shards")?;
+        }
+        if shards < target && status.target_shards < target && status.epoch > first_epoch {
+            return Err(Failure::new(
+                Exit::Rejected,
+                format!("canceled at {shards} shards"),
+            ));
+        }
+        warnings = status.warnings;
+    }
+    Ok(Exit::Done)
+}
+
+pub(crate) fn user_shard_count(status: &StatusResponse) -> u32 {
+    let shards = status.shards.iter();
+    shards.filter(|shard| shard.id != ShardId::META.0).count() as u32
+}
+
 async fn recover(
     shard: ShardSelector,
     request: &RecoverShardRequest,
@@ -129,7 +195,7 @@ async fn recover(
 ) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
     eprintln!("{ROLLBACK_WARNING}");
-    let shards = match shard {
+    let (mut shards, status) = match shard {
         ShardSelector::One(shard) => {
             let response = recover_one(shard, request, admin).await?;
             writeln!(out, "{}", format_recovery(shard, &response))?;
@@ -141,21 +207,38 @@ async fn recover(
             let mut shards: Vec<ShardId> = down_shards.map(|shard| ShardId(shard.id)).collect();
             // Recover the meta shard first, because it records the other shards' recoveries.
             shards.sort_by_key(|shard| *shard != ShardId::META);
-            shards
+            (shards, status)
         }
     };
     if shards.is_empty() {
         writeln!(out, "every shard has a leader; nothing was changed")?;
     }
     let mut failure_count = 0;
-    for shard in &shards {
-        match recover_one(*shard, request, admin).await {
-            Ok(response) => writeln!(out, "{}", format_recovery(*shard, &response))?,
-            Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
+    let mut done_count = 0;
+    while let Some(&shard) = shards.get(done_count) {
+        match recover_one(shard, request, admin).await {
+            Ok(response) => writeln!(out, "{}", format_recovery(shard, &response))?,
+            Err(error) if shard == ShardId::META && !request.dry_run => return Err(error.into()),
             Err(error) => {
                 failure_count += 1;
                 writeln!(out, "failed to recover shard {shard}: {error}")?;
             }
+        }
+        done_count += 1;
+        if done_count == shards.len() && status.target_shards > 0 && !request.dry_run {
+            // The recovery may have completed a split, whose child also lacks a majority.
+            tokio::time::sleep(CHILD_REPORT_TIME).await;
+            let new_status = admin.status().await?;
+            let is_new = |id: u32| status.shards.iter().all(|old| old.id != id);
+            let children = new_status
+                .shards
+                .iter()
+                .filter(|it| is_new(it.id) && is_down(it));
+            let children: Vec<_> = children
+                .map(|it| ShardId(it.id))
+                .filter(|id| !shards.contains(id))
+                .collect();
+            shards.extend(children);
         }
     }
     match failure_count {

@@ -22,7 +22,8 @@ pub(crate) struct Args {
     /// Print one JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version),
     /// shards[] (id, leader, term, time_ahead_ms, replicas[] with node, role, lag_entries and,
     /// while receiving a snapshot, snapshot_bytes), queues (entries, bytes, oldest_ms), moves[] of
-    /// replicas (shard, node, reason), moves_paused, recoveries[] of shards that lost quorum
+    /// replicas (shard, node, reason), moves_paused, target_shards (0 unless shards are
+    /// splitting), recoveries[] of shards that lost quorum
     /// (shard, node, at_ms), active_level, and backup_ms (time of the last backup, or 0). Shard
     /// 4294967295 holds the cluster metadata.
     #[arg(long)]
@@ -117,6 +118,7 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
             "oldest_ms": queues.oldest_entry_age_ms,
         },
         "moves": moves,
+        "target_shards": status.target_shards,
         "moves_paused": status.moves_paused,
         "recoveries": recoveries,
         "active_level": status.active_level,
@@ -159,6 +161,10 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         let shard = roost_base::ids::ShardId(replica_move.shard);
         let (node, reason) = (label(&replica_move.node), &replica_move.reason);
         text += &format!("shard {shard} is adding a replica on {node}: {reason}\n");
+    }
+    if status.target_shards > 0 {
+        let (shards, target) = (crate::shard::user_shard_count(status), status.target_shards);
+        text += &format!("shards are splitting: {shards} of {target}\n");
     }
     if status.moves_paused {
         text += "moves are paused; see `roost shard resume-moves`\n";

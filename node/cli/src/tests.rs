@@ -536,6 +536,7 @@ fn formats_status_as_json() {
         "queues": { "entries": 0, "bytes": 0, "oldest_ms": 0 },
         "moves": [{ "shard": 0, "node": "n1", "reason": "its node is leaving" }],
         "moves_paused": true,
+        "target_shards": 0,
         "active_level": 1,
         "backup_ms": 2_000,
         "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],

@@ -57,6 +57,7 @@ pub async fn follower() -> Arc<RaftGroup> {
 async fn open_group(initial_members: Option<BTreeMap<ReplicaId, NodeId>>) -> Arc<RaftGroup> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let group = RaftGroup::open(GroupConfig {
+        split_hold: Default::default(),
         shard: SHARD,
         replica: ReplicaId(1),
         syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
@@ -110,6 +111,7 @@ pub fn replica_config(group: &Arc<RaftGroup>) -> ReplicaConfig {
 /// Returns rules with [`limits`] and the latest feature level.
 pub fn rules() -> RulesProvider {
     Arc::new(|| BatchRules {
+        shards: 1,
         limits: limits(),
         level: roost_base::versions::FEATURE_LEVEL,
     })
@@ -118,6 +120,7 @@ pub fn rules() -> RulesProvider {
 /// Proposes commands as one batch.
 pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<Outcome> {
     let batch = roost_proto::storage::Batch {
+        shards: 1,
         time_ms: NOON_MS,
         time_ahead_ms: 0,
         limits: Some(limits()),

@@ -104,6 +104,17 @@ pub enum Error {
         .0.join(", ")
     )]
     Omitted(Vec<&'static str>),
+    /// `cluster.shards` was raised after bootstrap.
+    #[error(
+        "config: cluster.shards is {value}, but the cluster was created with at most {shards}; \
+         remove the setting, and add shards with `roost shard double`"
+    )]
+    Shards {
+        /// The given value.
+        value: u32,
+        /// The cluster's shard count.
+        shards: u32,
+    },
     /// A setting differs from the value fixed at bootstrap.
     #[error(
         "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be \

@@ -271,9 +271,8 @@ section! {
         /// `roost token`. A node presents the first token and accepts any of them, so tokens can be
         /// rotated with rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
-        /// Number of user shards. Must be a power of two, and cannot be changed later; see [how to
-        /// choose it](OPERATIONS.md#bootstrap-a-cluster). 0 uses the existing cluster's value, or
-        /// 16 for a new cluster.
+        /// Number of user shards at bootstrap: a power of two, or 0 for 16. To add shards later, use
+        /// [`roost shard double`](OPERATIONS.md#add-shards).
         shards: u32 = 0, within 0..=65_536;
         /// Number of replicas per shard, each on a different node. If the cluster has fewer nodes
         /// than this, every node hosts one replica of each shard. 0 uses the existing cluster's

@@ -298,24 +298,24 @@ impl Config {
 }
 
 impl Cluster {
-    /// Validates the settings against the values fixed at bootstrap.
+    /// Validates the settings against an existing cluster. The cluster may have more shards than
+    /// it was bootstrapped with.
     ///
     /// # Errors
-    /// [`Error::Immutable`] if a nonzero setting differs from the cluster's value.
+    /// [`Error::Shards`] or [`Error::Immutable`] if a nonzero setting conflicts with the cluster.
     pub fn check_immutable(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
-        for (key, value, fixed) in [
-            ("cluster.shards", self.shards, shards),
-            (
-                "cluster.replication_factor",
-                self.replication_factor,
-                replication_factor,
-            ),
-        ] {
-            if value != 0 && value != fixed {
-                return Err(Error::Immutable { key, value, fixed });
-            }
+        if self.shards > shards {
+            let value = self.shards;
+            return Err(Error::Shards { value, shards });
         }
-        Ok(())
+        match self.replication_factor {
+            value if value == 0 || value == replication_factor => Ok(()),
+            value => Err(Error::Immutable {
+                key: "cluster.replication_factor",
+                value,
+                fixed: replication_factor,
+            }),
+        }
     }
 
     /// Returns the shard count and replication factor for bootstrapping a cluster with these

@@ -124,6 +124,8 @@ metrics! {
          pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
 
     // Shards, reported by their leaders.
+    Gauge ACCOUNTS = "roost_shard_accounts", Count, by "shard";
+        "Accounts in a shard. Above 500,000, add shards with roost shard double."
     Gauge QUEUE_ENTRIES = "roost_shard_queue_entries", Count, by "shard";
         "Entries in all queues of a shard, bounded by queue.entries_max per queue."
     Gauge QUEUE_BYTES = "roost_shard_queue_bytes", Bytes, by "shard";

@@ -26,6 +26,7 @@ const UNITS: &[&str] = &[
     "commands",
     "attachments",
     "watches",
+    "accounts",
     "devices",
     "files",
     "signals",

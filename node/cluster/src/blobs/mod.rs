@@ -1,4 +1,4 @@
-//! Storage for the contents of user files, at `media/SHARD/FILE_ID` in the data directory and
+//! Storage for the contents of user files, at `media/PARTITION/FILE_ID` in the data directory and
 //! separate from the message store.
 //!
 //! An upload is written to `FILE_ID.part`. Once it is complete, its block checksums and size
@@ -18,7 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
-use roost_base::ids::ShardId;
+use roost_base::ids::{UserId, user_hash};
 
 /// Block size for reading and checksumming files.
 pub const BLOCK_BYTES: usize = 256 << 10;
@@ -30,15 +30,35 @@ const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 /// Number of hex digits in an id.
 const ID_DIGITS: usize = 32;
 
-/// A file id: a random number, formatted as hex.
+/// Number of directories across which files are spread, both on disk and in a bucket.
+pub const PARTITIONS: u32 = 256;
+
+/// Number of random bits in an id.
+const RANDOM_BITS: u32 = 112;
+
+/// A file id, formatted as hex: the 16 bits of the owner's hash that select a shard, followed by
+/// random bits. The id therefore determines the file's shard, and a split does not move any files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobId(u128);
 
 impl BlobId {
-    /// Generates an unguessable random id.
+    /// Generates an unguessable id for one of `owner`'s files.
     #[must_use]
-    pub fn generate() -> Self {
-        Self(rand::random())
+    pub fn generate(owner: &UserId) -> Self {
+        let random_bits = rand::random::<u128>() >> (u128::BITS - RANDOM_BITS);
+        Self(u128::from(user_hash(owner.as_str())) << RANDOM_BITS | random_bits)
+    }
+
+    /// Returns a hash that maps to the same shard as the file's owner.
+    #[must_use]
+    pub fn owner_hash(self) -> u64 {
+        (self.0 >> RANDOM_BITS) as u64
+    }
+
+    /// Returns the number of the directory that holds the file, which is below [`PARTITIONS`].
+    #[must_use]
+    pub fn partition(self) -> u32 {
+        self.owner_hash() as u32 % PARTITIONS
     }
 
     /// Parses an id, accepting only the canonical form.
@@ -67,8 +87,6 @@ pub struct BlobStat {
 /// A file returned by [`Blobs::list`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobEntry {
-    /// The owner's shard.
-    pub shard: ShardId,
     /// The file's id.
     pub id: BlobId,
     /// Time since the last modification.
@@ -80,7 +98,7 @@ pub struct BlobEntry {
 pub struct Blobs {
     directory: PathBuf,
     /// Files that are currently being modified.
-    claimed_files: Mutex<BTreeSet<(ShardId, BlobId)>>,
+    claimed_files: Mutex<BTreeSet<BlobId>>,
     /// Held while a file is synced.
     sync_lock: Mutex<()>,
     /// Whether any files existed at the last refresh.
@@ -88,7 +106,7 @@ pub struct Blobs {
 }
 
 /// Guard for exclusive write access to a file.
-struct Claim<'b>(&'b Blobs, (ShardId, BlobId));
+struct Claim<'b>(&'b Blobs, BlobId);
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
@@ -110,16 +128,16 @@ impl Blobs {
 
     /// Claims exclusive write access to a file. This is needed because a canceled call keeps
     /// running on its thread, and the next call must not interfere with it.
-    fn claim(&self, shard: ShardId, id: BlobId) -> io::Result<Claim<'_>> {
-        if self.claimed_files.lock().insert((shard, id)) {
-            Ok(Claim(self, (shard, id)))
+    fn claim(&self, id: BlobId) -> io::Result<Claim<'_>> {
+        if self.claimed_files.lock().insert(id) {
+            Ok(Claim(self, id))
         } else {
             Err(io::ErrorKind::WouldBlock.into())
         }
     }
 
-    fn path(&self, shard: ShardId, id: BlobId, suffix: &str) -> PathBuf {
-        let directory = self.directory.join(shard.0.to_string());
+    fn path(&self, id: BlobId, suffix: &str) -> PathBuf {
+        let directory = self.directory.join(id.partition().to_string());
         directory.join(format!("{id}{suffix}"))
     }
 
@@ -132,7 +150,7 @@ impl Blobs {
         for entry in self.list()? {
             match OpenOptions::new()
                 .write(true)
-                .open(self.path(entry.shard, entry.id, ".part"))
+                .open(self.path(entry.id, ".part"))
             {
                 Ok(part) => {
                     let bytes = part.metadata()?.len();
@@ -149,8 +167,8 @@ impl Blobs {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn stat(&self, shard: ShardId, id: BlobId) -> io::Result<BlobStat> {
-        let path = self.path(shard, id, "");
+    pub fn stat(&self, id: BlobId) -> io::Result<BlobStat> {
+        let path = self.path(id, "");
         if let Some(file) = if_exists(File::open(&path))? {
             match content_bytes(&file) {
                 Ok(bytes) => {
@@ -160,12 +178,12 @@ impl Blobs {
                     });
                 }
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    fs::rename(&path, self.path(shard, id, ".bad"))?;
+                    fs::rename(&path, self.path(id, ".bad"))?;
                 }
                 Err(error) => return Err(error),
             }
         }
-        let part = if_exists(fs::metadata(self.path(shard, id, ".part")))?;
+        let part = if_exists(fs::metadata(self.path(id, ".part")))?;
         Ok(BlobStat {
             bytes: part.map_or(0, |part| part.len()),
             is_complete: false,
@@ -177,14 +195,14 @@ impl Blobs {
     ///
     /// # Errors
     /// Fails if the disk is full or faulty.
-    pub fn write(&self, shard: ShardId, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
-        let _claim = self.claim(shard, id)?;
+    pub fn write(&self, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
+        let _claim = self.claim(id)?;
         self.has_files.store(true, Ordering::Relaxed);
-        let old_stat = self.stat(shard, id)?;
+        let old_stat = self.stat(id)?;
         if old_stat.is_complete || offset > old_stat.bytes {
             return Ok(old_stat.bytes);
         }
-        let path = self.path(shard, id, ".part");
+        let path = self.path(id, ".part");
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
@@ -208,11 +226,11 @@ impl Blobs {
     ///
     /// # Errors
     /// `InvalidData` if bytes are missing. Also fails if the disk is full or faulty.
-    pub fn seal(&self, shard: ShardId, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
-        let _claim = self.claim(shard, id)?;
-        let (final_path, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
-        if self.stat(shard, id)?.is_complete {
-            return self.digest(shard, id);
+    pub fn seal(&self, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
+        let _claim = self.claim(id)?;
+        let (final_path, part) = (self.path(id, ""), self.path(id, ".part"));
+        if self.stat(id)?.is_complete {
+            return self.digest(id);
         }
         let file = OpenOptions::new().read(true).write(true).open(&part)?;
         if file.metadata()?.len() < size {
@@ -236,14 +254,14 @@ impl Blobs {
             File::open(directory)?.sync_all()?;
         }
         drop(guard);
-        remove_if_exists(&self.path(shard, id, ".bad"))?;
+        remove_if_exists(&self.path(id, ".bad"))?;
         Ok(digest.finish().as_ref().to_vec())
     }
 
-    fn digest(&self, shard: ShardId, id: BlobId) -> io::Result<Vec<u8>> {
+    fn digest(&self, id: BlobId) -> io::Result<Vec<u8>> {
         let mut digest = Context::new(&SHA256);
         for block_index in 0.. {
-            let block = self.read(shard, id, block_index)?;
+            let block = self.read(id, block_index)?;
             if block.is_empty() {
                 break;
             }
@@ -257,8 +275,8 @@ impl Blobs {
     /// # Errors
     /// `NotFound` if the file is incomplete, or `InvalidData` if it is corrupt. Also fails on a
     /// disk error.
-    pub fn read(&self, shard: ShardId, id: BlobId, block_index: u64) -> io::Result<Vec<u8>> {
-        let path = self.path(shard, id, "");
+    pub fn read(&self, id: BlobId, block_index: u64) -> io::Result<Vec<u8>> {
+        let path = self.path(id, "");
         let file = File::open(&path)?;
         let size = content_bytes(&file)?;
         let start = block_index.saturating_mul(BLOCK_BYTES as u64);
@@ -269,7 +287,7 @@ impl Blobs {
         file.read_exact_at(&mut block, start)?;
         file.read_exact_at(&mut checksum, size + 4 * block_index)?;
         if crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
-            fs::rename(&path, self.path(shard, id, ".bad"))?;
+            fs::rename(&path, self.path(id, ".bad"))?;
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "block checksum mismatch",
@@ -284,15 +302,18 @@ impl Blobs {
     /// Fails if a directory cannot be read.
     pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
         let mut entries = Vec::new();
-        let Some(shards) = if_exists(fs::read_dir(&self.directory))? else {
+        let Some(partitions) = if_exists(fs::read_dir(&self.directory))? else {
             return Ok(entries);
         };
-        for directory in shards {
+        for directory in partitions {
             let directory = directory?;
             let name = directory.file_name();
-            let Some(shard) = name.to_str().and_then(|name| name.parse().ok()) else {
+            if name
+                .to_str()
+                .is_none_or(|name| name.parse::<u32>().is_err())
+            {
                 continue;
-            };
+            }
             for file in fs::read_dir(directory.path())? {
                 let file = file?;
                 let name = file.file_name();
@@ -301,7 +322,6 @@ impl Blobs {
                 let modified = if_exists(file.metadata())?.map(|file| file.modified());
                 if let (Some(id), Some(modified)) = (id.and_then(BlobId::parse), modified) {
                     entries.push(BlobEntry {
-                        shard: ShardId(shard),
                         id,
                         age: modified?.elapsed().unwrap_or_default(),
                     });
@@ -315,10 +335,10 @@ impl Blobs {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn delete(&self, shard: ShardId, id: BlobId) -> io::Result<()> {
-        let _claim = self.claim(shard, id)?;
+    pub fn delete(&self, id: BlobId) -> io::Result<()> {
+        let _claim = self.claim(id)?;
         for suffix in ["", ".part", ".bad"] {
-            remove_if_exists(&self.path(shard, id, suffix))?;
+            remove_if_exists(&self.path(id, suffix))?;
         }
         Ok(())
     }
@@ -384,7 +404,9 @@ mod tests {
 
     use super::*;
 
-    const SHARD: ShardId = ShardId(3);
+    fn new_id() -> BlobId {
+        BlobId::generate(&UserId::parse("ann").unwrap())
+    }
 
     fn blobs() -> (tempfile::TempDir, Blobs) {
         let directory = tempfile::tempdir().unwrap();
@@ -399,46 +421,41 @@ mod tests {
     #[test]
     fn upload_is_sealed_and_read_back() {
         let (_directory, blobs) = blobs();
-        let (id, content) = (BlobId::generate(), content(BLOCK_BYTES + 7));
-        assert_eq!(blobs.stat(SHARD, id).unwrap(), BlobStat::default());
-        assert_eq!(blobs.write(SHARD, id, 5, b"gap").unwrap(), 0);
-        assert_eq!(blobs.write(SHARD, id, 0, &content[..100]).unwrap(), 100);
+        let (id, content) = (new_id(), content(BLOCK_BYTES + 7));
+        assert_eq!(blobs.stat(id).unwrap(), BlobStat::default());
+        assert_eq!(blobs.write(id, 5, b"gap").unwrap(), 0);
+        assert_eq!(blobs.write(id, 0, &content[..100]).unwrap(), 100);
         let size = content.len() as u64;
-        assert!(
-            blobs.seal(SHARD, id, size).is_err(),
-            "the file is incomplete"
-        );
+        assert!(blobs.seal(id, size).is_err(), "the file is incomplete");
         // Retry a write, as after a lost response.
-        assert_eq!(blobs.write(SHARD, id, 50, &content[50..]).unwrap(), size);
+        assert_eq!(blobs.write(id, 50, &content[50..]).unwrap(), size);
         let digest = ring::digest::digest(&SHA256, &content);
         for _ in 0..2 {
-            assert_eq!(blobs.seal(SHARD, id, size).unwrap(), digest.as_ref());
+            assert_eq!(blobs.seal(id, size).unwrap(), digest.as_ref());
         }
-        assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content[..BLOCK_BYTES]);
-        assert_eq!(blobs.read(SHARD, id, 1).unwrap(), content[BLOCK_BYTES..]);
-        assert!(blobs.read(SHARD, id, 2).unwrap().is_empty());
+        assert_eq!(blobs.read(id, 0).unwrap(), content[..BLOCK_BYTES]);
+        assert_eq!(blobs.read(id, 1).unwrap(), content[BLOCK_BYTES..]);
+        assert!(blobs.read(id, 2).unwrap().is_empty());
         let entries = blobs.list().unwrap();
         assert_eq!((entries.len(), entries[0].id), (1, id));
-        blobs.delete(SHARD, id).unwrap();
+        blobs.delete(id).unwrap();
         assert_eq!(blobs.list().unwrap(), []);
     }
 
     #[test]
     fn corrupt_copy_is_not_served() {
         let (_directory, blobs) = blobs();
-        let (id, content) = (BlobId::generate(), content(1000));
-        blobs.write(SHARD, id, 0, &content).unwrap();
-        blobs.seal(SHARD, id, 1000).unwrap();
-        let file = OpenOptions::new()
-            .write(true)
-            .open(blobs.path(SHARD, id, ""));
+        let (id, content) = (new_id(), content(1000));
+        blobs.write(id, 0, &content).unwrap();
+        blobs.seal(id, 1000).unwrap();
+        let file = OpenOptions::new().write(true).open(blobs.path(id, ""));
         file.unwrap().write_all_at(b"!", 500).unwrap();
-        assert!(blobs.read(SHARD, id, 0).is_err());
-        assert!(!blobs.stat(SHARD, id).unwrap().is_complete);
+        assert!(blobs.read(id, 0).is_err());
+        assert!(!blobs.stat(id).unwrap().is_complete);
         // A new upload replaces the corrupt copy.
-        blobs.write(SHARD, id, 0, &content).unwrap();
-        blobs.seal(SHARD, id, 1000).unwrap();
-        assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content);
+        blobs.write(id, 0, &content).unwrap();
+        blobs.seal(id, 1000).unwrap();
+        assert_eq!(blobs.read(id, 0).unwrap(), content);
         assert_eq!(blobs.list().unwrap().len(), 1);
     }
 
@@ -447,16 +464,26 @@ mod tests {
     #[test]
     fn partial_upload_resumes_from_last_sync() {
         let (_directory, blobs) = blobs();
-        let id = BlobId::generate();
+        let id = new_id();
         let bytes = SYNC_INTERVAL_BYTES as usize + 9;
-        blobs.write(SHARD, id, 0, &content(bytes)).unwrap();
+        blobs.write(id, 0, &content(bytes)).unwrap();
         blobs.recover().unwrap();
-        assert_eq!(blobs.stat(SHARD, id).unwrap().bytes, SYNC_INTERVAL_BYTES);
+        assert_eq!(blobs.stat(id).unwrap().bytes, SYNC_INTERVAL_BYTES);
+    }
+
+    #[test]
+    fn id_maps_to_the_shard_of_its_owner() {
+        use roost_base::ids::ShardId;
+
+        for shards in [1, 3, 16, 1_000, ShardId::COUNT_MAX] {
+            let shard = ShardId::of_hash(new_id().owner_hash(), shards);
+            assert_eq!(shard, ShardId::of_str("ann", shards));
+        }
     }
 
     #[test]
     fn rejects_paths_and_malformed_ids() {
-        let id = BlobId::generate();
+        let id = new_id();
         assert_eq!(BlobId::parse(&id.to_string()), Some(id));
         for text in [
             "",

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::Arc;
 
-use roost_base::ids::ShardId;
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::{MediaRequest, MediaResponse};
 use tokio::sync::Semaphore;
@@ -44,7 +43,6 @@ pub async fn handle_request(
 fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
     let invalid_input = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let id = BlobId::parse(&request.id).ok_or_else(|| invalid_input("invalid file id"))?;
-    let shard = ShardId(request.shard);
     match request
         .step
         .ok_or_else(|| invalid_input("unknown file operation"))?
@@ -53,26 +51,26 @@ fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResp
             Err(invalid_input("data was corrupted in transit"))
         }
         Step::Write(write) => Ok(MediaResponse {
-            stored_bytes: blobs.write(shard, id, write.offset, &write.bytes)?,
+            stored_bytes: blobs.write(id, write.offset, &write.bytes)?,
             ..MediaResponse::default()
         }),
         Step::FinishWrite(size) => Ok(MediaResponse {
             stored_bytes: size,
             is_complete: true,
-            digest: blobs.seal(shard, id, size)?.into(),
+            digest: blobs.seal(id, size)?.into(),
             ..MediaResponse::default()
         }),
         Step::Read(block_index) => Ok(MediaResponse {
             is_complete: true,
-            block: blobs.read(shard, id, block_index)?.into(),
+            block: blobs.read(id, block_index)?.into(),
             ..MediaResponse::default()
         }),
         Step::Delete(_) => {
-            blobs.delete(shard, id)?;
+            blobs.delete(id)?;
             Ok(MediaResponse::default())
         }
         Step::Stat(_) => {
-            let stat = blobs.stat(shard, id)?;
+            let stat = blobs.stat(id)?;
             Ok(MediaResponse {
                 stored_bytes: stat.bytes,
                 is_complete: stat.is_complete,

@@ -18,6 +18,8 @@ pub struct Placement {
     pub cluster_id: String,
     /// Number of user shards.
     pub shards: u32,
+    /// Shards split one at a time while `shards` is below this number.
+    pub target_shards: u32,
     /// Target number of replicas per shard, once there are enough nodes.
     pub replication_factor: u32,
     /// SHA-256 of the admin token.
@@ -43,6 +45,8 @@ pub struct Placement {
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
     outdated_shards: BTreeSet<ShardId>,
+    /// Shards that have split from their parent and have not had a leader yet.
+    new_shards: BTreeSet<ShardId>,
     nodes: BTreeMap<NodeId, NodeRecord>,
     node_states: BTreeMap<NodeId, NodeState>,
     retired_nodes: BTreeSet<NodeId>,
@@ -57,6 +61,7 @@ impl Placement {
     /// written by Roost.
     pub fn from_state(state: &ClusterState) -> Result<Self, InvalidId> {
         let outdated_shards = state.placement.iter().filter(|shard| shard.is_outdated);
+        let new_shards = state.placement.iter().filter(|shard| shard.is_new);
         let mut replicas = BTreeMap::new();
         for shard in &state.placement {
             let shard_replicas = shard
@@ -78,6 +83,8 @@ impl Placement {
             epoch: state.epoch,
             cluster_id: state.cluster_id.clone(),
             shards: state.shards,
+            target_shards: state.target_shards,
+            new_shards: new_shards.map(|shard| ShardId(shard.shard)).collect(),
             replication_factor: state.replication_factor,
             admin_token_hash: state.admin_token_hash.to_vec(),
             secret: ClusterSecret::new(&state.secret),
@@ -101,6 +108,20 @@ impl Placement {
     #[must_use]
     pub fn replicas(&self, shard: ShardId) -> &[(ReplicaId, NodeId)] {
         self.replicas.get(&shard).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the nodes that host a shard. A child that is not in the placement yet is on the nodes
+    /// of its parent.
+    pub fn hosts(&self, shard: ShardId) -> impl ExactSizeIterator<Item = NodeId> + Clone {
+        let replicas = self.replicas(shard.or_ancestor(self.shards));
+        replicas.iter().map(|(_, node)| *node)
+    }
+
+    /// Whether a shard has not had a leader since it split from its parent, or is not in the
+    /// placement yet.
+    #[must_use]
+    pub fn is_new(&self, shard: ShardId) -> bool {
+        !self.replicas.contains_key(&shard) || self.new_shards.contains(&shard)
     }
 
     /// Returns all nodes.
@@ -148,6 +169,7 @@ impl Placement {
     pub fn needs_replica(&self, shard: ShardId, replica: ReplicaId) -> bool {
         self.assigned_replicas(shard).any(|id| id == replica)
             || self.must_report_replicas(shard, replica)
+            || self.is_new(shard)
     }
 
     /// Whether the shard's leader must report the shard's replicas to the meta shard, either

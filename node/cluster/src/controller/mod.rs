@@ -1,12 +1,13 @@
 //! Per-node background controller. It probes the clocks of other nodes and keeps the placement up
 //! to date. It transfers leadership back to the preferred nodes, and away from a node with a full
 //! disk or a skewed clock. It also admits [new nodes](join_requests), [plans replica
-//! moves](rebalance), and raises the active feature level.
+//! moves](rebalance), [splits shards](splits), and raises the active feature level.
 
 mod auto_upgrade_delay;
 pub mod disk_loss_impact;
 pub mod join_requests;
 pub mod rebalance;
+pub mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -81,6 +82,7 @@ impl Controller {
         let shutdown = self.context.shutdown.clone();
         self.context
             .spawn(Rebalancer::new(Arc::clone(&self.router)).run());
+        self.context.spawn(splits::run(Arc::clone(&self.router)));
         let mut interval = tokio::time::interval(ROUND_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshed_at: Option<Instant> = None;

@@ -42,7 +42,7 @@ mod types;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{EffectSink, View};
+pub use apply::{EffectSink, View, discard_interrupted_splits};
 pub use election::CampaignLimit;
 pub use error::{ProposeError, ReadError, Stopped};
 pub use group::{
@@ -51,6 +51,8 @@ pub use group::{
 };
 pub use log::{LogCacheLimit, LogRetention};
 pub use recovery::{Import, Survivor, recover};
-pub use snapshot::{Export, ExportedRows, ReceiveProgress, SNAPSHOTS_MAX, SnapshotLimits};
+pub use snapshot::{
+    Export, ExportedRows, ReceiveProgress, SNAPSHOTS_MAX, SnapshotLimits, SplitHold,
+};
 pub use timing::Timing;
 pub use types::seed;

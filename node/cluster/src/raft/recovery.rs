@@ -16,11 +16,12 @@ use bytes::Bytes;
 use openraft::CommittedLeaderId;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::shard::read::Reader;
 use roost_state::shard::{Leap, Machine, Txn};
 use roost_state::storage::keys::{Key, replica_log_range, replica_state_range};
 use roost_state::storage::{Batch, Column, Error, Store};
 
-use super::apply::{Applier, StateGenerations, View};
+use super::apply::{Applier, ChildGroup, StateGenerations, View};
 use super::log::{self, LogStore};
 use super::snapshot::{self, Chunk, ChunkWriter};
 use super::types::codec::decode_message;
@@ -46,11 +47,16 @@ pub struct Survivor {
     pub machine: Arc<dyn Machine>,
     /// Distance by which the shard's counters skip ahead.
     pub leap: Leap,
+    /// The shard's children according to the placement, oldest first, each with its replicas.
+    pub children: Vec<(ShardId, Vec<(ReplicaId, NodeId)>)>,
 }
 
 /// Replaces a replica with its [successor](ReplicaId::successor), which becomes the shard's leader
 /// and only member when opened. A majority of the other members must be permanently gone. Requires
 /// enough disk space and time to write a second copy of the shard.
+///
+/// If the replica has missed a split, the split is applied first. This may create a replica of the
+/// child, even if the recovery then fails.
 ///
 /// # Errors
 /// Same as [`RaftGroup::open`](super::RaftGroup::open). The old replica is left unchanged.
@@ -82,6 +88,7 @@ impl Survivor {
         let generations = StateGenerations::open(self.store.clone(), self.shard, successor)?;
         let generations = Arc::new(generations);
         let last = self.copy(old_generations, log, &generations)?;
+        self.apply_missed_splits(&generations)?;
         renumber(&generations, &*self.machine, self.leap)?;
         let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
         let mut batch = single_member_batch(&generations, self.shard, self.node, last, term);
@@ -95,6 +102,21 @@ impl Survivor {
         };
         batch.put_row(&Key::Replica(self.replica), &retired_row);
         self.store.write(batch)
+    }
+
+    /// Gives up the users that have moved to children.
+    fn apply_missed_splits(&self, generations: &StateGenerations) -> Result<(), Error> {
+        for (child, replicas) in &self.children {
+            let shards = Reader::new(self.store.as_ref(), generations.prefix())
+                .applied()?
+                .shards;
+            // A state that has not applied any batch does not have any users.
+            if (1..=child.0).contains(&shards) {
+                let child = ChildGroup::of_recovery(*child, self.node, replicas);
+                generations.apply_split(child, &[], &generations.progress()?)?;
+            }
+        }
+        generations.sweep()
     }
 
     /// Copies the state and applies the rest of the log to the copy. Returns the last entry.

@@ -115,12 +115,16 @@ impl Replica {
             (existing, _) => existing.is_some(),
         };
         let node = self.leader.borrow().ok_or_else(|| self.not_leader())?;
+        let applied = super::reader(&self.view()).applied();
         Ok(PrepareBackupResponse {
             node: if is_done {
                 node.to_string()
             } else {
                 String::new()
             },
+            shards: applied
+                .map_err(|error| self.handle_read_error(error))?
+                .shards,
             time_ms: self.clock.now().client_time_ms(self.dedup_window_ms),
         })
     }

@@ -30,6 +30,12 @@ pub enum Error {
     /// The proposal may or may not be committed.
     #[error("the outcome of the proposal is unknown")]
     Unknown,
+    /// The request was routed with an outdated shard count, and had no effect.
+    #[error("the shard has split")]
+    Moved {
+        /// A newer shard count.
+        shards: u32,
+    },
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopping,
@@ -54,6 +60,10 @@ impl From<Error> for Failure {
                 failure.retry_after_ms = retry_after_ms;
                 Reason::Overloaded
             }
+            Error::Moved { shards } => {
+                failure.shards = shards;
+                Reason::Moved
+            }
             Error::DiskLow => Reason::DiskLow,
             Error::Unknown => Reason::OutcomeUnknown,
             Error::Stopping => Reason::ShuttingDown,
@@ -73,6 +83,9 @@ impl From<Failure> for Error {
             Reason::NoReplica => Self::NoReplica,
             Reason::Overloaded => Self::Overloaded {
                 retry_after_ms: failure.retry_after_ms,
+            },
+            Reason::Moved => Self::Moved {
+                shards: failure.shards,
             },
             Reason::DiskLow => Self::DiskLow,
             Reason::OutcomeUnknown => Self::Unknown,

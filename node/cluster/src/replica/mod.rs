@@ -21,6 +21,7 @@ mod login_and_timer_tests;
 mod maintenance;
 mod node_readiness;
 mod outbox_signals;
+pub mod ownership;
 pub mod proposal_encoding;
 mod proposal_fair_share;
 #[cfg(test)]
@@ -31,6 +32,9 @@ mod quorum_loss_recovery;
 mod read_barrier;
 mod reads;
 mod registry;
+mod split;
+#[cfg(test)]
+mod split_tests;
 #[cfg(test)]
 mod stalled_disk_tests;
 mod status;
@@ -57,14 +61,14 @@ use reads::DeviceLookup;
 pub use registry::{Replicas, limits};
 use roost_base::admission_policy::Reveals;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId, user_hash};
 use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
     AttachRequest, AttachResponse, EphemeralResponse, MediaLookupResponse, NoAccount,
     ShardResponse, shard_request, shard_response,
 };
-use roost_proto::storage::{Outcome, Proposal, command};
+use roost_proto::storage::{Outcome, Proposal, command, outcome};
 use roost_proto::v1::{self, Code};
 use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::shard::{Effects, read};
@@ -253,6 +257,11 @@ impl Replica {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
+        // The state machine checks the ownership of commands.
+        let subjects = match &request {
+            shard_request::Request::Propose(_) => ownership::Subjects::new(),
+            query => ownership::subjects(query),
+        };
         let mut response = match request {
             shard_request::Request::Propose(proposal) => {
                 proposal_encoding::verify_checksum(&proposal)?;
@@ -349,6 +358,7 @@ impl Replica {
         {
             response = shard_response::Response::NoAccount(NoAccount {});
         }
+        self.check_ownership(&subjects)?;
         Ok(ShardResponse {
             response: Some(response),
         })
@@ -381,7 +391,13 @@ impl Replica {
             let reason = "this node's version is too old to support the command";
             return Err(Error::Internal(reason.to_owned()));
         }
-        self.proposer.propose(proposal).await
+        let outcome = self.proposer.propose(proposal).await?;
+        match outcome.outcome {
+            Some(outcome::Outcome::Moved(moved)) => Err(Error::Moved {
+                shards: moved.shards,
+            }),
+            _ => Ok(outcome),
+        }
     }
 
     /// Attaches a session; see [`Delivery::attach`].
@@ -399,7 +415,10 @@ impl Replica {
         }
         let user =
             UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
-        let (row, device) = match self.device(&request.user, request.device)? {
+        let subjects = [user_hash(&request.user)];
+        let lookup = self.device(&request.user, request.device)?;
+        self.check_ownership(&subjects)?;
+        let (row, device) = match lookup {
             DeviceLookup::Found(row, device) => (row, device),
             lookup => return Ok(rejected_response(lookup.rejection())),
         };
@@ -427,7 +446,10 @@ impl Replica {
             self.delivery.detach(link, request.attachment);
             return Err(Error::NotLeader { leader: None });
         }
-        let row = match self.device(&request.user, request.device)? {
+        let lookup = self.device(&request.user, request.device)?;
+        self.check_ownership(&subjects)
+            .inspect_err(|_| self.delivery.detach(link, request.attachment))?;
+        let row = match lookup {
             DeviceLookup::Found(row, _) => row,
             lookup => {
                 self.delivery.detach(link, request.attachment);
@@ -458,6 +480,9 @@ impl Replica {
         for (user, device, reason) in &effects.closed_sessions {
             self.delivery.disconnect_device(user, *device, *reason);
         }
+        if effects.split.is_some() {
+            self.delivery.release_moved_users();
+        }
         for user in &effects.reattach {
             self.delivery.force_reattach(user);
         }
@@ -477,7 +502,13 @@ impl Replica {
                 self.job_added.notify_one();
             }
             status::record_effect_metrics(&effects);
-            for destination in effects.outbox {
+            // A split copies the rows that the shard has pending for itself.
+            let child_outboxes = effects.split.map(|child| [child, child.copy_outbox()]);
+            for destination in effects
+                .outbox
+                .into_iter()
+                .chain(child_outboxes.into_iter().flatten())
+            {
                 self.outbox.raise(self.shard, destination);
             }
         }

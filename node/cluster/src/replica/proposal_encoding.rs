@@ -18,6 +18,7 @@ pub fn encode(command: command::Command) -> Proposal {
         enqueues_messages: policy.adds_messages,
         user_hash: policy.payer.map_or(0, user_hash),
         needs_time: policy.needs_time,
+        subject_hash: policy.subject.map(user_hash),
         ..Proposal::default()
     };
     let command = Command {
@@ -86,6 +87,7 @@ mod tests {
             ..Limits::default()
         });
         let encoded = EncodedBatch {
+            shards: 1,
             time_ms: 5,
             time_ahead_ms: 6,
             limits,
@@ -96,6 +98,7 @@ mod tests {
             feature_level: 1,
         };
         let batch = Batch {
+            shards: 1,
             time_ms: 5,
             time_ahead_ms: 6,
             limits,

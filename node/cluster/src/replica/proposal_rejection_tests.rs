@@ -13,7 +13,11 @@ async fn replica(level: u32) -> Arc<Replica> {
     let group = leader().await;
     let limits = limits();
     let config = ReplicaConfig {
-        rules: Arc::new(move || BatchRules { limits, level }),
+        rules: Arc::new(move || BatchRules {
+            limits,
+            level,
+            shards: 1,
+        }),
         ..replica_config(&group)
     };
     Replica::start(group.replica(), config)

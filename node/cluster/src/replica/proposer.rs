@@ -68,6 +68,8 @@ pub struct BatchRules {
     pub limits: Limits,
     /// The cluster's active feature level, as far as this node knows.
     pub level: u32,
+    /// The number of user shards, as far as this node knows.
+    pub shards: u32,
 }
 
 /// Returns the current rules.
@@ -359,6 +361,7 @@ impl ProposerTask {
             time_ms: time.shard_ms,
             time_ahead_ms: time.ahead_ms,
             limits: Some(rules.limits),
+            shards: rules.shards,
             // The node that sent a command may have learned about a higher feature level before
             // this node did.
             feature_level: levels.fold(rules.level, u32::max),

@@ -156,7 +156,10 @@ impl Replicas {
             .recoveries
             .iter()
             .filter(|recovery| recovery.shard == shard.0);
+        let children = shard.children().filter(|child| child.0 < placement.shards);
+        let children = children.map(|child| (child, placement.replicas(child).to_vec()));
         let result = raft::recover(Survivor {
+            children: children.collect(),
             shard,
             replica: id,
             node: self.context.node_id,
@@ -176,7 +179,9 @@ impl Replicas {
             ..LocalReplica::default()
         };
         let open_result = self.open(&row, None).await;
+        let children_result = self.open_recovered_children(shard);
         result?;
+        children_result.map_err(|error| error.to_string())?;
         open_result.map_err(|error| error.to_string())?;
         Ok(active_id)
     }
@@ -284,7 +289,9 @@ impl Replicas {
         }
     }
 
-    fn node_name(&self, node: NodeId) -> String {
+    /// Returns a node's name, for messages to the operator.
+    #[must_use]
+    pub fn node_name(&self, node: NodeId) -> String {
         let placement = self.context.placement();
         let record = placement.nodes().get(&node);
         record.map_or_else(|| node.to_string(), |record| record.name.clone())

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -18,7 +18,7 @@ use roost_proto::storage::{Limits, LocalReplica};
 use roost_state::meta::MetaShard;
 use roost_state::shard::{Effects, Machine, UserShard};
 use roost_state::storage;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use super::clock::{PeerHealth, ShardClock};
 use super::node_readiness::NodeFaults;
@@ -31,7 +31,7 @@ use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
     CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, RaftGroup, Role, SNAPSHOTS_MAX,
-    SnapshotLimits, Timing,
+    SnapshotLimits, SplitHold, Timing,
 };
 
 /// Maximum number of attachments and watches on a shard's leader. `session.sessions_max` applies
@@ -71,9 +71,9 @@ pub struct Replicas {
     pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
     /// The same replicas as `by_shard`.
     by_id: RwLock<BTreeMap<ReplicaId, Arc<Replica>>>,
-    /// The last observed state generation of each replica. An increase means that a snapshot was
-    /// installed.
-    pub(super) generations: Mutex<BTreeMap<ReplicaId, u32>>,
+    /// The last observed state generation and shard count of each replica. A new generation with the
+    /// same count means that a snapshot was installed.
+    pub(super) generations: Mutex<BTreeMap<ReplicaId, (u32, u32)>>,
     /// Shard recoveries that are in progress, or whose failure has not been reported to a caller
     /// yet.
     pub(super) recoveries: Mutex<BTreeMap<ShardId, RecoveryFuture>>,
@@ -89,6 +89,10 @@ pub struct Replicas {
     /// Limits the concurrent campaigns of all replicas.
     pub campaign_limit: CampaignLimit,
     log_cache_limit: LogCacheLimit,
+    /// The highest shard count that this node has seen in a shard's state.
+    pub(super) seen_shard_count: Arc<AtomicU32>,
+    /// Notified when a split has created a replica on this node.
+    pub child_opened: Notify,
 }
 
 impl Replicas {
@@ -122,6 +126,8 @@ impl Replicas {
             faults: NodeFaults::default(),
             campaign_limit: CampaignLimit::default(),
             log_cache_limit: LogCacheLimit::default(),
+            seen_shard_count: Arc::default(),
+            child_opened: Notify::new(),
         }
     }
 
@@ -179,6 +185,7 @@ impl Replicas {
             timing: self.timing,
             log_cache_limit: self.log_cache_limit.clone(),
             snapshot_limits: Arc::clone(&self.snapshot_throttle),
+            split_hold: self.split_hold(shard),
             initial_members: members,
             first_election_delay: self.first_election_delay(shard, id),
             campaign_limit: self.campaign_limit.clone(),
@@ -207,6 +214,7 @@ impl Replicas {
                 disk_stalled: self.faults.disk_stalled.subscribe(),
             },
         );
+        self.learn_shard_count(group.view().shards());
         self.by_id.write().insert(id, Arc::clone(&replica));
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         self.divide_log_cache();
@@ -218,6 +226,17 @@ impl Replicas {
         /// Allowance for each of the other elections on the preferred leader's node.
         const DELAY_PER_SHARD: Duration = Duration::from_millis(10);
         let placement = self.context.placement();
+        if placement.is_new(shard) {
+            // The parent's leader applies the split first.
+            let parent = shard.parent().and_then(|parent| self.get(parent));
+            let leader = parent.and_then(|parent| *parent.leader().borrow());
+            let is_preferred = leader.is_none_or(|node| node == self.context.node_id);
+            return if is_preferred {
+                Duration::ZERO
+            } else {
+                self.timing.sync_max
+            };
+        }
         match placement.replicas(shard).first() {
             Some((preferred, _)) if *preferred != id => {
                 let node_count = u32::try_from(placement.nodes().len()).unwrap_or(u32::MAX);
@@ -225,6 +244,14 @@ impl Replicas {
             }
             _ => Duration::ZERO,
         }
+    }
+
+    fn split_hold(&self, shard: ShardId) -> SplitHold {
+        let context = Arc::clone(&self.context);
+        SplitHold::new(move |shards| {
+            let child = shard.last_child(shards);
+            child.is_some_and(|child| context.placements.borrow().is_new(child))
+        })
     }
 
     pub(super) fn machine(&self, shard: ShardId) -> Arc<dyn Machine> {
@@ -275,10 +302,12 @@ impl Replicas {
         shard: ShardId,
         request: shard_request::Request,
     ) -> Result<ShardResponse, Error> {
-        self.get(shard)
-            .ok_or(Error::NoReplica)?
-            .handle(request)
-            .await
+        let replica = self.get(shard).ok_or(Error::NoReplica)?;
+        let response = replica.handle(request).await;
+        if let Err(Error::Moved { shards }) = response {
+            self.learn_shard_count(shards);
+        }
+        response
     }
 
     /// Attaches a session to a shard that this node leads.
@@ -345,7 +374,13 @@ impl Replicas {
         self.by_id.read().get(&id).cloned()
     }
 
-    fn apply_effects(&self, shard: ShardId, mut effects: Effects) {
+    fn apply_effects(self: &Arc<Self>, shard: ShardId, mut effects: Effects) {
+        if let Some(child) = effects.split {
+            self.learn_shard_count(child.0 + 1);
+        }
+        if let Some(row) = effects.child_replica.take() {
+            self.open_child(row);
+        }
         if let Some(cluster) = effects.cluster.take() {
             let _ = self.context.update_placement(&cluster);
         }
@@ -388,9 +423,14 @@ impl Replicas {
 
     fn rules(&self) -> RulesProvider {
         let context = Arc::clone(&self.context);
-        Arc::new(move || BatchRules {
-            limits: limits(&context.settings()),
-            level: context.placements.borrow().active_level,
+        let seen_shard_count = Arc::clone(&self.seen_shard_count);
+        Arc::new(move || {
+            let placement = context.placement();
+            BatchRules {
+                limits: limits(&context.settings()),
+                level: placement.active_level,
+                shards: (placement.shards).max(seen_shard_count.load(Ordering::Relaxed)),
+            }
         })
     }
 

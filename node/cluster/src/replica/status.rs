@@ -29,7 +29,8 @@ static REPLICA_GAUGES: [&Gauge; 6] = [
     &metrics::PLACED_REPLICAS,
 ];
 /// Gauges that only the leader reports. Otherwise every queue would be counted once per replica.
-static LEADER_GAUGES: [&Gauge; 8] = [
+static LEADER_GAUGES: [&Gauge; 9] = [
+    &metrics::ACCOUNTS,
     &metrics::TIME_AHEAD,
     &metrics::QUEUE_ENTRIES,
     &metrics::QUEUE_BYTES,
@@ -72,12 +73,18 @@ impl Replicas {
                 continue;
             }
             let state = replica.group().state().current();
+            let (generation, shards) = (state.generation, replica.view().shards());
             let previous = self
                 .generations
                 .lock()
-                .insert(replica.id(), state.generation);
-            let installed_snapshots =
-                previous.map_or(0, |previous| state.generation.saturating_sub(previous));
+                .insert(replica.id(), (generation, shards));
+            let has_split = |old_shards| {
+                old_shards > 0
+                    && replica.shard().last_child(old_shards) != replica.shard().last_child(shards)
+            };
+            let installed_snapshots = previous
+                .filter(|(_, old_shards)| !has_split(*old_shards))
+                .map_or(0, |(previous, _)| generation.saturating_sub(previous));
             metrics::SNAPSHOTS
                 .handle()
                 .increment(u64::from(installed_snapshots));
@@ -177,6 +184,7 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
         Default::default()
     };
     let values = [
+        applied.accounts as f64,
         time.ahead_ms as f64 / 1_000.0,
         applied.queued_entries as f64,
         applied.queued_bytes as f64,
@@ -217,6 +225,7 @@ fn status(replica: &Replica) -> ReplicaStatus {
         term: state.term,
         applied_index: state.last_applied.unwrap_or_default(),
         last_log_index: state.last_log.unwrap_or_default(),
+        accounts: applied.accounts,
         queued_entries: applied.queued_entries,
         queued_bytes: applied.queued_bytes,
         oldest_entry_age_ms: oldest_entry_age_ms(&reader, time),

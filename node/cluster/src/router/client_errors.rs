@@ -37,6 +37,7 @@ pub fn from_router(error: &super::Error) -> Error {
         super::Error::Overloaded { retry_after_ms } => {
             retryable(Code::Overloaded, &message, *retry_after_ms)
         }
+        super::Error::Moved { .. } => retryable(Code::Unavailable, &message, 0),
         super::Error::DiskLow => retryable(Code::DiskLow, &message, DISK_LOW_RETRY_MS),
         super::Error::Internal(_) => {
             tracing::error!(%error, "request failed with an internal error");

@@ -86,12 +86,9 @@ impl LeaderCache {
             return leader;
         }
         let placement = self.replicas.context.placement();
-        let replicas = placement.replicas(shard);
-        let rotation = replicas
-            .iter()
-            .cycle()
-            .skip(attempts % replicas.len().max(1));
-        let mut rotation = rotation.take(replicas.len()).map(|(_, node)| *node);
+        let hosts = placement.hosts(shard);
+        let count = hosts.len();
+        let mut rotation = hosts.cycle().skip(attempts % count.max(1)).take(count);
         rotation
             .clone()
             .find(is_eligible)
@@ -147,7 +144,7 @@ impl LeaderSearch<'_> {
     /// request to them.
     pub(super) fn unreachable_nodes(&self) -> Vec<String> {
         let placement = self.leaders.replicas.context.placement();
-        let nodes = placement.replicas(self.shard).iter().map(|(_, node)| *node);
+        let nodes = placement.hosts(self.shard);
         nodes
             .filter(|node| self.is_unreachable(*node))
             .map(|node| node.to_string())

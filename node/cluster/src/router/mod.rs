@@ -3,6 +3,8 @@
 //! The router retries a request with the same ids until its deadline. If the outcome of an attempt
 //! is unknown, the retry may apply the request a second time, so every command must be idempotent.
 //!
+//! A request for a user follows that user when their shard splits.
+//!
 //! The router also serves requests from the routers of other nodes ([`peer_service`]).
 
 pub mod client_errors;
@@ -22,7 +24,7 @@ pub use delivery_stream::{Credits, PushStream};
 use futures::channel::mpsc;
 use leader_cache::LeaderCache;
 use parking_lot::Mutex;
-use roost_base::ids::{NodeId, ShardId};
+use roost_base::ids::{NodeId, ShardId, user_hash};
 use roost_base::metrics;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, ChargeBudget, ReadCluster, Request, Response, ShardRequest,
@@ -35,7 +37,7 @@ use tokio::time::Instant;
 use crate::context::{NodeContext, Placement};
 use crate::peer::{self, Lane, Peers};
 use crate::replica;
-use crate::replica::{Replicas, proposal_encoding};
+use crate::replica::{Replicas, ownership, proposal_encoding};
 
 /// Minimum backoff between attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -63,6 +65,13 @@ pub enum Error {
     /// The leader is rejecting new messages because disk space is low.
     #[error("the disk is nearly full on the shard's leader or on too many of its replicas")]
     DiskLow,
+    /// The shard has split, and the request does not belong to just one of the halves. It had no
+    /// effect, and the router now knows the new shard count.
+    #[error("the shard has split; retry the request")]
+    Moved {
+        /// The new shard count.
+        shards: u32,
+    },
     /// A node failure or a bug.
     #[error("{0}")]
     Internal(String),
@@ -124,7 +133,7 @@ impl Router {
     /// Returns a user's shard.
     #[must_use]
     pub fn shard_of(&self, user: &roost_base::ids::UserId) -> ShardId {
-        ShardId::of(user, self.context.placements.borrow().shards)
+        ShardId::of(user, self.replicas.shard_count())
     }
 
     /// Whether the shard has gone without responding to any of this node's requests for longer than
@@ -198,25 +207,32 @@ impl Router {
         request: shard_request::Request,
         timeout: Duration,
     ) -> Result<shard_response::Response, Error> {
+        let subjects = ownership::subjects(&request);
         let request = ShardRequest {
             shard: shard.0,
             request: Some(request),
             unreachable_nodes: Vec::new(),
         };
-        let reply = self.call_leader(shard, timeout, |node, attempt_timeout, unreachable| {
-            let request = ShardRequest {
-                unreachable_nodes: unreachable,
-                ..request.clone()
-            };
-            let request = Request {
-                request: Some(request::Request::Shard(request)),
-            };
-            async move {
-                self.peers
-                    .call(node, Lane::Traffic, attempt_timeout, request)
-                    .await
-            }
-        });
+        let reply = self.call_owner(
+            shard,
+            &subjects,
+            timeout,
+            |shard, node, attempt_timeout, unreachable| {
+                let request = ShardRequest {
+                    shard: shard.0,
+                    unreachable_nodes: unreachable,
+                    ..request.clone()
+                };
+                let request = Request {
+                    request: Some(request::Request::Shard(request)),
+                };
+                async move {
+                    self.peers
+                        .call(node, Lane::Traffic, attempt_timeout, request)
+                        .await
+                }
+            },
+        );
         match reply.await?.response {
             Some(response::Response::Shard(response)) => {
                 response.response.ok_or_else(unexpected_response)
@@ -250,35 +266,44 @@ impl Router {
         timeout: Duration,
     ) -> Result<(PushStream, AttachResponse), Error> {
         let shard = ShardId(request.shard);
+        let subjects = [user_hash(&request.user)];
         let stream: Mutex<Option<PushStream>> = Mutex::default();
-        let reply = self.call_leader(shard, timeout, |node, attempt_timeout, _| {
-            let request = request.clone();
-            let stream = &stream;
-            // Create the watch before sending the request, so that a leader elected while the
-            // request is in flight counts as a leader change.
-            let leader_watch = self.leaders.watch_leader(shard, node);
-            async move {
-                // Bounded by the flow-control windows in `request`: every push except the final one
-                // requires a credit.
-                let (sink, pushes) = mpsc::unbounded();
-                let (attachment_id, response) = self
-                    .peers
-                    .attach(node, attempt_timeout, request, sink)
-                    .await?;
-                let peers = Arc::clone(&self.peers);
-                *stream.lock() = Some(PushStream {
-                    peers,
-                    node,
-                    attachment_id,
-                    shard,
-                    pushes,
-                    leader_watch,
-                });
-                Ok(Response {
-                    response: Some(response::Response::Attach(response)),
-                })
-            }
-        });
+        let reply = self.call_owner(
+            shard,
+            &subjects,
+            timeout,
+            |shard, node, attempt_timeout, _| {
+                let request = AttachRequest {
+                    shard: shard.0,
+                    ..request.clone()
+                };
+                let stream = &stream;
+                // Create the watch before sending the request, so that a leader elected while the
+                // request is in flight counts as a leader change.
+                let leader_watch = self.leaders.watch_leader(shard, node);
+                async move {
+                    // Bounded by the flow-control windows in `request`: every push except the final one
+                    // requires a credit.
+                    let (sink, pushes) = mpsc::unbounded();
+                    let (attachment_id, response) = self
+                        .peers
+                        .attach(node, attempt_timeout, request, sink)
+                        .await?;
+                    let peers = Arc::clone(&self.peers);
+                    *stream.lock() = Some(PushStream {
+                        peers,
+                        node,
+                        attachment_id,
+                        shard,
+                        pushes,
+                        leader_watch,
+                    });
+                    Ok(Response {
+                        response: Some(response::Response::Attach(response)),
+                    })
+                }
+            },
+        );
         let response = match reply.await?.response {
             Some(response::Response::Attach(response)) => response,
             _ => return Err(unexpected_response()),
@@ -287,19 +312,56 @@ impl Router {
         Ok((push_stream, response))
     }
 
+    /// Calls the leader of `shard` or, if all `subjects` have moved to one of its descendants, the
+    /// leader of that descendant.
+    async fn call_owner<A>(
+        &self,
+        shard: ShardId,
+        subjects: &[u64],
+        timeout: Duration,
+        attempt: impl Fn(ShardId, NodeId, Duration, Vec<String>) -> A,
+    ) -> Result<Response, Error>
+    where
+        A: Future<Output = Result<Response, peer::Error>>,
+    {
+        let deadline = Instant::now() + timeout;
+        let mut shard = self.follow_splits(shard, subjects);
+        loop {
+            let result = self.call_leader(shard, deadline, &attempt).await;
+            let Err(Error::Moved { shards }) = result else {
+                return result;
+            };
+            self.replicas.learn_shard_count(shards);
+            // Each repetition goes to a higher shard, so this ends.
+            match self.follow_splits(shard, subjects) {
+                owner if owner == shard => return result,
+                owner => shard = owner,
+            }
+        }
+    }
+
+    fn follow_splits(&self, shard: ShardId, subjects: &[u64]) -> ShardId {
+        let shards = self.replicas.shard_count();
+        let mut owners = subjects.iter().map(|hash| ShardId::of_hash(*hash, shards));
+        let owner = owners.next().filter(|first| owners.all(|it| it == *first));
+        let is_descendant = |owner: &ShardId| owner.or_ancestor(shard.0.saturating_add(1)) == shard;
+        owner
+            .filter(|owner| *owner > shard && is_descendant(owner))
+            .unwrap_or(shard)
+    }
+
     /// Tries nodes until one responds as the leader. `attempt` receives the list of the shard's
     /// nodes that are unreachable from this node, so that the node it calls can forward the request
     /// to them.
     async fn call_leader<A>(
         &self,
         shard: ShardId,
-        timeout: Duration,
-        attempt: impl Fn(NodeId, Duration, Vec<String>) -> A,
+        deadline: Instant,
+        attempt: impl Fn(ShardId, NodeId, Duration, Vec<String>) -> A,
     ) -> Result<Response, Error>
     where
         A: Future<Output = Result<Response, peer::Error>>,
     {
-        let deadline = Instant::now() + timeout;
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let mut search = self.leaders.begin_search(shard);
         let mut backoff = BACKOFF_MIN;
@@ -308,7 +370,7 @@ impl Router {
         {
             let mut leader_watch = self.leaders.watch_leader(shard, node);
             let reply = tokio::select! {
-                reply = attempt(node, remaining(), search.unreachable_nodes()) => {
+                reply = attempt(shard, node, remaining(), search.unreachable_nodes()) => {
                     if let Err(peer::Error::Unreachable(_) | peer::Error::TimedOut(_)) = &reply {
                         search.skip(node);
                     }
@@ -381,6 +443,7 @@ fn classify_reply(
             metrics::FORWARDS.of("overloaded").increment(1);
             NextAction::Fail(Error::Overloaded { retry_after_ms })
         }
+        replica::Error::Moved { shards } => NextAction::Fail(Error::Moved { shards }),
         replica::Error::DiskLow => NextAction::Fail(Error::DiskLow),
         replica::Error::Internal(message) => {
             tracing::warn!(

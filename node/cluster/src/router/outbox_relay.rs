@@ -17,9 +17,7 @@ use parking_lot::Mutex;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::ShardId;
 use roost_base::{failpoints, metrics};
-use roost_proto::storage::{
-    Done, Inbound, InboundItem, OutboxItem, OutboxTrim, Outcome, command, outcome,
-};
+use roost_proto::storage::{Done, Inbound, OutboxTrim, Outcome, command, outcome};
 use tokio::sync::Notify;
 
 use super::fan_out_pacer::FanOutPacer;
@@ -202,31 +200,28 @@ impl<'a> OutboxRelay<'a> {
 
     /// Forwards one batch. Returns false if there were no rows.
     async fn forward(&mut self) -> Result<bool, Error> {
-        let rows = self.next_rows()?;
-        if rows.is_empty() {
+        let Some(inbound) = self.next_inbound()? else {
             return Ok(false);
-        }
+        };
+        let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
         self.pacer
-            .wait_for_turn(rows.iter().map(|(_, item)| item))
+            .wait_for_turn(items.collect::<Vec<_>>().into_iter())
             .await;
-        let items = rows.into_iter().map(|(number, item)| InboundItem {
-            number,
-            item: Some(item),
-        });
-        let source = if self.destination.is_copy_outbox() {
-            self.replica.shard().copy_outbox()
-        } else {
-            self.replica.shard()
-        };
-        let inbound = Inbound {
-            source: source.0,
-            items: items.collect(),
-        };
+        let last_number = inbound
+            .items
+            .last()
+            .map_or(self.committed, |row| row.number);
         if failpoints::is_enabled(Failpoint::OutboxTrimmed) {
             return self.forward_without_confirmation(inbound).await;
         }
-        let proposal = self.propose(inbound, ATTEMPT_TIMEOUT);
-        let Some(outcome::Outcome::Inbound(response)) = proposal.await?.outcome else {
+        let known_shards = inbound.shards;
+        let outcome = match self.propose(inbound, ATTEMPT_TIMEOUT).await {
+            Err(Error::Moved { shards }) if shards > known_shards => {
+                return self.learn_split(shards).await;
+            }
+            result => result?.outcome,
+        };
+        let Some(outcome::Outcome::Inbound(response)) = outcome else {
             return Err(Error::Internal(
                 "the destination rejected outbox rows".to_owned(),
             ));
@@ -237,12 +232,26 @@ impl<'a> OutboxRelay<'a> {
         if self.committed == self.trimmed {
             self.linger.restart();
         }
-        self.committed = self.committed.max(response.number);
+        // For inherited rows, the destination's mark may already be at later rows of the parent.
+        self.committed = last_number;
         Ok(true)
     }
 
+    /// Makes the source learn that the destination has split. Any batch has that effect, because it
+    /// carries this node's shard count.
+    async fn learn_split(&self, shards: u32) -> Result<bool, Error> {
+        let no_op = command::Command::OutboxTrim(OutboxTrim::default());
+        let result = self.replica.propose(no_op).await;
+        result.map_err(|error| Error::Internal(error.to_string()))?;
+        let applied = crate::replica::reader(&self.replica.view()).applied();
+        match applied {
+            Ok(applied) if applied.shards >= shards => Ok(true),
+            _ => Err(Error::Moved { shards }),
+        }
+    }
+
     /// Reads the next rows that the destination has not committed yet.
-    fn next_rows(&mut self) -> Result<Vec<(u64, OutboxItem)>, Error> {
+    fn next_inbound(&mut self) -> Result<Option<Inbound>, Error> {
         let to_internal = |error: roost_state::storage::Error| Error::Internal(error.to_string());
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
@@ -259,7 +268,12 @@ impl<'a> OutboxRelay<'a> {
             ROWS_BYTES_MAX
         };
         reader
-            .outbox(self.destination, self.committed + 1, ROWS_MAX, bytes_max)
+            .next_inbound(
+                (self.replica.shard(), self.destination),
+                self.committed + 1,
+                ROWS_MAX,
+                bytes_max,
+            )
             .map_err(to_internal)
     }
 

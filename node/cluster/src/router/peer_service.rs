@@ -109,6 +109,13 @@ impl Service for PeerService {
                     .map(PeerResponse::SnapshotChunk)
             })
             .boxed(),
+            Some(PeerRequest::PrepareSplit(prepare)) => respond(async move {
+                replicas
+                    .prepare_split(prepare)
+                    .await
+                    .map(PeerResponse::PrepareSplit)
+            })
+            .boxed(),
             Some(PeerRequest::ReadChecksum(read)) => {
                 respond(async move { replicas.checksum(read).map(PeerResponse::Checksum) }).boxed()
             }

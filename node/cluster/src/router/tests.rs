@@ -264,12 +264,13 @@ async fn mismatched_response_is_an_error() {
     assert!(matches!(error, Error::Internal(_)), "{error}");
 }
 
+/// The meta shard records a new shard only after the split, which leaves it on its parent's nodes.
 #[tokio::test(start_paused = true)]
-async fn unplaced_shard_is_unavailable_immediately() {
+async fn unplaced_shard_is_looked_up_on_the_nodes_of_its_ancestor() {
     let peers = Arc::new(MockPeers::new(|_, _| done()));
     let result = router(&peers)
         .propose(ShardId(99), add("bob"), TIMEOUT)
         .await;
-    assert!(matches!(result, Err(Error::Unavailable { .. })));
-    assert!(peers.called_nodes().is_empty());
+    assert!(result.is_ok(), "{result:?}");
+    assert_eq!(peers.called_nodes().len(), 1);
 }

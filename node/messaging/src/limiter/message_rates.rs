@@ -78,7 +78,6 @@ pub(crate) struct SendRates {
 /// State shared by all of a user's sessions.
 struct UserRate {
     user_hash: u64,
-    shard: ShardId,
     state: Mutex<RateState>,
     /// Fan-out capacity that in-flight commands may still reserve, in milliseconds at the
     /// configured rate.
@@ -163,7 +162,7 @@ impl SendRates {
         prune(&mut users, |user| {
             Arc::strong_count(user) > 1 || !user.is_replenished()
         });
-        let new_rate = || Arc::new(UserRate::new(user, self.router.shard_of(user)));
+        let new_rate = || Arc::new(UserRate::new(user));
         Some(Arc::clone(
             users.entry(user.clone()).or_insert_with(new_rate),
         ))
@@ -280,7 +279,8 @@ impl SendRates {
         };
         let report = async move {
             // If there is no response, this node keeps counting locally.
-            if let Ok(wait) = router.charge(user.shard, charge).await
+            let shard = ShardId::of_hash(user.user_hash, router.replicas.shard_count());
+            if let Ok(wait) = router.charge(shard, charge).await
                 && !wait.is_zero()
             {
                 let mut usage = user.state.lock();
@@ -297,11 +297,10 @@ impl SendRates {
 }
 
 impl UserRate {
-    fn new(user: &UserId, shard: ShardId) -> Self {
+    fn new(user: &UserId) -> Self {
         let now = Instant::now();
         Self {
             user_hash: user_hash(user.as_str()),
-            shard,
             reservations: Semaphore::new(RESERVED_BURSTS_MAX * BURST.as_millis() as usize),
             state: Mutex::new(RateState {
                 messages: Meter::new(now),

@@ -1,5 +1,5 @@
 //! S3 storage for a cluster whose files have outgrown its disks. A file's object is named
-//! `CLUSTER/SHARD/FILE_ID` under the path in `media.bucket`, because several clusters may share
+//! `CLUSTER/PARTITION/FILE_ID` under the path in `media.bucket`, because several clusters may share
 //! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
 //! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 
@@ -16,12 +16,12 @@ use object_store::{Error, ObjectStore, ObjectStoreExt as _, parse_url_opts};
 use reqwest::Url;
 use roost_base::config;
 use roost_base::ids::ShardId;
-use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
+use roost_cluster::blobs::{BLOCK_BYTES, BlobId, PARTITIONS};
 use roost_cluster::tls;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::{BLOCK_TIMEOUT, BlobKey};
+use super::BLOCK_TIMEOUT;
 
 /// Part size for multipart uploads of larger files. S3 requires at least 5 MiB.
 const PART_BYTES: usize = 8 << 20;
@@ -162,18 +162,18 @@ impl Bucket {
         parts.map(|part| part.as_ref().to_owned()).collect()
     }
 
-    fn path(&self, (shard, id): BlobKey) -> Path {
-        self.shard_prefix(shard).join(id.to_string())
+    fn path(&self, id: BlobId) -> Path {
+        self.partition_prefix(id.partition()).join(id.to_string())
     }
 
-    fn shard_prefix(&self, shard: ShardId) -> Path {
-        self.prefix.clone().join(shard.0.to_string())
+    fn partition_prefix(&self, partition: u32) -> Path {
+        self.prefix.clone().join(partition.to_string())
     }
 
     /// Reads a block. Returns `None` if the bucket does not respond or does not have the file.
-    pub(super) async fn read_block(&self, key: BlobKey, number: u64) -> Option<Bytes> {
+    pub(super) async fn read_block(&self, id: BlobId, number: u64) -> Option<Bytes> {
         let start = number * BLOCK_BYTES as u64;
-        let (path, range) = (self.path(key), start..start + BLOCK_BYTES as u64);
+        let (path, range) = (self.path(id), start..start + BLOCK_BYTES as u64);
         let read = timeout(BLOCK_TIMEOUT, self.store.get_range(&path, range)).await;
         let reason = match read {
             Ok(Ok(block)) => return Some(block),
@@ -185,15 +185,15 @@ impl Bucket {
     }
 
     /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
-    pub fn write(&self, key: BlobKey) -> Writer {
+    pub fn write(&self, id: BlobId) -> Writer {
         let store = Arc::clone(&self.store);
-        let writer = BufWriter::with_capacity(store, self.path(key), PART_BYTES);
+        let writer = BufWriter::with_capacity(store, self.path(id), PART_BYTES);
         Writer(writer.with_max_concurrency(PARTS_MAX))
     }
 
     /// Deletes a file if it exists.
-    pub(super) async fn delete(&self, key: BlobKey) {
-        let path = self.path(key);
+    pub(super) async fn delete(&self, id: BlobId) {
+        let path = self.path(id);
         match timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
             failed => tracing::debug!(
@@ -203,17 +203,28 @@ impl Bucket {
         }
     }
 
-    /// Lists a shard's files that were stored before `before_ms`, in milliseconds since the Unix
-    /// epoch.
-    pub(super) async fn list(&self, shard: ShardId, before_ms: u64) -> Result<Vec<BlobId>, Error> {
-        let prefix = self.shard_prefix(shard);
-        let ids = self.store.list(Some(&prefix)).try_filter_map(|object| {
-            let stored_ms = u64::try_from(object.last_modified.timestamp_millis());
-            let id = object.location.filename().and_then(BlobId::parse);
-            let id = id.filter(|_| stored_ms.is_ok_and(|at| at < before_ms));
-            std::future::ready(Ok(id))
-        });
-        ids.try_collect().await
+    /// Lists the files of one of `shards` shards that were stored before `before_ms`, in
+    /// milliseconds since the Unix epoch.
+    pub(super) async fn list(
+        &self,
+        shard: ShardId,
+        shards: u32,
+        before_ms: u64,
+    ) -> Result<Vec<BlobId>, Error> {
+        // A shard has several partitions or, in a large cluster, shares one with other shards.
+        let coarse_shard = |hash: u32| ShardId::of_hash(hash.into(), shards.min(PARTITIONS));
+        let partitions = (0..PARTITIONS).filter(|it| coarse_shard(*it) == coarse_shard(shard.0));
+        let mut ids = Vec::new();
+        for partition in partitions {
+            let mut objects = self.store.list(Some(&self.partition_prefix(partition)));
+            while let Some(object) = objects.try_next().await? {
+                let stored_ms = u64::try_from(object.last_modified.timestamp_millis());
+                let id = object.location.filename().and_then(BlobId::parse);
+                let id = id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard);
+                ids.extend(id.filter(|_| stored_ms.is_ok_and(|at| at < before_ms)));
+            }
+        }
+        Ok(ids)
     }
 }
 
@@ -222,7 +233,7 @@ impl Bucket {
 fn is_cluster_object(path: &[String]) -> bool {
     match path {
         [name] => name == HEARTBEAT_OBJECT,
-        [shard, id] => shard.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
+        [partition, id] => partition.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
         _ => false,
     }
 }

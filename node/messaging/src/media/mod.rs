@@ -59,13 +59,9 @@ pub struct Media {
     transfers: Transfers,
 }
 
-/// Identifies a file's content by its owner's shard and its id.
-type BlobKey = (ShardId, BlobId);
-
-/// A file and its owner's shard.
+/// A stored file.
 #[derive(Clone, Debug)]
 pub struct File {
-    shard: ShardId,
     id: BlobId,
     /// The file's metadata row in the owner's shard.
     pub row: storage::Media,
@@ -216,7 +212,7 @@ impl Media {
         if let Some(reason) = new_file.validation_error() {
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
-        let id = BlobId::generate().to_string();
+        let id = BlobId::generate(&actor.user).to_string();
         let media = storage::Media {
             size: new_file.size,
             r#type: new_file.media_type,
@@ -238,21 +234,21 @@ impl Media {
         self.propose_change(actor, id, change_media::Step::Delete(true))
             .await?;
         if let Some(blob) = BlobId::parse(id) {
-            self.delete_blob((actor.shard, blob)).await;
+            self.delete_blob(blob).await;
         }
         Ok(())
     }
 
     /// Deletes the content of a file whose row no longer exists. Copies that cannot be deleted now
     /// are cleaned up later.
-    async fn delete_blob(&self, key: BlobKey) {
-        let nodes = self.replica_nodes(key.0);
+    async fn delete_blob(&self, id: BlobId) {
+        let nodes = self.replica_nodes(id);
         let calls = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Delete(true), BLOCK_TIMEOUT));
+            .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
         join_all(calls).await;
         if let Some(bucket) = &self.bucket {
-            bucket.delete(key).await;
+            bucket.delete(id).await;
         }
     }
 
@@ -410,11 +406,7 @@ impl Media {
         let may_read = actor.user == owner
             || (row.is_complete && row.reader == actor.user.as_str())
             || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
-        let file = File {
-            shard,
-            id: blob,
-            row,
-        };
+        let file = File { id: blob, row };
         may_read.then_some(file).ok_or_else(file_not_found)
     }
 
@@ -451,10 +443,11 @@ impl Media {
         self.limiter.query(&actor.caller(), shard, request).await
     }
 
-    /// Returns the nodes that hold copies of a shard's files, this node first.
-    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+    /// Returns the nodes that should hold a copy of a file, this node first.
+    fn replica_nodes(&self, id: BlobId) -> Vec<NodeId> {
         let local_node = self.context().node_id;
         let placement = self.router.placement();
+        let shard = ShardId::of_hash(id.owner_hash(), placement.shards);
         let replicas = placement.replicas(shard).iter();
         let mut nodes: Vec<NodeId> = replicas.map(|(_, node)| *node).collect();
         nodes.sort_by_key(|node| *node != local_node);
@@ -464,13 +457,12 @@ impl Media {
     async fn call(
         &self,
         node: NodeId,
-        (shard, id): BlobKey,
+        id: BlobId,
         step: Step,
         timeout: Duration,
     ) -> Option<MediaResponse> {
         let request = Request {
             request: Some(request::Request::Media(MediaRequest {
-                shard: shard.0,
                 id: id.to_string(),
                 step: Some(step),
             })),
@@ -497,13 +489,12 @@ impl Media {
     /// # Errors
     /// `UNAVAILABLE` if neither the bucket nor any node returns the block.
     pub async fn read_block(&self, file: &File, number: u64) -> Result<Bytes, Error> {
-        let key = (file.shard, file.id);
         // The file may have moved since its row was read, so try the other tier too.
         for in_bucket in [file.row.is_in_bucket, !file.row.is_in_bucket] {
             let block = match &self.bucket {
-                Some(bucket) if in_bucket => bucket.read_block(key, number).await,
+                Some(bucket) if in_bucket => bucket.read_block(file.id, number).await,
                 None if in_bucket => None,
-                _ => self.read_from_nodes(key, number).await,
+                _ => self.read_from_nodes(file.id, number).await,
             };
             if let Some(block) = block {
                 return Ok(block);
@@ -514,14 +505,14 @@ impl Media {
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn read_from_nodes(&self, key: BlobKey, number: u64) -> Option<Bytes> {
-        let holders = self.replica_nodes(key.0);
+    async fn read_from_nodes(&self, id: BlobId, number: u64) -> Option<Bytes> {
+        let holders = self.replica_nodes(id);
         // While replicas are being moved, other nodes may have the file.
         let placement = self.router.placement();
         let others = placement.nodes().keys();
         let others = others.filter(|node| !holders.contains(node));
         for node in holders.iter().chain(others) {
-            let response = self.call(*node, key, Step::Read(number), BLOCK_TIMEOUT);
+            let response = self.call(*node, id, Step::Read(number), BLOCK_TIMEOUT);
             if let Some(response) = response.await.filter(|response| response.is_complete) {
                 return Some(response.block);
             }

@@ -21,7 +21,7 @@ use roost_proto::storage;
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
-use super::{BLOCK_TIMEOUT, BlobKey, Media};
+use super::{BLOCK_TIMEOUT, Media};
 use crate::limiter::Caller;
 
 /// After a round, the reconciler sleeps for this multiple of the round's duration, which limits the
@@ -80,16 +80,17 @@ pub(super) async fn run(media: Arc<Media>) {
 /// may lag.
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
+    let placement = media.router.placement();
     let hosts_shard = |shard| {
-        media
-            .replica_nodes(shard)
-            .contains(&media.context().node_id)
+        let mut replicas = placement.replicas(shard).iter();
+        replicas.any(|(_, node)| *node == media.context().node_id)
     };
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     for blob in run_blocking(blobs, Blobs::list).await? {
+        let shard = ShardId::of_hash(blob.id.owner_hash(), placement.shards);
         // No grace period is needed once this node no longer hosts the shard.
-        if blob.age > grace_period(media) || !hosts_shard(blob.shard) {
-            candidates.entry(blob.shard).or_default().push(blob.id);
+        if blob.age > grace_period(media) || !hosts_shard(shard) {
+            candidates.entry(shard).or_default().push(blob.id);
         }
     }
     for (shard, ids) in candidates {
@@ -102,18 +103,17 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
             let Some(referenced_ids) = query_referenced(media, shard, ids).await else {
                 tracing::warn!(
                     %shard,
-                    "shard is not responding; deferring the cleanup of its files"
+                    "shard is not responding or has split; deferring the cleanup of its files"
                 );
                 break;
             };
             for id in ids.iter().copied() {
                 let is_needed = referenced_ids.contains(&id)
-                    && (hosts_shard(shard) || !is_fully_replicated(media, (shard, id)).await);
+                    && (hosts_shard(shard) || !is_fully_replicated(media, id).await);
                 if is_needed {
                     continue;
                 }
-                if let Err(error) = run_blocking(blobs, move |blobs| blobs.delete(shard, id)).await
-                {
+                if let Err(error) = run_blocking(blobs, move |blobs| blobs.delete(id)).await {
                     tracing::warn!(%error, "failed to delete a media file; will retry later");
                 }
             }
@@ -174,13 +174,15 @@ async fn query_referenced(
 }
 
 /// Whether every node that should hold this file has a complete copy.
-async fn is_fully_replicated(media: &Media, key: BlobKey) -> bool {
-    let nodes = media.replica_nodes(key.0);
+async fn is_fully_replicated(media: &Media, id: BlobId) -> bool {
+    let nodes = media.replica_nodes(id);
     let stat_calls = nodes
         .iter()
-        .map(|node| media.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
+        .map(|node| media.call(*node, id, Step::Stat(true), BLOCK_TIMEOUT));
     let mut responses = join_all(stat_calls).await.into_iter();
+    // This node may have become one of them since the round began.
     !nodes.is_empty()
+        && !nodes.contains(&media.context().node_id)
         && responses.all(|response| response.is_some_and(|response| response.is_complete))
 }
 
@@ -202,7 +204,7 @@ async fn fetch_missing(media: &Media) {
                 };
                 let may_fetch = started.elapsed() < fetch_time_limit(media)
                     && !media.context().health.file_space_low();
-                match ensure_local_copy(media, (replica.shard(), blob), &row, may_fetch).await {
+                match ensure_local_copy(media, blob, &row, may_fetch).await {
                     Ok(true) => {}
                     Ok(false) => missing_count += 1,
                     Err(error) => {
@@ -220,35 +222,34 @@ async fn fetch_missing(media: &Media) {
 
 async fn ensure_local_copy(
     media: &Media,
-    key: BlobKey,
+    id: BlobId,
     row: &storage::Media,
     may_fetch: bool,
 ) -> io::Result<bool> {
-    let stat = move |blobs: &Blobs| blobs.stat(key.0, key.1);
+    let stat = move |blobs: &Blobs| blobs.stat(id);
     let status = run_blocking(&media.context().blobs, stat).await?;
     if status.is_complete || !row.is_complete {
         return Ok(true);
     }
-    Ok(may_fetch && fetch(media, key, row).await?)
+    Ok(may_fetch && fetch(media, id, row).await?)
 }
 
 /// Copies a file from another node. Returns false if no node currently has it.
-async fn fetch(media: &Media, key: BlobKey, row: &storage::Media) -> io::Result<bool> {
+async fn fetch(media: &Media, id: BlobId, row: &storage::Media) -> io::Result<bool> {
     let blobs = &media.context().blobs;
-    let (shard, id) = key;
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_from_nodes(key, number).await else {
+        let Some(block) = media.read_from_nodes(id, number).await else {
             return Ok(false);
         };
         let offset = number * BLOCK_BYTES as u64;
-        run_blocking(blobs, move |blobs| blobs.write(shard, id, offset, &block)).await?;
+        run_blocking(blobs, move |blobs| blobs.write(id, offset, &block)).await?;
     }
     let size = row.size;
-    let digest = run_blocking(blobs, move |blobs| blobs.seal(shard, id, size)).await?;
+    let digest = run_blocking(blobs, move |blobs| blobs.seal(id, size)).await?;
     if digest == row.digest {
         return Ok(true);
     }
-    run_blocking(blobs, move |blobs| blobs.delete(shard, id)).await?;
+    run_blocking(blobs, move |blobs| blobs.delete(id)).await?;
     Ok(false)
 }
 

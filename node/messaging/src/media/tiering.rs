@@ -15,7 +15,7 @@ use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
 use super::bucket::{Bucket, HEARTBEAT_INTERVAL};
-use super::{BlobKey, Media, reconciler};
+use super::{Media, reconciler};
 
 /// Maximum number of files that are moved to the bucket concurrently.
 const CONCURRENT_MOVES_MAX: usize = 4;
@@ -88,7 +88,7 @@ async fn move_page(
         let Some(blob) = BlobId::parse(&id) else {
             return Ok(());
         };
-        if !copy_to_bucket(media, bucket, (replica.shard(), blob), row.size).await? {
+        if !copy_to_bucket(media, bucket, blob, row.size).await? {
             return Ok(());
         }
         let change = command::Command::ChangeMedia(ChangeMedia {
@@ -112,10 +112,10 @@ async fn move_page(
 }
 
 /// Copies a file to the bucket. Returns false if none of the nodes that have the file responds.
-async fn copy_to_bucket(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
-    let mut writer = bucket.write(key);
+async fn copy_to_bucket(media: &Media, bucket: &Bucket, id: BlobId, size: u64) -> Result<bool> {
+    let mut writer = bucket.write(id);
     for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_from_nodes(key, number).await else {
+        let Some(block) = media.read_from_nodes(id, number).await else {
             return Ok(false);
         };
         writer.put(block).await.context("failed to upload a file")?;
@@ -132,7 +132,11 @@ async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica
     let shard = replica.shard();
     let now_ms = (media.context().wall_clock)();
     let grace_ms = reconciler::grace_period(media).as_millis() as u64;
-    let candidates = bucket.list(shard, now_ms.saturating_sub(grace_ms));
+    let candidates = bucket.list(
+        shard,
+        media.router.placement().shards,
+        now_ms.saturating_sub(grace_ms),
+    );
     let candidates = candidates.await.context("failed to list objects")?;
     let (mut referenced, mut after) = (BTreeSet::new(), None);
     loop {
@@ -148,8 +152,13 @@ async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica
     if !replica.is_serving() {
         return Ok(());
     }
-    for id in candidates.into_iter().filter(|id| !referenced.contains(id)) {
-        bucket.delete((shard, id)).await;
+    // If the shard has split in the meantime, the child's objects also appear unreferenced.
+    let view = replica.view();
+    let is_orphan = |id: &BlobId| !referenced.contains(id) && view.owns(id.owner_hash());
+    let orphans: Vec<_> = candidates.into_iter().filter(is_orphan).collect();
+    drop(view);
+    for id in orphans {
+        bucket.delete(id).await;
     }
     Ok(())
 }

@@ -32,11 +32,10 @@ impl Media {
         if file.row.is_complete {
             return Ok(file.row.size);
         }
-        let nodes = self.replica_nodes(file.shard);
-        let key = (file.shard, file.id);
+        let nodes = self.replica_nodes(file.id);
         let stat_calls = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
+            .map(|node| self.call(*node, file.id, Step::Stat(true), BLOCK_TIMEOUT));
         let mut stored_sizes: Vec<u64> = join_all(stat_calls)
             .await
             .into_iter()
@@ -54,7 +53,7 @@ impl Media {
     /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].
     #[must_use]
     pub fn open_writer(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
-        let nodes = self.replica_nodes(file.shard);
+        let nodes = self.replica_nodes(file.id);
         Writer {
             media: Arc::clone(self),
             owner,
@@ -132,17 +131,17 @@ impl Writer {
             .find(&self.owner, self.owner.user.as_str(), &id)
             .await;
         if matches!(&result, Err(error) if error.code() == Code::NotFound) {
-            self.media
-                .delete_blob((self.file.shard, self.file.id))
-                .await;
+            self.media.delete_blob(self.file.id).await;
         }
         result.map(drop)
     }
 
     async fn call_all(&self, step: Step, timeout: Duration) -> Vec<(NodeId, MediaResponse)> {
-        let key = (self.file.shard, self.file.id);
         let calls = self.nodes.iter().map(async |node| {
-            let response = self.media.call(*node, key, step.clone(), timeout).await;
+            let response = self
+                .media
+                .call(*node, self.file.id, step.clone(), timeout)
+                .await;
             response.map(|response| (*node, response))
         });
         join_all(calls).await.into_iter().flatten().collect()

@@ -18,7 +18,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use roost_base::ids::UserId;
+use roost_base::ids::{UserId, user_hash};
 use roost_base::logging::Throttle;
 use roost_base::metrics;
 use roost_cluster::raft::Role;
@@ -163,7 +163,10 @@ impl Dispatcher {
             replica.filter(|replica| replica.group().leader_info().borrow().role == Role::Leader);
         let replica = replica.context(NOT_LEADER)?;
         // The entries are known to be committed, so the read does not need a quorum.
-        let read = read_batch(&reader(&replica.view()), service.as_str(), &call);
+        let view = replica.view();
+        anyhow::ensure!(view.owns(user_hash(service.as_str())), NOT_LEADER);
+        let read = read_batch(&reader(&view), service.as_str(), &call);
+        drop(view);
         let read = read.map_err(|error| replica.handle_read_error(error))?;
         let (batch, progress) = read.context(NOT_LEADER)?;
         let result = timeout(CALL_TIMEOUT, self.call_and_reply(service, &batch)).await;

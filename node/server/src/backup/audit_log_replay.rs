@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use roost_base::audit_log;
 use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
 use roost_base::auth::{ClusterSecret, Hash};
-use roost_base::ids::{UserId, validate_device_name};
+use roost_base::ids::{ShardId, UserId, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
@@ -159,6 +159,7 @@ impl Replay {
     }
 
     /// Replays the lines for the accounts of one shard, whose backup ends at log position `end`.
+    /// `shards` is the number of shards in the backup.
     /// `apply` applies a command to the state that `shard` reads, and returns `false` if the
     /// command is rejected.
     ///
@@ -169,11 +170,11 @@ impl Replay {
     pub fn run(
         &mut self,
         shard: &Reader<'_>,
-        end: &Position,
+        (end, shards): (&Position, u32),
         secret: &ClusterSecret,
         mut apply: impl FnMut(Command) -> Result<bool>,
     ) -> Result<Vec<AuditRecord>> {
-        let mut pending = self.pending_entries(end);
+        let mut pending = self.pending_entries(end, shards);
         // Lines without a position come last.
         pending.sort_by_key(|entry| {
             position(&entry.line).map_or((u64::MAX, 0), |pos| (pos.term, pos.index))
@@ -224,7 +225,7 @@ impl Replay {
 
     /// Returns the lines that have no final verdict yet and whose changes may be missing from a
     /// shard's backup. Also sets the verdict of the lines that must not be replayed.
-    fn pending_entries(&mut self, end: &Position) -> Vec<&mut Entry> {
+    fn pending_entries(&mut self, end: &Position, shards: u32) -> Vec<&mut Entry> {
         let (mut pending, mut seen) = (Vec::new(), HashSet::new());
         for entry in self
             .0
@@ -233,7 +234,9 @@ impl Replay {
         {
             let line = &entry.line;
             let mut positions = line.replayed_at.iter().chain(position(line));
-            if positions.clone().any(|pos| pos.shard != end.shard) {
+            // A shard that split off after the backup has higher terms than its ancestor had.
+            let backup_shard = |pos: &Position| ShardId(pos.shard).or_ancestor(shards).0;
+            if positions.clone().any(|pos| backup_shard(pos) != end.shard) {
                 continue;
             }
             let is_older = |pos: &&Position| (pos.term, pos.index) <= (end.term, end.index);
@@ -372,7 +375,8 @@ fn replay_command(
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
         // A restored cluster has new nodes and a new admin token, and raises its feature level
         // automatically.
-        | Action::SetNodeState | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves
+        | Action::SetNodeState | Action::RecoverShard | Action::SetShardTarget
+        | Action::PauseMoves | Action::ResumeMoves
         | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };
     Some((Some(command), Verdict::Replayed))

@@ -25,8 +25,9 @@ use roost_base::metrics;
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
 };
-use roost_cluster::context::NodeContext;
+use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::tls::public_certificate::Certificate;
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const DEVICE: &str = "canary";
@@ -48,6 +49,7 @@ pub(crate) struct Canary {
     /// Prefix of the canary's account names.
     account_prefix: String,
     shards: u32,
+    placements: watch::Receiver<Arc<Placement>>,
 }
 
 impl Canary {
@@ -73,11 +75,25 @@ impl Canary {
             data_dir: config.data_dir.clone(),
             account_prefix: format!("{CANARY_PREFIX}{}", &context.node_id.to_string()[..8]),
             shards: context.placement().shards,
+            placements: context.placements.subscribe(),
         })
     }
 
     /// Sends and receives messages until the future is dropped.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
+        let mut placements = self.placements.clone();
+        loop {
+            // The canary needs other accounts after splits, but waits for the last of them.
+            let has_grown =
+                |it: &Arc<Placement>| it.shards != self.shards && it.shards >= it.target_shards;
+            self.shards = tokio::select! {
+                never = self.run_with_restarts() => match never {},
+                Ok(placement) = placements.wait_for(has_grown) => placement.shards,
+            };
+        }
+    }
+
+    async fn run_with_restarts(&self) -> std::convert::Infallible {
         let mut last_arrival = Instant::now();
         loop {
             let has_arrived = AtomicBool::new(false);

@@ -16,7 +16,7 @@ use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::{failpoints, metrics};
 use roost_cluster::context::{NodeContext, Placement};
-use roost_cluster::raft::GroupFailure;
+use roost_cluster::raft::{self, GroupFailure};
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
 use roost_proto::storage::{BootstrapPlan, LocalReplica, ReplicaState};
@@ -39,6 +39,7 @@ const CONCURRENT_OPENS_MAX: usize = 64;
 pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &BootstrapPlan) -> anyhow::Result<()> {
     let context = &replicas.context;
     let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
+    raft::discard_interrupted_splits(&*context.store)?;
     let replica_rows = replica_records::all(&*context.store)?;
     let is_active = |row: &&LocalReplica| row.state() == ReplicaState::Active;
     // This node does not respond to other nodes yet, so it could not act as a leader.
@@ -172,6 +173,15 @@ impl Supervisor {
                 }
             }
         }
+        // The first leader of a child reports its replicas, which lets the next split begin.
+        let newest_shard = ShardId(placement.shards.saturating_sub(1));
+        if let Some(replica) = self
+            .replicas
+            .get(newest_shard)
+            .filter(|_| placement.is_new(newest_shard))
+        {
+            self.moves.reconcile_membership(&replica);
+        }
         if has_missing_replica {
             let replica_rows = replica_records::all(&*self.context.store)?;
             self.open_incoming(&placement, &replica_rows).await?;
@@ -229,6 +239,12 @@ impl Supervisor {
         let store_id = self.context.sync_counts.at_open().store_id;
         let mut lost_rows =
             rebuild::find_lost_replicas(self.context.node_id, store_id, placement, replica_rows);
+        lost_rows.retain(|row| !self.is_created_by_split(row, replica_rows));
+        if !lost_rows.is_empty() {
+            // A split may have created the replica since `replica_rows` was read.
+            let current_rows = replica_records::all(&*self.context.store)?;
+            lost_rows.retain(|lost| current_rows.iter().all(|row| row.replica != lost.replica));
+        }
         if lost_rows.is_empty() {
             return Ok(lost_rows);
         }
@@ -244,6 +260,27 @@ impl Supervisor {
             "replicas were lost with a previous store and will be replaced"
         );
         Ok(lost_rows)
+    }
+
+    /// Whether a missing replica will be created when the local parent applies its split.
+    fn is_created_by_split(&self, missing: &LocalReplica, replica_rows: &[LocalReplica]) -> bool {
+        let child = ShardId(missing.shard);
+        if !ReplicaId::SPLIT_IDS.contains(&missing.replica) {
+            return false;
+        }
+        let Some(parent) = child.parent() else {
+            return false;
+        };
+        match self.replicas.get(parent) {
+            Some(replica) => !replica.view().has_split(child),
+            // The parent is being opened or recovered.
+            None => {
+                let is_active = |row: &LocalReplica| {
+                    row.shard == parent.0 && row.state() == ReplicaState::Active
+                };
+                replica_rows.iter().any(is_active)
+            }
+        }
     }
 
     fn report_health(&self, placement: &Placement, replica_rows: &[LocalReplica]) {

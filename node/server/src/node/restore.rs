@@ -276,6 +276,10 @@ impl RestoredShard {
             reader(&view).applied()?.skipped_seq_count <= SKIPPED_MAX,
             "this cluster has been restored too many times: its sequence numbers are exhausted"
         );
+        ensure!(
+            reader(&view).applied()?.shards <= plan.shards,
+            "the backup is inconsistent: shard {shard} refers to a shard that is not in it"
+        );
         let position = |cluster: &str, term| Position {
             cluster: cluster.to_owned(),
             shard,
@@ -314,7 +318,7 @@ impl RestoredShard {
         let apply = |command| self.apply(config, command);
         let applied_lines = replay.run(
             &reader(&self.view),
-            &self.backup_end,
+            (&self.backup_end, self.machine.shards),
             &self.machine.secret,
             apply,
         )?;
@@ -345,6 +349,7 @@ impl RestoredShard {
             time_ms: totals.time_ms,
             time_ahead_ms: totals.time_ahead_ms,
             feature_level: totals.feature_level,
+            shards: self.machine.shards,
             limits: Some(replica::limits(config)),
             commands: vec![storage::Command {
                 command: Some(command),
@@ -387,11 +392,11 @@ async fn restore_file(
     bucket: Option<&Bucket>,
 ) -> Result<()> {
     const BUCKET_ERROR: &str = "failed to write a file to media.bucket";
-    let (shard, size) = (ShardId(file.shard), file.size);
+    let size = file.size;
     let id = BlobId::parse(&file.id).context("the backup contains an invalid file id")?;
     let mut blocks = backup.open_file(file).await?;
     if let Some(bucket) = bucket {
-        let mut writer = bucket.write((shard, id));
+        let mut writer = bucket.write(id);
         while let Some(block) = blocks.next().await? {
             writer.put(block).await.context(BUCKET_ERROR)?;
         }
@@ -400,11 +405,10 @@ async fn restore_file(
     let mut offset = 0;
     while let Some(block) = blocks.next().await? {
         let blobs = Arc::clone(blobs);
-        offset =
-            tokio::task::spawn_blocking(move || blobs.write(shard, id, offset, &block)).await??;
+        offset = tokio::task::spawn_blocking(move || blobs.write(id, offset, &block)).await??;
     }
     let blobs = Arc::clone(blobs);
-    let digest = tokio::task::spawn_blocking(move || blobs.seal(shard, id, size)).await??;
+    let digest = tokio::task::spawn_blocking(move || blobs.seal(id, size)).await??;
     ensure!(
         digest == file.digest,
         "a restored file does not match its digest"

@@ -72,6 +72,8 @@ fn same_log_produces_same_state_across_processes() {
 #[test]
 fn logs_cover_every_command_kind() {
     let mut remaining = command_generator::kinds();
+    // The applier carries out a split, because it spans two shards.
+    remaining.retain(|kind| !matches!(kind, Kind::Split(_)));
     for log in (0..30).map(generate_log) {
         let accepted = [
             apply(&command_generator::machine(), &log).1,
@@ -235,6 +237,7 @@ impl RunningReplica {
         let timing = Timing::LOCAL;
         let peers: Arc<dyn Peers> = Arc::new(network.links(node(number), shutdown.clone()));
         let group = RaftGroup::open(GroupConfig {
+            split_hold: Default::default(),
             shard: SHARD,
             replica: ReplicaId(number),
             syncer: Arc::new(Syncer::inline(Arc::clone(&store), |error| {

@@ -31,6 +31,10 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
         Failpoint::OutboxTrimmed => "ReceiptMissing",
         Failpoint::RowsRepeated => "InvariantViolated",
         Failpoint::AnyClock => "ReceiptWithoutCause",
+        Failpoint::SplitNotMirrored => "Lost",
+        Failpoint::MovedUnchecked => "InvariantViolated",
+        Failpoint::OutboxNotCopied => "InvariantViolated",
+        Failpoint::ChildRepeatsRows => "InvariantViolated",
     }
 }
 
@@ -109,7 +113,7 @@ fn selected_failpoints() -> Vec<Failpoint> {
 /// alter which seeds expose a failpoint.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
-        Failpoint::AnyClock => 55,
+        Failpoint::AnyClock => 70,
         _ => *SEEDS.start(),
     }
 }
@@ -123,7 +127,15 @@ fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
         Failpoint::IdReused => FaultBias::DiskLoss,
         _ => FaultBias::None,
     };
+    let splits = matches!(
+        failpoint,
+        Failpoint::SplitNotMirrored
+            | Failpoint::MovedUnchecked
+            | Failpoint::OutboxNotCopied
+            | Failpoint::ChildRepeatsRows
+    );
     Plan {
+        splits,
         timeout_s: CLIENT_TIMEOUT_S,
         fault_bias,
         ..plan(seed)

@@ -16,6 +16,7 @@ impl Generator<'_> {
         Inbound {
             source: self.choose(&[ShardId(3), ShardId(3).copy_outbox()]).0,
             items: items.map(|_| self.inbound_item()).collect(),
+            shards: 1,
         }
     }
 

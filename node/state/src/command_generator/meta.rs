@@ -108,6 +108,7 @@ fn node(number: u8) -> NodeRecord {
 /// Returns the plan for a single-node cluster with two shards.
 pub(super) fn plan() -> BootstrapPlan {
     let placement = (0..2).map(|shard| ShardPlacement {
+        is_new: false,
         shard,
         replicas: vec![ReplicaPlacement {
             node: node(0).id,

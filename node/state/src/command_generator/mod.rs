@@ -147,6 +147,7 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
         command: Some(kind.clone()),
     });
     Some(Batch {
+        shards: 1,
         time_ms,
         time_ahead_ms: 0,
         limits: Some(LIMITS),
@@ -494,6 +495,17 @@ impl Generator<'_> {
             Kind::CheckConsistency(CheckConsistency {}) => {
                 Kind::CheckConsistency(CheckConsistency {})
             }
+            Kind::SetShardTarget(_) => Kind::SetShardTarget(SetShardTarget {
+                shards: self.choose(&[0, 4, u32::MAX]),
+            }),
+            Kind::AddShard(_) => Kind::AddShard(AddShard {
+                shard: self.number_below(5) as u32,
+                replicas: self.recover_shard().replicas,
+            }),
+            // A valid split would move users away from the single shard. Splits have their own tests.
+            Kind::Split(_) => Kind::Split(Split {
+                child: self.choose(&[0, 2, 3, u32::MAX]),
+            }),
             Kind::RaiseFeatureLevel(_) => Kind::RaiseFeatureLevel(self.raise_level()),
             Kind::RecordBackup(_) => Kind::RecordBackup(RecordBackup {
                 backup_ms: self.now_ms,

@@ -10,6 +10,7 @@ mod feature_levels;
 mod moves;
 mod nodes;
 mod queries;
+mod splits;
 #[cfg(test)]
 mod tests;
 
@@ -147,6 +148,8 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::PreferLeader(command)) => moves::prefer_leader(cluster, command),
         Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
         Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
+        Some(Kind::SetShardTarget(command)) => splits::set_target(cluster, command),
+        Some(Kind::AddShard(command)) => splits::add_shard(cluster, command),
         Some(Kind::RaiseFeatureLevel(command)) => feature_levels::raise(cluster, command, now_ms),
         Some(Kind::RecordBackup(command)) => record_backup(cluster, command.backup_ms),
         Some(Kind::RotateAdminToken(command)) => rotate_admin_token(cluster, command),

@@ -206,7 +206,7 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     let replicas_max = cluster.replication_factor as usize;
     let mut shards = cluster.placement.iter_mut();
     if let Some(current) = shards.find(|item| item.shard == recover.shard) {
-        current.is_outdated = false;
+        (current.is_outdated, current.is_new) = (false, false);
         current.replicas.clear();
         for new_replica in &recover.replicas {
             let mut nodes = current.replicas.iter().map(|item| &item.node);

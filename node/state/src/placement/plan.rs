@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use roost_base::ids::NodeId;
+use roost_base::ids::{NodeId, ShardId};
 use roost_proto::storage::{BootstrapPlan, ClusterState, Member, NodeRecord, NodeState};
 
 use super::planner::{Node, initial_placement};
@@ -12,8 +12,8 @@ use super::planner::{Node, initial_placement};
 /// Reason why a cluster cannot be created with the given settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The shard count is zero or not a power of two.
-    #[error("cluster.shards is {0}: it must be a power of two")]
+    /// The shard count is zero or too high.
+    #[error("cluster.shards is {0}: it must be between 1 and 65536")]
     Shards(u32),
     /// The replication factor is zero.
     #[error("cluster.replication_factor is 0: it must be at least 1")]
@@ -38,7 +38,7 @@ pub fn plan(
     replication_factor: u32,
     admin_token_hash: Bytes,
 ) -> Result<BootstrapPlan, PlanError> {
-    if !shards.is_power_of_two() {
+    if !(1..=ShardId::COUNT_MAX).contains(&shards) {
         return Err(PlanError::Shards(shards));
     }
     if replication_factor == 0 {
@@ -101,6 +101,7 @@ pub fn initial_state(plan: &BootstrapPlan) -> ClusterState {
         backup_ms: plan.restores.last().map_or(0, |last| last.backup_ms),
         restores: plan.restores.clone(),
         admin_token: String::new(),
+        target_shards: 0,
     }
 }
 
@@ -136,7 +137,10 @@ mod tests {
 
     #[test]
     fn reports_invalid_settings() {
-        assert_eq!(make_plan(vec![record(1)], 3, 1), Err(PlanError::Shards(3)));
+        assert_eq!(
+            make_plan(vec![record(1)], 65_537, 1),
+            Err(PlanError::Shards(65_537))
+        );
         assert_eq!(make_plan(vec![record(1)], 0, 1), Err(PlanError::Shards(0)));
         assert_eq!(
             make_plan(vec![record(1)], 4, 0),

@@ -16,6 +16,7 @@ pub mod groups;
 mod queue;
 pub mod read;
 mod recovery;
+mod split;
 #[cfg(test)]
 mod tests;
 
@@ -39,3 +40,4 @@ pub use engine::txn::Txn;
 pub use groups::group_state::to_group_member;
 pub use groups::management::NAMES_MAX;
 pub use recovery::seq_gaps::{DROPPED_SEQ, LEAP_DISTANCE_MIN, Leap, SKIPPED_MAX, is_foreign};
+pub use split::SplitCopy;

@@ -31,6 +31,8 @@ pub struct Shard {
     /// Amount by which `now_ms` is ahead of the time reported to clients.
     pub ahead_ms: u64,
     pub effects: Effects,
+    /// The writes of the last batch.
+    pub last_writes: Vec<crate::storage::Op>,
     /// An optional on-disk store that mirrors all writes.
     pub disk: Option<std::sync::Arc<dyn Store>>,
 }
@@ -56,6 +58,7 @@ impl Shard {
             now_ms: NOON_MS,
             ahead_ms: 0,
             effects: Effects::default(),
+            last_writes: Vec::new(),
             disk: None,
         }
     }
@@ -66,6 +69,7 @@ impl Shard {
             time_ahead_ms: self.ahead_ms,
             limits: Some(self.limits),
             feature_level: 1,
+            shards: self.machine.shards,
             commands: commands
                 .into_iter()
                 .map(|command| Command {
@@ -76,6 +80,7 @@ impl Shard {
         let mut txn = Txn::new(&self.store, STATE_PREFIX);
         let BatchOutcome { outcomes, effects } = self.machine.apply(&mut txn, &batch).unwrap();
         let writes = WriteBatch(txn.into_ops());
+        self.last_writes = writes.0.clone();
         if let Some(disk) = &self.disk {
             disk.write(writes.clone()).unwrap();
         }
@@ -272,6 +277,7 @@ pub fn inbound(outbox: ShardId, rows: Vec<(u64, OutboxItem)>) -> command::Comman
     command::Command::Inbound(Inbound {
         source: outbox.0,
         items: items.collect(),
+        shards: 1,
     })
 }
 

@@ -17,7 +17,7 @@ use roost_base::ids::{NodeId, ReplicaId};
 
 use super::super::log::LogStore;
 use super::super::replication::{AppendSender, CallError, Remote, Remotes};
-use super::super::snapshot::{SendError, SnapshotLimits, SnapshotSender};
+use super::super::snapshot::{SendError, SnapshotLimits, SnapshotSender, SplitHold};
 use super::super::types::{
     AppendRequest, AppendResponse, Snapshot, SnapshotData, TypeConfig, Vote, VoteRequest,
     VoteResponse, override_next_timeout,
@@ -30,6 +30,7 @@ pub(crate) struct LinkFactory {
     pub remotes: Remotes,
     pub log: LogStore,
     pub snapshot_limits: Arc<SnapshotLimits>,
+    pub split_hold: SplitHold,
 }
 
 /// The link from this replica to another one.
@@ -53,7 +54,11 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
             local_replica: self.remotes.local_replica,
             log: self.log.clone(),
             appends: AppendSender::new(remote.clone(), self.log.clone()),
-            snapshots: SnapshotSender::new(remote.clone(), self.snapshot_limits.clone()),
+            snapshots: SnapshotSender::new(
+                remote.clone(),
+                self.snapshot_limits.clone(),
+                self.split_hold.clone(),
+            ),
             remote,
         }
     }

@@ -51,7 +51,7 @@ impl StateMachine {
         self.generations
             .while_open(|_| self.log.clear_for_snapshot(batch, last_log_id))?;
         self.log.sync().await?;
-        self.applier.switch(received.prefix, received.progress);
+        self.applier.switch(received.prefix, received.progress)?;
         self.generations.sweep()
     }
 

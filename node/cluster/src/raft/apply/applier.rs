@@ -19,12 +19,13 @@ use roost_base::{metrics, versions};
 use roost_proto::storage::Batch as Commands;
 use roost_state::shard::{Effects, Machine, RowCache, Txn};
 use roost_state::storage::keys::{Key, StatePrefix};
-use roost_state::storage::{Batch, Column, Error, Op, value};
+use roost_state::storage::{Column, Error, Op, value};
 
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
 use super::generations::StateGenerations;
+use super::split::ChildGroup;
 
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
@@ -93,11 +94,12 @@ impl Applier {
     }
 
     /// Switches to another generation of the state, with the given progress.
-    pub(crate) fn switch(&mut self, prefix: StatePrefix, progress: Progress) {
-        self.generations.switch(prefix);
+    pub(crate) fn switch(&mut self, prefix: StatePrefix, progress: Progress) -> Result<(), Error> {
+        self.generations.switch(prefix)?;
         self.deferred.take();
         self.replace_row_cache(RowCache::default());
         self.progress = progress;
+        Ok(())
     }
 
     /// Accepts committed entries and returns an outcome for each. The outcome of a deferred entry
@@ -109,7 +111,9 @@ impl Applier {
         let previous_len = self.deferred.entries.len();
         self.deferred.add(entries);
         let new_entries = &self.deferred.entries[previous_len..];
-        let needs_immediate_apply = new_entries.iter().any(|entry| self.needs_effects(entry));
+        // A child shard cannot elect a leader until a majority has applied the split.
+        let needs_immediate_apply = new_entries.iter().any(|entry| self.needs_effects(entry))
+            || self.generations.is_preparing_split();
         if !needs_immediate_apply && self.deferred.bytes <= DEFERRED_BYTES_MAX {
             return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
@@ -131,8 +135,8 @@ impl Applier {
         Ok(outcomes)
     }
 
-    /// Applies entries in a single write, stopping after the first entry that requests a snapshot
-    /// for a consistency check.
+    /// Applies entries in a single write, stopping after the first entry that requests a split,
+    /// or a snapshot for a consistency check.
     fn apply_batch(
         &mut self,
         entries: &mut impl Iterator<Item = Entry>,
@@ -143,15 +147,19 @@ impl Applier {
         let row_cache = self.replace_row_cache(RowCache::default());
         let mut txn = Txn::with_cache(view.store().as_ref(), view.prefix(), row_cache);
         let mut progress = self.progress.clone();
-        let (mut effects, mut needs_snapshot) = (Vec::new(), false);
-        while !needs_snapshot && let Some(entry) = entries.next() {
+        let (mut effects, mut needs_snapshot, mut split) = (Vec::new(), false, None);
+        while !needs_snapshot
+            && split.is_none()
+            && let Some(entry) = entries.next()
+        {
             let needs_effects = self.needs_effects(&entry);
             outcomes.push(match entry.payload {
                 Payload::Blank => Outcomes::default(),
                 Payload::Normal(BatchBytes(bytes)) => {
                     let applied = self.machine.apply(&mut txn, &decode(bytes)?)?;
                     needs_snapshot = applied.effects.checks_consistency;
-                    if needs_effects {
+                    split = applied.effects.split;
+                    if needs_effects || split.is_some() {
                         effects.push(applied.effects);
                     }
                     Outcomes(applied.outcomes)
@@ -169,9 +177,15 @@ impl Applier {
             );
             progress.applied = Some(entry.log_id);
         }
-        let (mut ops, row_cache) = txn.finish();
-        ops.push(progress_row(view.prefix(), &progress));
-        self.generations.write(Batch(ops))?;
+        let (mut ops, mut row_cache) = txn.finish();
+        if let (Some(child), Some(effects)) = (split, effects.last_mut()) {
+            let child = ChildGroup::of_split(child, self.replica, &progress);
+            effects.child_replica = self.generations.apply_split(child, &ops, &progress)?;
+            row_cache = RowCache::default();
+        } else {
+            ops.push(progress_row(view.prefix(), &progress));
+            self.generations.write_applied(ops)?;
+        }
         if needs_snapshot {
             self.generations.capture_check_snapshot()?;
         }
@@ -240,7 +254,7 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
     }
 }
 
-fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
+pub(super) fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
     let key = Key::RaftState(prefix).encode();
     let value = value::encode_raw(&key, &codec::encode(progress));
     Op::Put(Column::State, key, value)

@@ -11,18 +11,39 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use parking_lot::{Mutex, RwLock};
 use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::shard::read::Reader;
 use roost_state::storage::keys::{Key, StatePrefix, generation_range, replica_state_range};
 use roost_state::storage::{Batch, Column, Error, Read, Store, value};
 
 use super::super::types::codec::read_row;
 use super::super::types::{Progress, StateSnapshot};
+use super::split::PendingSplit;
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view
 /// exists, so hold a view only for the duration of one request.
 #[derive(Clone)]
 pub struct View {
     store: Arc<dyn Store>,
-    prefix: Arc<StatePrefix>,
+    generation: Arc<Generation>,
+}
+
+/// One generation of a replica's state.
+struct Generation {
+    prefix: StatePrefix,
+    shard: ShardId,
+    /// See [`View::shards`].
+    shards: u32,
+}
+
+impl Generation {
+    fn read(store: &dyn Store, shard: ShardId, prefix: StatePrefix) -> Result<Arc<Self>, Error> {
+        let shards = Reader::new(store, prefix).applied()?.shards;
+        Ok(Arc::new(Self {
+            prefix,
+            shard,
+            shards,
+        }))
+    }
 }
 
 impl View {
@@ -35,7 +56,27 @@ impl View {
     /// Returns the state's replica and generation, which form the prefix of its keys in the store.
     #[must_use]
     pub fn prefix(&self) -> StatePrefix {
-        *self.prefix
+        self.generation.prefix
+    }
+
+    /// Returns a shard count that includes all of this shard's own splits, because each of them
+    /// starts a generation. It is 0 if the state was empty when it was opened.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.generation.shards
+    }
+
+    /// Whether the state has already split into `child`, which must be a child of this shard.
+    #[must_use]
+    pub fn has_split(&self, child: ShardId) -> bool {
+        self.shards() > child.0
+    }
+
+    /// Whether the state holds the rows of the user with this hash.
+    #[must_use]
+    pub fn owns(&self, user_hash: u64) -> bool {
+        let Generation { shard, shards, .. } = *self.generation;
+        shards == 0 || ShardId::of_hash(user_hash, shards) == shard
     }
 }
 
@@ -43,9 +84,11 @@ impl View {
 pub(crate) struct StateGenerations {
     store: Arc<dyn Store>,
     shard: ShardId,
-    current: RwLock<Arc<StatePrefix>>,
+    current: RwLock<Arc<Generation>>,
     /// Replaced generations that a view may still use.
-    replaced: Mutex<Vec<Arc<StatePrefix>>>,
+    replaced: Mutex<Vec<Arc<Generation>>>,
+    /// The copy for a split. Lock this before `open`.
+    pub(super) split: Mutex<Option<PendingSplit>>,
     next_generation: AtomicU32,
     /// Whether the group may still write. The lock is held for the duration of each write.
     open: Mutex<bool>,
@@ -82,9 +125,10 @@ impl StateGenerations {
         }
         store.write(batch)?;
         Ok(Self {
+            current: RwLock::new(Generation::read(store.as_ref(), shard, prefix)?),
             store,
             shard,
-            current: RwLock::new(Arc::new(prefix)),
+            split: Mutex::default(),
             replaced: Mutex::default(),
             next_generation: AtomicU32::new(prefix.generation + 1),
             open: Mutex::new(true),
@@ -123,12 +167,12 @@ impl StateGenerations {
     pub(crate) fn view(&self) -> View {
         View {
             store: self.store.clone(),
-            prefix: self.current.read().clone(),
+            generation: self.current.read().clone(),
         }
     }
 
     pub(crate) fn prefix(&self) -> StatePrefix {
-        **self.current.read()
+        self.current.read().prefix
     }
 
     /// Returns the last applied log id and the membership of the current state.
@@ -202,10 +246,18 @@ impl StateGenerations {
         Ok(batch)
     }
 
-    /// Makes a generation current for all later views.
-    pub(crate) fn switch(&self, prefix: StatePrefix) {
-        let old = std::mem::replace(&mut *self.current.write(), Arc::new(prefix));
+    /// Makes a received generation current for all later views.
+    pub(crate) fn switch(&self, prefix: StatePrefix) -> Result<(), Error> {
+        let mut pending_split = self.split.lock();
+        self.discard_pending(&mut pending_split)?;
+        self.set_current(prefix)
+    }
+
+    pub(super) fn set_current(&self, prefix: StatePrefix) -> Result<(), Error> {
+        let generation = Generation::read(self.store.as_ref(), self.shard, prefix)?;
+        let old = std::mem::replace(&mut *self.current.write(), generation);
         self.replaced.lock().push(old);
+        Ok(())
     }
 
     /// Removes replaced generations that no view uses.
@@ -215,12 +267,12 @@ impl StateGenerations {
             return Ok(());
         }
         let mut batch = Batch::default();
-        replaced.retain(|prefix| {
+        replaced.retain(|generation| {
             // The reference count cannot increase again: new views always use the current
             // generation.
-            let is_in_use = Arc::strong_count(prefix) > 1;
+            let is_in_use = Arc::strong_count(generation) > 1;
             if !is_in_use {
-                batch.delete_range(Column::State, generation_range(**prefix));
+                batch.delete_range(Column::State, generation_range(generation.prefix));
             }
             is_in_use
         });
@@ -228,7 +280,7 @@ impl StateGenerations {
     }
 
     fn replica(&self) -> ReplicaId {
-        self.current.read().replica
+        self.prefix().replica
     }
 }
 

@@ -3,8 +3,11 @@
 
 mod applier;
 mod generations;
+mod split;
 
 pub(super) use self::applier::Applier;
 pub use self::applier::EffectSink;
 pub use self::generations::View;
 pub(super) use self::generations::{StateGenerations, read_progress};
+pub(super) use self::split::ChildGroup;
+pub use self::split::discard_interrupted_splits;

@@ -96,7 +96,13 @@ impl Candidate {
     async fn wait_for_preferred_leader(&self) {
         // Start the delay only once campaigns are no longer paused.
         drop(self.limit.first_attempts.acquire().await);
-        if self.local.log.last().is_none_or(|last| last.index == 0) {
+        // No leader wrote the entry that a new group starts with.
+        if self
+            .local
+            .log
+            .last()
+            .is_none_or(|last| last.leader_id.node_id == 0)
+        {
             let mut server_metrics = self.local.raft.server_metrics();
             let first_leader = server_metrics.wait_for(|metrics| metrics.vote.is_committed());
             drop(tokio::time::timeout(self.first_election_delay, first_leader.map(drop)).await);

@@ -46,7 +46,7 @@ use super::election::{CampaignLimit, Candidate, Voter};
 use super::error::{ProposeError, ReadError, failure};
 use super::log::{LogCacheLimit, LogStore, PurgeTracker};
 use super::replication::{Follower, LastContact, Local, Remotes};
-use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver};
+use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver, SplitHold};
 use super::timing::Timing;
 use super::types::{BatchBytes, Payload, Raft};
 use crate::peer::Peers;
@@ -73,6 +73,8 @@ pub struct GroupConfig {
     pub log_cache_limit: LogCacheLimit,
     /// The node's rate limit for snapshots.
     pub snapshot_limits: Arc<SnapshotLimits>,
+    /// Delays snapshots and log purges after a split.
+    pub split_hold: SplitHold,
     /// The members of a new group. Every initial member must pass the same members. Ignored if the
     /// replica already has a log.
     pub initial_members: Option<BTreeMap<ReplicaId, NodeId>>,
@@ -97,6 +99,7 @@ pub struct RaftGroup {
     follower: Follower,
     voter: Voter,
     snapshots: SnapshotReceiver,
+    split_hold: SplitHold,
     purge_tracker: Mutex<PurgeTracker>,
     contact: LastContact,
     timing: Timing,
@@ -155,6 +158,7 @@ impl RaftGroup {
             remotes: remotes.clone(),
             log: log.clone(),
             snapshot_limits: config.snapshot_limits,
+            split_hold: config.split_hold.clone(),
         };
         let restart_point = RestartPoint::from_log(&log);
         let raft_config = Arc::new(adapter::config(&timing, &config.shard.to_string()));
@@ -192,6 +196,7 @@ impl RaftGroup {
             follower: Follower::new(local.clone()),
             voter: Voter(local.clone()),
             snapshots: SnapshotReceiver::new(local.clone(), generations.clone()),
+            split_hold: config.split_hold,
             purge_tracker: Mutex::new(PurgeTracker::new(local.log.extent())),
             leader_watch_task: tokio::spawn(watch_leader),
             election_task: tokio::spawn(candidate.run()),
@@ -329,6 +334,21 @@ impl RaftGroup {
         self.generations.view()
     }
 
+    /// Copies the next rows for the split that creates `child`. Returns their size in bytes, or
+    /// `None` once the copy is complete. The copy is discarded if these calls stop.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read or written, or the state is corrupt.
+    pub fn prepare_split(&self, child: ShardId) -> Result<Option<usize>, storage::Error> {
+        self.generations.prepare_split(child)
+    }
+
+    /// Whether the shard has split, and the child has not elected a leader yet. See [`SplitHold`].
+    #[must_use]
+    pub fn has_new_child(&self) -> bool {
+        self.split_hold.applies(self.view().shards())
+    }
+
     /// Takes a snapshot of the applied state.
     ///
     /// # Errors
@@ -462,6 +482,9 @@ impl RaftGroup {
 
     /// Stops the group and waits until it has stopped writing. The replica can then be reopened.
     pub async fn shutdown(&self) {
+        if let Err(error) = self.generations.discard_split() {
+            tracing::warn!(%error, "failed to delete the copy for a split");
+        }
         self.generations.close();
         if self.raft.shutdown().await.is_err() {
             tracing::warn!(

@@ -42,11 +42,14 @@ impl RaftGroup {
         &self,
         retention: LogRetention,
     ) -> Result<Option<u64>, storage::Error> {
-        self.purge(Some(retention)).await
+        // No replica may fall behind the log while it cannot receive a snapshot.
+        self.purge((!self.has_new_child()).then_some(retention))
+            .await
     }
 
     async fn purge(&self, retention: Option<LogRetention>) -> Result<Option<u64>, storage::Error> {
         self.snapshots.discard_stalled().await?;
+        self.generations.discard_idle_split()?;
         self.generations.sweep()?;
         let (extent, min_retained_index) = (self.log.extent(), self.contact.min_retained_index());
         let target = {

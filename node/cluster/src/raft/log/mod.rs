@@ -457,6 +457,16 @@ pub(super) fn initial_log_batch(
     batch
 }
 
+/// Adds the rows of an empty log that starts after `last`, for a replica that has not voted yet.
+pub(super) fn put_empty_log(batch: &mut Batch, replica: ReplicaId, last: LogId) {
+    put(batch, &Key::Purged(replica), &last);
+    put(
+        batch,
+        &Key::Vote(replica),
+        &Vote::new(last.leader_id.term, 0),
+    );
+}
+
 fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Codec) {
     let key = key.encode();
     let value = value::encode_raw(&key, &codec::encode(value));

@@ -7,6 +7,7 @@
 mod export;
 mod incoming;
 mod outgoing;
+mod split_hold;
 mod throttle;
 mod transfer;
 
@@ -14,6 +15,7 @@ pub use self::export::{Export, ExportedRows};
 pub use self::incoming::ReceiveProgress;
 pub(super) use self::incoming::SnapshotReceiver;
 pub(super) use self::outgoing::{SendError, SnapshotSender};
+pub use self::split_hold::SplitHold;
 pub use self::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 pub(super) use self::transfer::{
     Chunk, ChunkResponse, ChunkWriter, Total, copy, corrupt_snapshot, current, meta,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use roost_base::metrics;
 use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::raft_request;
+use roost_state::shard::read::Reader;
 use roost_state::storage;
 use tokio::time::Instant;
 
@@ -13,6 +14,7 @@ use super::super::replication::{CallError, Remote, empty_append};
 use super::super::timing::CHUNK_ATTEMPTS_MAX;
 use super::super::types::codec::encode_message;
 use super::super::types::{AppendResponse, LogId, StateSnapshot, Vote};
+use super::split_hold::SplitHold;
 use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 use super::transfer::{Chunk, ChunkReader, ChunkResponse};
 use crate::peer::Lane;
@@ -21,6 +23,7 @@ use crate::peer::Lane;
 pub(crate) struct SnapshotSender {
     remote: Remote,
     limits: Arc<SnapshotLimits>,
+    split_hold: SplitHold,
     /// Number of snapshots to the other replica that have timed out.
     timeouts: u32,
 }
@@ -38,14 +41,17 @@ pub(crate) enum SendError {
     Expired,
     #[error("this node is already sending {SNAPSHOTS_MAX} snapshots")]
     Busy,
+    #[error("the shard has split, and its child has not elected a leader yet")]
+    Splitting,
     /// The local state cannot be read, so the group must stop.
     #[error(transparent)]
     Read(storage::Error),
 }
 
 impl SnapshotSender {
-    pub(crate) fn new(remote: Remote, limits: Arc<SnapshotLimits>) -> Self {
+    pub(crate) fn new(remote: Remote, limits: Arc<SnapshotLimits>, split_hold: SplitHold) -> Self {
         Self {
+            split_hold,
             remote,
             limits,
             timeouts: 0,
@@ -63,6 +69,13 @@ impl SnapshotSender {
         let last_log_id = snapshot.progress.applied;
         if let Some(vote) = self.probe_up_to_date(vote, last_log_id, deadline).await? {
             return Ok(vote);
+        }
+        let applied = Reader::new(snapshot.view.as_ref(), snapshot.prefix).applied();
+        if self
+            .split_hold
+            .applies(applied.map_err(SendError::Read)?.shards)
+        {
+            return Err(SendError::Splitting);
         }
         let limits = Arc::clone(&self.limits);
         let _permit = limits.try_acquire().ok_or(SendError::Busy)?;

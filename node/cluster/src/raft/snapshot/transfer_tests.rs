@@ -168,7 +168,7 @@ fn removes_only_unused_generations() {
     assert!(!rows(&store, SOURCE).is_empty());
 
     let view = generations.view();
-    generations.switch(generations.reserve());
+    generations.switch(generations.reserve()).unwrap();
     generations.sweep().unwrap();
     assert!(!rows(&store, SOURCE).is_empty());
     drop(view);

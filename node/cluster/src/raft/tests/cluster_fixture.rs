@@ -341,6 +341,7 @@ impl Cluster {
             net: self.net.clone(),
         });
         let group = RaftGroup::open(GroupConfig {
+            split_hold: Default::default(),
             shard: ShardId(0),
             replica,
             syncer: Arc::new(self.syncer(store.clone())),
@@ -410,6 +411,7 @@ impl Cluster {
         let replica = self.replicas[&number];
         let store: Arc<dyn Store> = Arc::new(self.disk(number));
         let survivor = Survivor {
+            children: Vec::new(),
             shard: ShardId(0),
             replica,
             node: node(number),

@@ -16,7 +16,7 @@ pub use attachment::body_bytes;
 use attachment::{Attachment, rejection};
 use attachment_table::Attachments;
 use parking_lot::Mutex;
-use roost_base::ids::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
+use roost_base::ids::{DeviceId, NodeId, ReplicaId, ShardId, UserId, user_hash};
 use roost_base::metrics;
 use roost_proto::peer::{AttachRequest, EphemeralRequest, GrantCredits};
 use roost_proto::v1::{self, Code, Epoch};
@@ -179,6 +179,20 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
+    /// Closes the attachments of the users that a split has moved. Their sessions then attach to the
+    /// child.
+    pub fn release_moved_users(&self) {
+        let (view, mut table) = (self.group.view(), self.table.lock());
+        for (user, _) in table.page(None, usize::MAX) {
+            if !view.owns(user_hash(user.as_str())) {
+                for attachment in table.take(&user, |_| true) {
+                    attachment.close(None, None);
+                }
+            }
+        }
+        self.update_metrics(&table);
+    }
+
     /// Whether a device has a session that receives its queue.
     pub fn is_attached(&self, user: &UserId, device: DeviceId) -> bool {
         let mut table = self.table.lock();
@@ -268,6 +282,10 @@ impl Delivery {
     /// Pushes one page to each of a user's attachments.
     fn push_pages(&self, user: &UserId) -> Result<(), storage::Error> {
         let view = self.group.view();
+        if !view.owns(user_hash(user.as_str())) {
+            self.force_reattach(user);
+            return Ok(());
+        }
         let reader = super::reader(&view);
         let mut table = self.table.lock();
         let mut has_more = false;

@@ -218,6 +218,7 @@ fn own_message_copies() -> [command::Command; 2] {
         }),
     };
     let copies = command::Command::Inbound(Inbound {
+        shards: 1,
         source: SHARD.copy_outbox().0,
         items: (1..=2).map(copy).collect(),
     });
@@ -348,6 +349,7 @@ async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusi
         }),
     });
     let inbound = command::Command::Inbound(Inbound {
+        shards: 1,
         source: 0,
         items: items.collect(),
     });

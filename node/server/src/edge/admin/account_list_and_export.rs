@@ -13,7 +13,7 @@ use crate::edge::to_status;
 
 pub(super) async fn list_shard(
     router: &Router,
-    shard: ShardId,
+    (shard, shards): (ShardId, u32),
     accounts: &mpsc::Sender<Result<Account, Status>>,
 ) -> Result<(), Status> {
     let mut after = String::new();
@@ -29,6 +29,15 @@ pub(super) async fn list_shard(
         let shard_response::Response::Users(page) = response else {
             return Err(unexpected_response());
         };
+        if page.shards > shards {
+            router.replicas.learn_shard_count(page.shards);
+            let reason = "a shard split during the listing, so it is incomplete; list again";
+            return Err(to_status(&client_errors::retryable(
+                roost_proto::v1::Code::Unavailable,
+                reason,
+                0,
+            )));
+        }
         for user in page.users {
             if accounts.send(Ok(to_account(router, user))).await.is_err() {
                 return Ok(());

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
-use roost_base::ids::NodeId;
+use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::peer::Lane;
 use roost_cluster::router::{Router, client_errors};
@@ -37,8 +37,13 @@ type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 /// Takes a backup snapshot of all user shards.
 pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Error> {
     let id = rand::random();
-    let hold_responses = run_phase(router, id, false).await?;
-    let freeze_responses = run_phase(router, id, true).await?;
+    let shards = router.replicas.shard_count();
+    let hold_responses = run_phase(router, id, shards, false).await?;
+    let freeze_responses = run_phase(router, id, shards, true).await?;
+    if let Some(response) = freeze_responses.iter().find(|it| it.shards > shards) {
+        router.replicas.learn_shard_count(response.shards);
+        return Err(unavailable("a shard split during the backup snapshot"));
+    }
     // Read the placement last, so that no shard snapshot has a higher feature level than the
     // placement.
     let placement = router.refresh_placement(PHASE_TIMEOUT).await;
@@ -66,9 +71,10 @@ pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Err
 async fn run_phase(
     router: &Router,
     snapshot_id: u64,
+    shards: u32,
     freeze: bool,
 ) -> Result<Vec<PrepareBackupResponse>, Error> {
-    let requests = router.placement().user_shards().map(|shard| async move {
+    let requests = (0..shards).map(ShardId).map(|shard| async move {
         let request = shard_request::Request::PrepareBackup(PrepareBackup {
             snapshot_id,
             take_snapshot: freeze,

@@ -31,8 +31,9 @@ use roost_proto::admin::{
     ListAccountsRequest, PauseMovesRequest, PauseMovesResponse, ReadBackupRequest,
     RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse,
     RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest, RotateTokenResponse,
-    SetNodeStateRequest, SetNodeStateResponse, StatusRequest, StatusResponse,
-    SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
+    SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest, SetShardTargetResponse,
+    StatusRequest, StatusResponse, SuspendAccountRequest, SuspendAccountResponse,
+    UnlockAccountRequest, UnlockAccountResponse,
 };
 use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
@@ -305,9 +306,10 @@ impl Admin for AdminService {
         let (accounts, stream) = mpsc::channel(PAGE_SIZE as usize);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
-            for shard in router.placement().user_shards() {
+            let shards = router.replicas.shard_count();
+            for shard in (0..shards).map(ShardId) {
                 if let Err(status) =
-                    account_list_and_export::list_shard(&router, shard, &accounts).await
+                    account_list_and_export::list_shard(&router, (shard, shards), &accounts).await
                 {
                     // If the receiver was dropped, there is no one to report the error to.
                     drop(accounts.send(Err(status)).await);
@@ -373,6 +375,18 @@ impl Admin for AdminService {
         let pause = command::Command::PauseMoves(storage::PauseMoves { paused });
         self.change_cluster(pause).await?;
         Ok(Response::new(PauseMovesResponse {}))
+    }
+
+    async fn set_shard_target(
+        &self,
+        request: Request<SetShardTargetRequest>,
+    ) -> Result<Response<SetShardTargetResponse>, Status> {
+        let SetShardTargetRequest { shards } = self.authorize(request).await?;
+        self.audit(Action::SetShardTarget, None, &shards.to_string())
+            .await?;
+        let set_target = command::Command::SetShardTarget(storage::SetShardTarget { shards });
+        self.change_cluster(set_target).await?;
+        Ok(Response::new(SetShardTargetResponse {}))
     }
 
     async fn finish_upgrade(

@@ -45,7 +45,14 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let is_splitting = placement.target_shards > placement.shards;
+    let split_advice = split_advice(&placement, &responses).filter(|_| !is_splitting);
     StatusResponse {
+        target_shards: if is_splitting {
+            placement.target_shards
+        } else {
+            0
+        },
         cluster_id: placement.cluster_id.clone(),
         epoch: placement.epoch,
         nodes,
@@ -58,6 +65,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .into_values()
             .flatten()
             .flat_map(|status| status.warnings)
+            .chain(split_advice)
             .collect(),
         moves: placement.moves().to_vec(),
         moves_paused: placement.moves_paused,
@@ -70,6 +78,24 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         backup_ms: placement.backup_ms,
         restores: placement.restores.clone(),
     }
+}
+
+/// Returns a warning if the cluster has outgrown its shards.
+fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<String> {
+    /// Number of accounts above which one leader and one snapshot become a bottleneck.
+    const ACCOUNTS_MAX: u64 = 500_000;
+    /// Number of nodes up to which any shard count is reasonable.
+    const SMALL_CLUSTER_NODES: usize = 8;
+    let accounts = leaders(responses).map(|(_, it)| it.accounts).max();
+    let (shards, nodes) = (placement.shards as usize, placement.nodes().len());
+    let reason = match accounts {
+        Some(accounts) if accounts > ACCOUNTS_MAX => format!("a shard has {accounts} accounts"),
+        _ if nodes > shards.max(SMALL_CLUSTER_NODES) => {
+            format!("{nodes} nodes share {shards} shards")
+        }
+        _ => return None,
+    };
+    Some(format!("{reason}; add shards with `roost shard double`"))
 }
 
 fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
 use roost_cluster::context::Placement;
+use roost_cluster::controller::splits;
 use roost_cluster::raft::{DesiredReplicas, MembershipStep, RaftGroup};
 use roost_cluster::replica::Replica;
 use roost_cluster::router::Router;
@@ -259,6 +260,13 @@ async fn advance_membership(router: &Router, replica: &Replica) -> bool {
         let _ = router
             .report_replicas(shard, &current_members(&placement, replica))
             .await;
+        if placement.is_new(shard) {
+            splits::notify_next_parent(router).await;
+        }
+        return false;
+    }
+    // A replica that is removed before it applies a split would not create the child's replica.
+    if group.has_new_child() {
         return false;
     }
     let target = MembershipTarget::new(shard, &placement, group);

@@ -12,6 +12,7 @@ use roost_base::config::Config;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::blobs::Blobs;
 use roost_cluster::context::{Health, JoinRequests, NodeContext, Placement, WallClock};
+use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkLimits, SyncCounts};
 use roost_cluster::raft::LogRetention;
@@ -20,8 +21,8 @@ use roost_cluster::router::Router;
 use roost_cluster::syncer::Syncer;
 use roost_messaging::session::Sessions;
 use roost_proto::storage::{
-    BootstrapPlan, ClusterState, JoinNode, LocalReplica, NodeRecord, ReplicaState, StartMove,
-    SyncCount, command, outcome,
+    BootstrapPlan, ClusterState, JoinNode, LocalReplica, NodeRecord, ReplicaState, SetShardTarget,
+    StartMove, SyncCount, command, outcome,
 };
 use roost_server::node::Core;
 use roost_state::storage::keys::Key;
@@ -172,6 +173,19 @@ impl Cluster {
             running: None,
         });
         self.power_on(index).await;
+    }
+
+    /// Makes the shards split until there are `shards`. Node 0 must be running.
+    pub(super) async fn set_shard_target(&self, shards: u32) {
+        let router = self.router(0).expect("the node is running");
+        let command = command::Command::SetShardTarget(SetShardTarget { shards });
+        // Retry, because the command is rejected until the meta shard has recorded the plan.
+        while propose_change(&router, command.clone(), JOIN_TIMEOUT)
+            .await
+            .is_err()
+        {
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
+        }
     }
 
     /// Returns the number of nodes, running or not.
@@ -437,16 +451,16 @@ impl Cluster {
         }
     }
 
-    /// Returns the number of placed replicas that are not in the bootstrap plan.
+    /// Returns the number of placed replicas that moves have created.
     pub(super) fn replaced_count(&self) -> u64 {
-        let first_new_id = self.plan.next_replica;
+        let new_ids = self.plan.next_replica..ReplicaId::SPLIT_IDS.start;
         let latest = self.latest_placement();
         let ids: BTreeSet<ReplicaId> = latest
             .all_shards()
             .flat_map(|shard| latest.replicas(shard))
             .map(|(id, _)| *id)
             .collect();
-        ids.iter().filter(|id| id.0 >= first_new_id).count() as u64
+        ids.iter().filter(|id| new_ids.contains(&id.0)).count() as u64
     }
 
     /// Whether every node is running, and every placed replica exists and does not need to be
@@ -557,8 +571,9 @@ impl Cluster {
             .filter_map(|index| self.router(index))
             .collect();
         let view = |shard| routers.iter().find_map(|router| router.replicas.get(shard));
-        let views: Vec<_> = (0..SHARDS)
-            .map(ShardId)
+        let views: Vec<_> = self
+            .latest_placement()
+            .user_shards()
             .filter_map(view)
             .map(|replica| replica.view())
             .collect();

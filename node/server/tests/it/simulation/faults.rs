@@ -42,6 +42,13 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
         scenario.cluster.add_node(&router).await;
         injector.record_fault("a node joins".to_owned());
     }
+    if scenario.final_shards > SHARDS {
+        scenario
+            .cluster
+            .set_shard_target(scenario.final_shards)
+            .await;
+        injector.record_fault("the shards begin to split".to_owned());
+    }
     scenario
         .cluster
         .network
@@ -72,6 +79,8 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
             _ => injector.flip_bit(rng),
         }
     }
+    let splits = scenario.cluster.latest_placement().shards - SHARDS;
+    scenario.count_events("split during faults", splits.into());
     scenario.cluster.network.heal();
     scenario.cluster.network.corrupt_snapshots(0.0);
     injector.record_fault("no more faults".to_owned());
@@ -189,8 +198,9 @@ impl FaultInjector<'_> {
     /// during the move, and sometimes the move is canceled.
     async fn move_replica(&mut self, rng: &mut StdRng) {
         let cluster = &self.scenario.cluster;
-        let shard = match rng.random_range(0..=SHARDS) {
-            SHARDS => ShardId::META,
+        let shards = cluster.latest_placement().shards;
+        let shard = match rng.random_range(0..=shards) {
+            number if number == shards => ShardId::META,
             user_shard => ShardId(user_shard),
         };
         let start = cluster.plan_move(shard, rng.random_range(0..NODES));

@@ -50,7 +50,7 @@ fn leader_log_does_not_grow_without_quorum() {
             let router = cluster.router(*node).expect("the node is running");
             while Instant::now() < isolated_until {
                 let response = router
-                    .propose(*shard, message_to_unknown_user(), REQUEST_TIMEOUT)
+                    .propose(*shard, message_to_unknown_user(*shard), REQUEST_TIMEOUT)
                     .await;
                 assert!(response.is_err(), "{response:?}");
             }
@@ -67,7 +67,7 @@ fn leader_log_does_not_grow_without_quorum() {
         let requests = leaders.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("the node is running");
             let response = router
-                .propose(*shard, message_to_unknown_user(), REQUEST_TIMEOUT)
+                .propose(*shard, message_to_unknown_user(*shard), REQUEST_TIMEOUT)
                 .await;
             assert!(response.is_ok(), "{response:?}");
         });

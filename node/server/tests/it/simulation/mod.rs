@@ -14,7 +14,8 @@
 //! RocksDB, gRPC, real clocks, real disk syncs and threads are covered only by tests with real
 //! processes.
 //!
-//! Set `ROOST_SIMULATION_SEEDS=17` or `=100-200` to override the default seeds.
+//! Set `ROOST_SIMULATION_SEEDS=17` or `=100-200` to override the default seeds. Shards split in
+//! every third seed, or in all of them if `ROOST_SIMULATION_SPLITS` is set.
 
 mod client;
 mod cluster;
@@ -56,7 +57,8 @@ const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, in seconds.
 const CLIENT_TIMEOUT_S: u64 = 300;
 /// Events that must each occur in at least one seed.
-const REQUIRED_EVENTS: [&str; 13] = [
+const REQUIRED_EVENTS: [&str; 14] = [
+    "split during faults",
     "election",
     "lost vote",
     "log truncation",
@@ -176,6 +178,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
             4 | 7 => FaultBias::ReplicaMoves,
             _ => FaultBias::None,
         },
+        splits: seed.is_multiple_of(3) || std::env::var_os("ROOST_SIMULATION_SPLITS").is_some(),
         timeout_s: CLIENT_TIMEOUT_S,
     }
 }

@@ -69,7 +69,11 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
             Instant::now(),
         );
         let response = router
-            .propose(ShardId(shard), message_to_unknown_user(), REQUEST_TIMEOUT)
+            .propose(
+                ShardId(shard),
+                message_to_unknown_user(ShardId(shard)),
+                REQUEST_TIMEOUT,
+            )
             .await;
         let label = format!("node {node}, shard {shard}");
         assert!(response.is_ok(), "{label}: {response:?}");
@@ -78,8 +82,10 @@ async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     join_all(requests).await
 }
 
-/// Returns a message to a nonexistent user, which the shard's leader rejects.
-pub(super) fn message_to_unknown_user() -> Command {
+/// Returns a message to a nonexistent user of `shard`, which the shard's leader rejects.
+pub(super) fn message_to_unknown_user(shard: ShardId) -> Command {
+    let mut names = (0..1_000).map(|number| format!("nobody{number}"));
+    let to = names.find(|name| ShardId::of_str(name, SHARDS) == shard);
     let item = SendItem {
         id: "m1".to_owned(),
         producer_id: 1,
@@ -91,7 +97,7 @@ pub(super) fn message_to_unknown_user() -> Command {
     Command::Send(Send {
         from: "ann".to_owned(),
         device: 1,
-        to: "nobody".to_owned(),
+        to: to.expect("the hash spreads names over all shards"),
         items: vec![item],
         ..Send::default()
     })

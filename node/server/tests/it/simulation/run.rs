@@ -37,6 +37,8 @@ pub(crate) struct Plan {
     pub(crate) skip_syncs: bool,
     /// The dominant kind of fault.
     pub(crate) fault_bias: FaultBias,
+    /// Whether the four shards split into 16 during the run.
+    pub(crate) splits: bool,
     /// Virtual time after which clients give up, in seconds. A passing run takes only a fraction of
     /// this time.
     pub(crate) timeout_s: u64,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::client::Account;
-use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES};
+use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES, SHARDS};
 use super::group_workload::GroupWorkload;
 use super::receipt_watermarks::Watermarks;
 use super::recorder::{self, Recorder};
@@ -48,6 +48,8 @@ pub(super) struct Scenario {
     seed: u64,
     /// See [`Plan::fault_bias`].
     pub(super) fault_bias: FaultBias,
+    /// Number of shards at the end of the run.
+    pub(super) final_shards: u32,
     pub(super) cluster: Cluster,
     pub(super) recorder: Recorder,
     pub(super) accounts: Vec<Account>,
@@ -100,6 +102,7 @@ impl Scenario {
         let mut scenario = Self {
             seed,
             fault_bias: plan.fault_bias,
+            final_shards: if plan.splits { 4 * SHARDS } else { SHARDS },
             cluster,
             recorder: Recorder::new(),
             accounts: Vec::new(),
@@ -225,6 +228,8 @@ impl Scenario {
         let started_at = Instant::now();
         loop {
             let mut problems = self.cluster.health_problems();
+            let shards = self.cluster.latest_placement().shards;
+            problems.extend((shards != self.final_shards).then(|| format!("only {shards} shards")));
             let comparison = self.cluster.compare_replicas();
             let is_equal = comparison.lagging.is_empty() && comparison.diverged.is_empty();
             if problems.is_empty() && is_equal {

@@ -281,6 +281,7 @@ impl World {
                     Command::Inbound(Inbound {
                         source: source_id.0,
                         items: items.collect(),
+                        shards: SHARDS,
                     }),
                 );
                 self.apply(
@@ -306,6 +307,7 @@ impl World {
             }],
             feature_level: roost_base::versions::FEATURE_LEVEL,
             time_ahead_ms: 0,
+            shards: SHARDS,
         };
         let store = &self.stores[shard.0 as usize];
         let mut txn = Txn::new(store, STATE_PREFIX);

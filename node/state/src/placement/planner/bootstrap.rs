@@ -31,6 +31,7 @@ pub fn initial_placement(
             ReplicaPlacement { replica, node }
         });
         ShardPlacement {
+            is_new: false,
             shard: shard.shard.0,
             replicas: replicas.collect(),
             is_outdated: false,

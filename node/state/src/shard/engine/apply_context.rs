@@ -29,7 +29,6 @@ pub(crate) struct ApplyContext<'t, 's> {
     /// Queue entries that the current command has generated for group members.
     pub(crate) fan_out: Option<FanOut>,
     pub(crate) shard: ShardId,
-    pub(crate) shards: u32,
     pub(crate) secret: &'t ClusterSecret,
     woken_users: BTreeSet<String>,
     trims: BTreeSet<String>,
@@ -39,7 +38,6 @@ pub(crate) struct ApplyContext<'t, 's> {
 impl<'t, 's> ApplyContext<'t, 's> {
     pub(crate) fn begin(
         shard: ShardId,
-        shards: u32,
         secret: &'t ClusterSecret,
         txn: &'t mut Txn<'s>,
         batch: &Batch,
@@ -67,7 +65,6 @@ impl<'t, 's> ApplyContext<'t, 's> {
             effects: Effects::default(),
             fan_out: None,
             shard,
-            shards,
             secret,
             woken_users: BTreeSet::new(),
             trims: BTreeSet::new(),
@@ -106,8 +103,13 @@ impl<'t, 's> ApplyContext<'t, 's> {
         day(self.now())
     }
 
+    /// Returns the number of user shards, as far as this shard knows.
+    pub(crate) fn shards(&self) -> u32 {
+        self.applied.shards.max(1)
+    }
+
     pub(crate) fn shard_of(&self, user: &str) -> ShardId {
-        ShardId::of_str(user, self.shards)
+        ShardId::of_str(user, self.shards())
     }
 
     /// Whether `user` is a well-formed user id that belongs to this shard.

@@ -1,7 +1,7 @@
 //! Hints for the leader, collected while a batch is applied.
 
 use roost_base::ids::{DeviceId, ShardId, UserId};
-use roost_proto::storage::ClusterState;
+use roost_proto::storage::{ClusterState, LocalReplica};
 use roost_proto::v1::{Code, Receipt};
 
 /// Hints for the leader. Losing them is safe: required work is also recorded in rows, which a new
@@ -41,6 +41,10 @@ pub struct Effects {
     /// Whether the state after this batch must be checked for consistency with the other replicas.
     /// Every replica acts on this.
     pub checks_consistency: bool,
+    /// The child that the shard must split into before the next batch. Every replica acts on this.
+    pub split: Option<ShardId>,
+    /// The replica that the split has created on this node. Set by the caller that applies it.
+    pub child_replica: Option<LocalReplica>,
     /// The new cluster state, if it changed. Only the meta shard sets this.
     pub cluster: Option<ClusterState>,
 }

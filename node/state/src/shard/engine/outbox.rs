@@ -64,7 +64,7 @@ pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
 ) -> Result<bool, Error> {
-    let (prefix, shards, secret) = (ctx.prefix(), ctx.shards, ctx.secret);
+    let (prefix, shards, secret) = (ctx.prefix(), ctx.shards(), ctx.secret);
     let indexes = receipts.iter().filter_map(|(to, receipt)| {
         let destination = ShardId::of_str(to, shards);
         index_key(secret, prefix, destination, to, as_receipt(receipt)?)
@@ -307,7 +307,10 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
         delete_row(ctx, destination, number, &item)?;
         uncount_row(ctx, &mut head, copy_bytes(&item));
     }
-    let more = head.trimmed_number < number;
+    let trimmed_number = head.trimmed_number;
+    head.inherited
+        .retain(|rows| rows.last_number > trimmed_number);
+    let more = trimmed_number < number;
     put_head(ctx, destination, head);
     Ok(done(more))
 }

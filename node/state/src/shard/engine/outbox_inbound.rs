@@ -2,7 +2,7 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Inbound, InboundOutcome, Number, Outcome, outcome};
 
@@ -11,12 +11,24 @@ use crate::shard::accounts::contacts;
 use crate::shard::groups::{fan_out, group_receipts, management};
 use crate::shard::queue::{notices, receipt_inbox, sent_copies};
 use crate::shard::recovery::reconcile;
+use crate::shard::split;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// Applies each of a source shard's rows exactly once. Rows at or below the source's high-water
 /// mark have already been applied.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result<Outcome, Error> {
+    // A source that does not know about a child would delete rows that the child has not received.
+    let last_child = ctx.shard.last_child(ctx.shards());
+    if last_child.is_some_and(|child| inbound.shards <= child.0) {
+        return Ok(split::moved(ctx.shards()));
+    }
+    split::learn_count(ctx, inbound.shards)?;
+    // This shard was recovered from before a split that the source has seen. Until it splits again,
+    // the mark must not pass the rows that the source holds for the child.
+    if inbound.shards > ctx.shards() {
+        return Ok(split::moved(inbound.shards));
+    }
     let source = ShardId(inbound.source);
     let key = Key::InboundMark(ctx.prefix(), source);
     let mark: Number = ctx.txn.row(&key)?.unwrap_or_default();
@@ -27,6 +39,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
         }
         number = number.max(row.number);
         let Some(item) = &row.item else { continue };
+        // Rows that were pending during a split are sent to both halves.
+        if ctx.shard_of(&item.to) != ctx.shard && UserId::is_valid(&item.to) {
+            continue;
+        }
         let is_applied = match &item.content {
             Some(Content::Receipt(receipt)) => receipt_inbox::merge(ctx, &item.to, receipt)?,
             Some(Content::Copy(copy)) => sent_copies::accept(ctx, &item.to, copy)?,

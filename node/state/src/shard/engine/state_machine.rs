@@ -2,7 +2,8 @@
 
 use roost_base::admission_policy;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::ShardId;
+use roost_base::failpoints::{self, Failpoint};
+use roost_base::ids::{ShardId, UserId};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{Batch, Command, Outcome};
 use roost_proto::v1::Code;
@@ -20,6 +21,7 @@ use crate::shard::groups::management;
 use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipt_inbox, sent_copies};
 use crate::shard::recovery::advance_counters;
 use crate::shard::recovery::seq_gaps::Leap;
+use crate::shard::split;
 use crate::storage::Error;
 
 /// A replicated state machine, for either a user shard or the meta shard.
@@ -65,7 +67,8 @@ pub struct BatchOutcome {
 pub struct UserShard {
     /// Shard id.
     pub shard: ShardId,
-    /// Number of user shards in the cluster; a power of two.
+    /// Number of user shards, used only to renumber a state that has not applied any batch. Every
+    /// other state stores its own count.
     pub shards: u32,
     /// Secret for hashing user ids. It must be the same on all replicas.
     pub secret: ClusterSecret,
@@ -73,7 +76,8 @@ pub struct UserShard {
 
 impl Machine for UserShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let mut ctx = ApplyContext::begin(self.shard, self.shards, &self.secret, txn, batch)?;
+        let mut ctx = ApplyContext::begin(self.shard, &self.secret, txn, batch)?;
+        split::learn_count(&mut ctx, batch.shards)?;
         prefetch::fetch(&mut ctx, batch)?;
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
@@ -100,11 +104,13 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         return Ok(rejected(Code::Internal, "empty command"));
     };
     let subject = admission_policy::command_policy(command).subject;
-    if subject.is_some_and(|user| !ctx.owns(user)) {
-        return Ok(rejected(
-            Code::Invalid,
-            "the user id is malformed or belongs to another shard",
-        ));
+    if let Some(user) = subject.filter(|user| !ctx.owns(user)) {
+        let is_moved = UserId::is_valid(user) && !failpoints::is_enabled(Failpoint::MovedUnchecked);
+        return Ok(if is_moved {
+            split::moved(ctx.shards())
+        } else {
+            rejected(Code::Invalid, "the user id is malformed")
+        });
     }
     match command {
         Kind::Send(send) => accept::send(ctx, send),
@@ -146,7 +152,10 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
             ctx.effects.checks_consistency = true;
             Ok(done(false))
         }
+        Kind::Split(command) => Ok(split::request(ctx, command)),
         Kind::Bootstrap(_)
+        | Kind::SetShardTarget(_)
+        | Kind::AddShard(_)
         | Kind::RaiseFeatureLevel(_)
         | Kind::RecordBackup(_)
         | Kind::RotateAdminToken(_)

@@ -120,6 +120,7 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
         users,
         more: has_more,
         last_scanned_user: last,
+        shards: reader.applied()?.shards,
     })
 }
 

@@ -13,8 +13,8 @@ use roost_base::admission_policy::queue_count;
 use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccountSettings, AppliedState, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem,
-    OutboxRow, User,
+    AccountSettings, AppliedState, FormerDevice, Inbound, InboundItem, Job, JobId, Media,
+    OutboxHead, OutboxItem, OutboxRow, User,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -177,6 +177,44 @@ impl<'a> Reader<'a> {
             items.push((number, item));
         }
         Ok(items)
+    }
+
+    /// Returns the command that delivers the rows of [`Reader::outbox`] from `shard`, the shard of
+    /// this state, or `None` if there are no rows. The command may contain only the first of them.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn next_inbound(
+        &self,
+        (shard, destination): (ShardId, ShardId),
+        from_number: u64,
+        max: usize,
+        bytes_max: u64,
+    ) -> Result<Option<Inbound>, Error> {
+        // Read before the rows: these only become outdated in ways that the destination detects.
+        let (shards, head) = (self.applied()?.shards, self.outbox_head(destination)?);
+        let rows = self.outbox(destination, from_number, max, bytes_max)?;
+        let Some((first, _)) = rows.first() else {
+            return Ok(None);
+        };
+        let inherited = head.inherited.iter().find(|it| it.last_number >= *first);
+        let (source, last) =
+            inherited.map_or((shard, u64::MAX), |it| (ShardId(it.shard), it.last_number));
+        let rows = rows.into_iter().take_while(|(number, _)| *number <= last);
+        let items = rows.map(|(number, item)| InboundItem {
+            number,
+            item: Some(item),
+        });
+        let source = if destination.is_copy_outbox() {
+            source.copy_outbox()
+        } else {
+            source
+        };
+        Ok(Some(Inbound {
+            source: source.0,
+            items: items.collect(),
+            shards,
+        }))
     }
 
     /// Returns a destination's next row number and how far its rows have been trimmed.

@@ -90,6 +90,11 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
     applied.next_job += distance;
     applied.resumed_ms = applied.time_ms;
     reconcile::start_after_leap(txn, &mut applied, leap);
+    let shards = if applied.shards > 0 {
+        applied.shards
+    } else {
+        shards
+    };
     txn.put_hot(&key, applied);
     let outboxes = (0..shards).map(ShardId);
     for outbox in outboxes.flat_map(|shard| [shard, shard.copy_outbox()]) {

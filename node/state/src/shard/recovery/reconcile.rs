@@ -72,7 +72,7 @@ pub(crate) fn start_for_shard(
     ctx: &mut ApplyContext<'_, '_>,
     recovered_shard: u32,
 ) -> Result<bool, Error> {
-    if recovered_shard >= ctx.shards {
+    if recovered_shard >= ctx.shards() {
         return Ok(false);
     }
     let mut scan = Reconciliation {
@@ -134,7 +134,7 @@ fn schedule(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, scan: Reconciliation) {
 
 fn notify_other_shards(ctx: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
     let own_shard = ctx.shard;
-    for shard in (0..ctx.shards)
+    for shard in (0..ctx.shards())
         .map(ShardId)
         .filter(|shard| *shard != own_shard)
     {

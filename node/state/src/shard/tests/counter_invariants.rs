@@ -150,6 +150,16 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
     (actual.without_zeros(), recorded.without_zeros())
 }
 
+/// Asserts that the counters of each user, and their sums, match the rows.
+pub(super) fn assert_counters_match_rows(shard: &Shard) {
+    let (actual, recorded) = compute_totals(shard);
+    assert_eq!(actual, recorded);
+    let applied = shard.reader().applied().unwrap();
+    let queues = actual.queues.values();
+    let sums = queues.fold((0, 0), |sum, queue| (sum.0 + queue.0, sum.1 + queue.1));
+    assert_eq!(sums, (applied.queued_entries, applied.queued_bytes));
+}
+
 impl Totals {
     fn without_zeros(mut self) -> Self {
         self.queues.retain(|_, queue| *queue != (0, 0));
@@ -191,8 +201,7 @@ proptest! {
             shard.machine.apply(&mut txn, &batch).unwrap();
             shard.store.write(WriteBatch(txn.into_ops())).unwrap();
         }
-        let (actual, recorded) = compute_totals(&shard);
-        prop_assert_eq!(actual, recorded);
+        assert_counters_match_rows(&shard);
         for user_id in command_generator::USERS {
             if shard.reader().user(user_id).unwrap().is_none() {
                 let rows = keys::rows_of_user(STATE_PREFIX, user_id)

@@ -23,3 +23,4 @@ mod reference_model;
 mod row_cache;
 mod sent_copies;
 mod sign_up;
+mod splits;

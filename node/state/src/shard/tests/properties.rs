@@ -601,6 +601,7 @@ impl Fixture {
             item: Some(item),
         });
         let inbound = Inbound {
+            shards: 1,
             source: 0,
             items: items.collect(),
         };
@@ -730,7 +731,7 @@ impl Fixture {
                 }
                 Key::Outbox(_, _, number) => {
                     outbox += 1;
-                    let head = self.shard.reader().outbox_heads().unwrap()[0].1;
+                    let head = self.shard.reader().outbox_heads().unwrap()[0].1.clone();
                     assert!((head.trimmed_number + 1..head.next_number).contains(&number));
                 }
                 Key::OutboxIndex(_, destination, ..) => {
@@ -836,6 +837,7 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
         command: Some(proposal.command.clone()),
     });
     Some(Batch {
+        shards: 1,
         time_ms,
         time_ahead_ms: 0,
         limits: Some(limits),

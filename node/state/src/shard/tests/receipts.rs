@@ -97,6 +97,7 @@ fn inbound_rows_are_applied_once() {
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     let (number, item) = shard.outbox().remove(0);
     let inbound = Inbound {
+        shards: 1,
         source: 0,
         items: vec![InboundItem {
             number,

@@ -57,6 +57,7 @@ fn row_cache_does_not_affect_state() {
         for commands in batches.chunks(70) {
             let commands = commands.iter().cloned().map(Some);
             let batch = storage::Batch {
+                shards: 1,
                 time_ms: cached.now_ms,
                 time_ahead_ms: 0,
                 limits: Some(cached.limits),

@@ -49,6 +49,19 @@ pub fn generation_range(prefix: StatePrefix) -> Range<Bytes> {
     prefix_range(Writer::state_prefix(prefix))
 }
 
+/// Returns the same key or range endpoint in another state.
+#[must_use]
+pub fn with_prefix(prefix: StatePrefix, key: &[u8]) -> Bytes {
+    let prefix = Writer::state_prefix(prefix).finish();
+    [&prefix[..], &key[STATE_PREFIX_BYTES..]].concat().into()
+}
+
+/// Returns the replica that a key in the state column family belongs to.
+#[must_use]
+pub fn replica_of(key: &[u8]) -> ReplicaId {
+    ReplicaId(key.first_chunk().copied().map_or(0, u64::from_be_bytes))
+}
+
 /// Users in order, from the start or after a given user.
 #[must_use]
 pub fn users(prefix: StatePrefix, after: Option<&str>) -> Range<Bytes> {

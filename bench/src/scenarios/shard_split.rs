@@ -1,0 +1,61 @@
+//! The shard-split scenario: a cluster with a backlog doubles its shards while messages flow.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use roost_admin_client::Admin;
+
+use super::cold_restart::{self, GIB};
+use super::scale_out::{pair_load, pairs};
+use crate::measurement_window::MeasurementWindow;
+use crate::measurements::Run;
+use crate::progress;
+use crate::roost::Roost;
+use crate::scenario_options::ScenarioOptions;
+
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
+    let roost = Roost::start(options, options.shards).await?;
+    let (senders, receivers) = pairs(0);
+    for users in [
+        cold_restart::SENDERS,
+        cold_restart::RECIPIENTS,
+        senders,
+        receivers,
+    ] {
+        roost.add_users(users).await?;
+    }
+    cold_restart::fill_queues(&roost, GIB).await?;
+    let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
+    let target = roost.target();
+    let window = MeasurementWindow::open("shard-split", &target, pair_load(0), options).await?;
+
+    let (start, final_shards) = (Instant::now(), 2 * options.shards);
+    admin.set_shard_target(final_shards).await?;
+    let outcome = window.measure_until(async || {
+        let status = admin.status().await?;
+        let message = format!("{} of {final_shards} shards", status.shards.len() - 1);
+        progress::log("shard-split", &message);
+        ensure!(start.elapsed() < SPLIT_TIMEOUT, "timed out at {message}");
+        Ok(status.target_shards == 0 && status.shards.iter().all(|it| !it.leader.is_empty()))
+    });
+    let outcome = outcome.await?;
+    let elapsed = start.elapsed().as_secs_f64();
+    roost.stop().await?;
+
+    let mut run = Run::default();
+    run.add(
+        "time to double the shards with 1 GiB of bodies",
+        "s",
+        elapsed,
+    );
+    for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
+        run.add(
+            format!("delivered {name}"),
+            "ms",
+            outcome.delivered.quantile_ms(quantile),
+        );
+    }
+    Ok(run)
+}

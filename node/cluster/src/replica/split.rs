@@ -1,0 +1,95 @@
+//! A replica's part in a shard split: copying its state, and opening the child.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use roost_base::ids::{ReplicaId, ShardId};
+use roost_proto::peer::{PrepareSplit, PrepareSplitResponse};
+use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::storage::{self, Column, keys, value};
+use tokio::time::Instant;
+
+use super::{Error, Replicas};
+
+/// Time for which one request advances the copy.
+const COPY_TIME: Duration = Duration::from_millis(500);
+
+impl Replicas {
+    /// Returns the number of user shards as far as this node knows. It exceeds the count in the
+    /// placement between a split and the time that the node reads the next placement.
+    #[must_use]
+    pub fn shard_count(&self) -> u32 {
+        let placed = self.context.placements.borrow().shards;
+        placed.max(self.seen_shard_count.load(Ordering::Relaxed))
+    }
+
+    /// Records a shard count from a shard's committed state.
+    pub fn learn_shard_count(&self, shards: u32) {
+        self.seen_shard_count.fetch_max(shards, Ordering::Relaxed);
+    }
+
+    /// Advances a replica's copy for a split, at the node's rate limit for snapshots.
+    ///
+    /// # Errors
+    /// [`Error::NoReplica`] if the replica is not running, [`Error::DiskLow`] if the disk is nearly
+    /// full, or [`Error::Internal`] if the state cannot be read.
+    pub async fn prepare_split(
+        &self,
+        request: PrepareSplit,
+    ) -> Result<PrepareSplitResponse, Error> {
+        let (child, started_at) = (ShardId(request.child), Instant::now());
+        let replica = self.by_id(ReplicaId(request.replica));
+        let replica = replica.filter(|replica| child.parent() == Some(replica.shard()));
+        let replica = replica.ok_or(Error::NoReplica)?;
+        while started_at.elapsed() < COPY_TIME {
+            if self.context.health.disk_low() {
+                return Err(Error::DiskLow);
+            }
+            let step = replica.group().prepare_split(child);
+            let Some(bytes) = step.map_err(|error| replica.handle_read_error(error))? else {
+                return Ok(PrepareSplitResponse { is_complete: true });
+            };
+            self.snapshot_throttle().wait(bytes).await;
+            tokio::task::yield_now().await;
+        }
+        Ok(PrepareSplitResponse { is_complete: false })
+    }
+
+    /// Opens the replicas that were created when a recovery applied the splits of `parent`.
+    pub(super) fn open_recovered_children(
+        self: &Arc<Self>,
+        parent: ShardId,
+    ) -> Result<(), storage::Error> {
+        for row in self.context.store.scan(Column::Node, keys::replicas()) {
+            let (key, bytes) = row?;
+            let row: LocalReplica = value::decode("local replica", &key, bytes)?;
+            let shard = ShardId(row.shard);
+            let is_running =
+                self.get(shard).is_some() || self.recoveries.lock().contains_key(&shard);
+            if shard.parent() == Some(parent) && row.state() == ReplicaState::Active && !is_running
+            {
+                self.open_child(row);
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a replica that a split has created, unless it has since been replaced.
+    pub(super) fn open_child(self: &Arc<Self>, row: LocalReplica) {
+        let (shard, id) = (ShardId(row.shard), ReplicaId(row.replica));
+        if !self.context.placement().needs_replica(shard, id) {
+            return;
+        }
+        let replicas = Arc::clone(self);
+        self.context.spawn(async move {
+            match replicas.open(&row, None).await {
+                Ok(_) => replicas.child_opened.notify_one(),
+                Err(error) => {
+                    tracing::error!(%shard, %error, "failed to open a new shard; shutting down");
+                    replicas.context.store_failed.cancel();
+                }
+            }
+        });
+    }
+}
