@@ -175,7 +175,8 @@ where
     let mut http1 = Builder::new();
     http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
     let connection = http1.serve_connection(TokioIo::new(stream), requests);
-    if let Err(error) = connection.with_upgrades().await {
+    // Boxed, so that the HTTP state is freed when the connection becomes a WebSocket.
+    if let Err(error) = Box::pin(connection.with_upgrades()).await {
         tracing::debug!(%error, "connection failed");
     }
     // Wait for the WebSockets, which outlive the last HTTP response.
