@@ -130,6 +130,15 @@ impl Roost {
         }
     }
 
+    /// Like [`Roost::target`], for sessions over WebSocket without TLS.
+    pub(crate) fn websocket_target(&self) -> Target {
+        let url = |node: &Node| node.web_url().replacen("http", "ws", 1) + "/session";
+        Target {
+            servers: self.running_nodes().map(url).collect(),
+            ..self.target()
+        }
+    }
+
     /// Creates accounts.
     ///
     /// # Errors

@@ -12,6 +12,8 @@ pub(crate) enum Scenario {
     OfflineAccept,
     /// Routing between nodes, with both sides online.
     OnlineDelivery,
+    /// Delivery latency over WebSocket at several offered loads.
+    LatencyCurve,
     /// The cost of idle sessions.
     IdleSessions,
     /// Many users reconnect at the same time.
@@ -42,6 +44,7 @@ impl Scenario {
         match self {
             Self::OfflineAccept => "offline-accept",
             Self::OnlineDelivery => "online-delivery",
+            Self::LatencyCurve => "latency-curve",
             Self::IdleSessions => "idle-sessions",
             Self::ReconnectStorm => "reconnect-storm",
             Self::Failover => "failover",

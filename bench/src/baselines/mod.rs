@@ -25,7 +25,9 @@ use crate::measurements::Run;
 use crate::progress;
 use crate::scenario_options::{Scenario, ScenarioOptions};
 use crate::scenarios::files::FileServers;
-use crate::scenarios::{files, idle_sessions, offline_accept, online_delivery, reconnect_storm};
+use crate::scenarios::{
+    files, idle_sessions, latency_curve, offline_accept, online_delivery, reconnect_storm,
+};
 use crate::target::Target;
 use crate::users::Users;
 use crate::wire::Protocol;
@@ -88,6 +90,7 @@ impl Baseline {
             Self::RabbitMq(_) => scenario == Scenario::OfflineAccept,
             Self::RoostXmppTls => scenario == Scenario::IdleSessions,
             Self::Nginx => scenario == Scenario::Files,
+            Self::Ejabberd if scenario == Scenario::LatencyCurve => true,
             Self::Ejabberd | Self::Prosody | Self::RoostXmpp => {
                 matches!(
                     scenario,
@@ -129,6 +132,7 @@ impl Baseline {
         };
         match scenario {
             Scenario::IdleSessions => idle_sessions::measure(&target, options).await,
+            Scenario::LatencyCurve => latency_curve::measure(&target, options).await,
             Scenario::ReconnectStorm => reconnect_storm::measure(&target, options).await,
             Scenario::Files => {
                 let file_servers = FileServers {
@@ -190,12 +194,15 @@ impl Baseline {
             Scenario::OnlineDelivery => online_delivery::RECEIVERS,
             _ => offline_accept::RECIPIENTS,
         };
-        let accounts = [
-            online_delivery::SENDERS,
-            receivers,
-            TRACED_SENDER,
-            TRACED_RECIPIENT,
-        ];
+        let accounts = match scenario {
+            Scenario::LatencyCurve => vec![latency_curve::SENDERS, latency_curve::RECEIVERS],
+            _ => vec![
+                online_delivery::SENDERS,
+                receivers,
+                TRACED_SENDER,
+                TRACED_RECIPIENT,
+            ],
+        };
         match self {
             Self::JetStream => jetstream::start(directory).await,
             Self::Nginx => nginx::start(directory).await,

@@ -5,13 +5,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use futures::stream::LocalBoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
 use roost_client::wire::v1::client_frame::Frame as ClientFrameKind;
 use roost_client::wire::v1::messaging_client::MessagingClient;
 use roost_client::wire::v1::server_frame::Frame as ServerFrameKind;
 use roost_client::wire::v1::{Attach, ClientFrame, Goodbye, Hello, ServerFrame};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Streaming;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 use crate::users;
@@ -22,7 +26,8 @@ const FRAME_BYTES_MAX: usize = 64 << 20;
 /// concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Builds endpoints for the given URLs, using TLS if there is a certificate.
+/// Builds endpoints for the given URLs, using TLS if there is a certificate. A `ws://` URL
+/// selects the WebSocket transport.
 ///
 /// # Errors
 /// Fails if a URL is invalid or the certificate is unusable.
@@ -51,12 +56,15 @@ pub(super) fn pick_endpoint(servers: &[Endpoint], n: u32) -> &Endpoint {
     &servers[n as usize % servers.len()]
 }
 
+/// The frames from the server.
+type Inbound = LocalBoxStream<'static, Result<ServerFrame>>;
+
 /// A session that has completed the handshake.
 pub(crate) struct Session {
     /// Outgoing frames. The channel is unbounded, because each sender and receiver limits its own
     /// in-flight messages.
     outbound: mpsc::UnboundedSender<ClientFrame>,
-    inbound: Streaming<ServerFrame>,
+    inbound: Inbound,
     /// The device's previously acknowledged cursor.
     pub(super) acked_seq: u64,
     clock: ServerClock,
@@ -89,7 +97,6 @@ impl Session {
     }
 
     async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
-        let channel = server.connect().await?;
         let (outbound, frames) = mpsc::unbounded_channel();
         outbound.send(frame(ClientFrameKind::Hello(Hello {
             user: users::name(user),
@@ -99,12 +106,11 @@ impl Session {
             watch: false,
             client: "bench".to_owned(),
         })))?;
-        let mut inbound = MessagingClient::new(channel)
-            .max_decoding_message_size(FRAME_BYTES_MAX)
-            .session(UnboundedReceiverStream::new(frames))
-            .await?
-            .into_inner();
-        match inbound.message().await?.and_then(|frame| frame.frame) {
+        let mut inbound = match server.uri().scheme_str() {
+            Some("ws") => connect_websocket(server, frames).await?,
+            _ => connect_grpc(server, frames).await?,
+        };
+        match inbound.try_next().await?.and_then(|frame| frame.frame) {
             Some(ServerFrameKind::Welcome(welcome)) => Ok(Self {
                 outbound,
                 inbound,
@@ -136,12 +142,48 @@ impl Session {
     /// # Errors
     /// Fails if the session has ended.
     pub(crate) async fn next(&mut self) -> Result<ServerFrameKind> {
-        match self.inbound.message().await?.and_then(|frame| frame.frame) {
+        match self.inbound.try_next().await?.and_then(|frame| frame.frame) {
             Some(ServerFrameKind::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
             Some(frame) => Ok(frame),
             None => bail!("the server closed the session"),
         }
     }
+}
+
+async fn connect_grpc(
+    server: &Endpoint,
+    frames: mpsc::UnboundedReceiver<ClientFrame>,
+) -> Result<Inbound> {
+    let response = MessagingClient::new(server.connect().await?)
+        .max_decoding_message_size(FRAME_BYTES_MAX)
+        .session(UnboundedReceiverStream::new(frames))
+        .await?;
+    Ok(response.into_inner().err_into().boxed_local())
+}
+
+async fn connect_websocket(
+    server: &Endpoint,
+    frames: mpsc::UnboundedReceiver<ClientFrame>,
+) -> Result<Inbound> {
+    /// The default of 128 KiB would be zeroed before every read.
+    const READ_BUFFER_BYTES: usize = 4 << 10;
+    let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);
+    let socket = tokio_tungstenite::connect_async_with_config(server.uri(), Some(config), true);
+    let (sink, messages) = socket.await?.0.split();
+    let frames = UnboundedReceiverStream::new(frames);
+    // A write error also ends the inbound stream, which reports it.
+    tokio::spawn(
+        frames
+            .map(|frame| Ok(Message::binary(frame.encode_to_vec())))
+            .forward(sink),
+    );
+    let frames = messages
+        .err_into()
+        .try_filter_map(async |message| match message {
+            Message::Binary(bytes) => Ok(Some(ServerFrame::decode(bytes)?)),
+            _ => Ok(None),
+        });
+    Ok(frames.boxed_local())
 }
 
 fn goodbye_error(goodbye: Goodbye) -> anyhow::Error {

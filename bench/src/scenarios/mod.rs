@@ -9,6 +9,7 @@ pub(crate) mod files;
 mod groups;
 mod idle_cluster;
 pub(crate) mod idle_sessions;
+pub(crate) mod latency_curve;
 pub(crate) mod offline_accept;
 pub(crate) mod online_delivery;
 pub(crate) mod reconnect_storm;
@@ -29,6 +30,7 @@ pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result
     match scenario {
         Scenario::OfflineAccept => offline_accept::run(options).await,
         Scenario::OnlineDelivery => online_delivery::run(options).await,
+        Scenario::LatencyCurve => latency_curve::run(options).await,
         Scenario::IdleSessions => idle_sessions::run(options).await,
         Scenario::ReconnectStorm => reconnect_storm::run(options).await,
         Scenario::Failover => failover::run(options).await,
