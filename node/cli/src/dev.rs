@@ -45,7 +45,7 @@ pub(crate) struct Args {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX))
     )]
     nodes: Option<u16>,
-    /// Number of shards, a power of two; fixed when the data directory is created [default: 16].
+    /// Initial number of shards, a power of two; `roost shard double` adds more [default: 16].
     #[arg(long, value_parser = parse_shards)]
     shards: Option<u32>,
     /// Directory for all data. The next run resumes from it.
@@ -264,11 +264,7 @@ fn report_exit(args: &Args, cluster: &Cluster, node_number: u16, status: ExitSta
 
 fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    writeln!(
-        out,
-        "{} nodes with {} shards are ready.",
-        manifest.nodes, manifest.shards
-    )?;
+    writeln!(out, "{} nodes are ready.", manifest.nodes)?;
     for node in cluster.nodes() {
         writeln!(
             out,

@@ -130,7 +130,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             ..
         } => {
             admin.admin(server)?.set_shard_target(0).await?;
-            "the remaining splits are canceled"
+            "no further splits will start"
         }
         Action::Double { no_wait, admin, .. } => {
             return double(&admin.admin(server)?, no_wait).await;

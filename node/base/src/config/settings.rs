@@ -260,8 +260,8 @@ section! {
 }
 
 section! {
-    /// Cluster-wide settings. `shards` and `replication_factor` are fixed at bootstrap; a node with
-    /// different values fails to start.
+    /// Cluster-wide settings. A node fails to start if its `replication_factor` differs from the
+    /// cluster's, or if `shards` exceeds the cluster's shard count.
     Cluster {
         /// Peer addresses (`host:port`) of the bootstrap nodes. Must be the same on every node. A
         /// node whose own address is not listed joins the cluster of the listed nodes. If empty,
