@@ -4,12 +4,12 @@
 //! Because a device may stay connected for weeks without logging in again, the leader also scans
 //! all attachments once a day, one page at a time.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use roost_base::ids::{DeviceId, UserId};
-use roost_proto::storage::{Device, TouchDevice, command};
+use roost_proto::storage::{Device, JobId, TouchDevice, command};
 
 use super::reads::DeviceLookup;
 use super::{Error, Replica, proposal_encoding};
@@ -29,7 +29,8 @@ pub(super) struct LastSeenTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    pending: BTreeSet<(UserId, DeviceId)>,
+    /// Devices that have logged in, each with its push job at that time.
+    pending: BTreeMap<(UserId, DeviceId), Option<JobId>>,
     /// The day of the last complete attachment scan, in days since the Unix epoch.
     scanned_day: u64,
     /// The last user covered by today's scan.
@@ -42,7 +43,8 @@ impl LastSeenTracker {
         if needs_touch(device, now_ms) {
             let mut state = self.0.lock();
             if state.pending.len() < PENDING_DEVICES_MAX {
-                state.pending.insert((user, DeviceId(device.device)));
+                let key = (user, DeviceId(device.device));
+                state.pending.insert(key, device.push_job);
             }
         }
     }
@@ -51,14 +53,16 @@ impl LastSeenTracker {
     pub(super) async fn flush(&self, replica: &Replica) -> Result<(), Error> {
         let now_ms = replica.clock.now_ms();
         let mut proposals = Vec::new();
-        for (user, device) in self.next_devices(replica, now_ms / DAY_MS) {
+        for ((user, device), push_job) in self.next_devices(replica, now_ms / DAY_MS) {
             if let DeviceLookup::Found(_, row) = replica.device(user.as_str(), device.0)?
                 && needs_touch(&row, now_ms)
             {
+                let is_attached = replica.delivery.is_attached(&user, device);
                 let touch = command::Command::TouchDevice(TouchDevice {
                     user: user.to_string(),
                     device: device.0,
                     went_offline: false,
+                    push_job: if is_attached { row.push_job } else { push_job },
                 });
                 proposals.push(replica.propose_encoded(proposal_encoding::encode_lingering(touch)));
             }
@@ -67,10 +71,14 @@ impl LastSeenTracker {
     }
 
     /// Returns the devices that have logged in, plus those on the next page of attachments.
-    fn next_devices(&self, replica: &Replica, today: u64) -> BTreeSet<(UserId, DeviceId)> {
+    fn next_devices(
+        &self,
+        replica: &Replica,
+        today: u64,
+    ) -> BTreeMap<(UserId, DeviceId), Option<JobId>> {
         let mut state = self.0.lock();
         let logins = std::iter::from_fn(|| state.pending.pop_first());
-        let mut devices: BTreeSet<_> = logins.take(LOGINS_MAX).collect();
+        let mut devices: BTreeMap<_, _> = logins.take(LOGINS_MAX).collect();
         if state.scanned_day != today {
             let page = replica
                 .delivery
@@ -79,7 +87,9 @@ impl LastSeenTracker {
             if page.is_empty() {
                 state.scanned_day = today;
             }
-            devices.extend(page);
+            for device in page {
+                devices.entry(device).or_default();
+            }
         }
         devices
     }

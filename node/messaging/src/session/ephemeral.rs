@@ -195,6 +195,7 @@ async fn record_last_seen(context: &SessionContext) {
         user: context.identity.user.to_string(),
         device: context.identity.device,
         went_offline: true,
+        push_job: None,
     });
     if let Err(error) = context.propose(encode_lingering(touch)).await {
         tracing::debug!(%error, "failed to record when a user was last seen");

@@ -182,6 +182,7 @@ impl Generator<'_> {
             user: self.account(),
             device: self.device(),
             went_offline: self.flag(),
+            push_job: self.jobs().pop(),
         }
     }
 

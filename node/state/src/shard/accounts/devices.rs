@@ -183,11 +183,18 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
         settings::put(ctx, &touch.user, &row);
     }
     let today = ctx.today();
-    if let Some((mut user, index)) = ctx.device(&touch.user, touch.device)?
-        && (user.devices[index].last_seen_day < today || user.devices[index].push_job.is_some())
-    {
-        user.devices[index].last_seen_day = today;
-        push_eligibility::reset(ctx, &mut user.devices[index]);
+    let Some((mut user, index)) = ctx.device(&touch.user, touch.device)? else {
+        return Ok(done(false));
+    };
+    let device = &mut user.devices[index];
+    // A job keeps its number when it is rescheduled.
+    let jobs = device.push_job.zip(touch.push_job);
+    let cancels_push = jobs.is_some_and(|(current, seen)| current.number == seen.number);
+    if cancels_push {
+        push_eligibility::reset(ctx, device);
+    }
+    if cancels_push || device.last_seen_day < today {
+        device.last_seen_day = today;
         ctx.txn.put_user(&touch.user, user);
     }
     Ok(done(false))

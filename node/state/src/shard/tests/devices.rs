@@ -53,6 +53,7 @@ fn touch_device(device: u32) -> Command {
         user,
         device,
         went_offline: false,
+        push_job: None,
     })
 }
 

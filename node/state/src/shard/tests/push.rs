@@ -79,6 +79,15 @@ fn finish_job(shard: &mut Shard, job: JobId, retry_at_ms: u64, token_is_invalid:
     assert_eq!(shard.execute(command), Ok(false));
 }
 
+fn touch(push_job: Option<JobId>) -> Command {
+    Command::TouchDevice(TouchDevice {
+        user: "bob".to_owned(),
+        device: 1,
+        went_offline: false,
+        push_job,
+    })
+}
+
 #[test]
 fn device_gets_one_push_until_it_reconnects() {
     let mut shard = shard_with_push_token();
@@ -148,14 +157,28 @@ fn reconnecting_reenables_pushes() {
     let mut shard = shard_with_push_token();
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
-    let touch = Command::TouchDevice(TouchDevice {
-        user: "bob".to_owned(),
-        device: 1,
-        went_offline: false,
-    });
-    assert_eq!(shard.execute(touch), Ok(false));
+    let (job, _) = due_pushes(&shard).remove(0);
+    finish_job(&mut shard, job, 0, false);
+    assert_eq!(shard.execute(touch(Some(job))), Ok(false));
     send_to_bob(&mut shard, 2, false);
     assert_eq!(shard.effects.push_candidates.len(), 1);
+}
+
+/// A connection is recorded with a delay. By then, the device may be offline again with a new
+/// message pending.
+#[test]
+fn recording_an_earlier_connection_keeps_a_later_push() {
+    let mut shard = shard_with_push_token();
+    send_to_bob(&mut shard, 1, false);
+    schedule_pushes(&mut shard);
+    let (job_at_login, _) = due_pushes(&shard).remove(0);
+    assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
+    send_to_bob(&mut shard, 2, false);
+    schedule_pushes(&mut shard);
+    for push_job in [Some(job_at_login), None] {
+        assert_eq!(shard.execute(touch(push_job)), Ok(false));
+        assert_eq!(due_pushes(&shard).len(), 1);
+    }
 }
 
 #[test]

@@ -125,6 +125,7 @@ fn touch_device(shard: &mut Shard) {
         user: PHONE.into(),
         device: 1,
         went_offline: false,
+        push_job: None,
     };
     assert_eq!(shard.execute(Command::TouchDevice(touch)), Ok(false));
 }
