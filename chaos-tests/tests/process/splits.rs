@@ -1,15 +1,17 @@
 //! Tests for `roost shard double`. The `shard-split` chaos scenario runs it under load.
 
 use std::fs;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli_runner;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, list_files, with_timeout};
+use roost_local::Overrides;
 
 use crate::backups::{account_client, receive, restore, send, upload};
-use crate::media::file_content;
-use crate::{ANN, BOB, CAROL};
+use crate::media::{count_copies, file_content};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 300_000;
 
@@ -80,4 +82,67 @@ async fn doubling_keeps_messages_files_and_backups() -> Result<()> {
         "{devices:?}"
     );
     cluster.tear_down().await
+}
+
+#[tokio::test]
+async fn cleaner_keeps_the_files_of_moved_users() -> Result<()> {
+    ensure!(files_after_cleanup(Overrides::default()).await? == 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn cleaner_that_ignores_splits_is_detected() -> Result<()> {
+    let failpoint = Overrides {
+        env: [("ROOST_FAILPOINT".into(), "cleaner-ignores-splits".into())].into(),
+        ..Overrides::default()
+    };
+    ensure!(files_after_cleanup(failpoint).await? == 0);
+    Ok(())
+}
+
+/// Uploads a file, moves its owner to a child shard, and returns the number of files that remain on
+/// disk after the cleaner has run.
+async fn files_after_cleanup(overrides: Overrides) -> Result<usize> {
+    let setup = Setup::nodes(1)
+        .shards(1)
+        .toml("[storage]\npurge_deadline_ms = 12000");
+    let mut cluster = TestCluster::prepare(setup, |config| config.node(1, overrides))?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    cluster.set_shards(2);
+    let mut users = (0..100).map(|number| format!("+155501{number:02}"));
+    let owner = users.find(|user| cluster.shard_of(user) == 1);
+    let owner = cluster
+        .add_device(&owner.context("no user moves to the child")?, "phone")
+        .await?;
+    cluster.add_device(BOB, "phone").await?;
+    upload(&cluster, &owner, FILE_BYTES).await?;
+    let files = list_files(&cluster.local.node(1).data_dir().join("media"))?;
+    let file = files.first().context("the file is not on disk")?;
+    let cli = cli_runner::Cli::new(&cluster.local, cluster.directory())?;
+    cli.run(&["shard", "double"])
+        .await?
+        .expect(cli_runner::OK)?;
+
+    // A file without a row is deleted by the cleaner. It is newer than the uploaded file, so its
+    // deletion shows that the cleaner has considered both.
+    let name = file.file_name().context("the file does not have a name")?;
+    let mut name = name.to_string_lossy().into_owned();
+    let digit = if name.as_bytes()[20] == b'0' {
+        "1"
+    } else {
+        "0"
+    };
+    name.replace_range(20..=20, digit);
+    let orphan = file.with_file_name(name);
+    fs::write(&orphan, b"orphan")?;
+    with_timeout(STEP_TIMEOUT, "the cleaner to delete the orphan", async {
+        while orphan.exists() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await?;
+    let count = count_copies(&cluster, &[1])?;
+    cluster.tear_down().await?;
+    Ok(count)
 }

@@ -13,6 +13,9 @@ compile_error!(
      release builds"
 );
 
+/// Whether this build can enable failpoints.
+pub const ARE_AVAILABLE: bool = cfg!(feature = "failpoints");
+
 macro_rules! failpoints {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// A failpoint: one deliberate violation of a guarantee.
@@ -73,6 +76,10 @@ failpoints! {
     OutboxNotCopied = "outbox-not-copied",
     /// A child sends the outbox rows that it inherits as if they were its own.
     ChildRepeatsRows = "child-repeats-rows",
+    /// The file cleaner asks the parent about a child's files, and the parent does not know them.
+    CleanerIgnoresSplits = "cleaner-ignores-splits",
+    /// A parent that is recovered from before a split keeps the users of its child.
+    RecoveryIgnoresSplits = "recovery-ignores-splits",
 }
 
 /// Returns the failpoint enabled in this process, if any.

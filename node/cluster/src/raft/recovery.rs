@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::CommittedLeaderId;
+use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::shard::read::Reader;
@@ -88,7 +89,9 @@ impl Survivor {
         let generations = StateGenerations::open(self.store.clone(), self.shard, successor)?;
         let generations = Arc::new(generations);
         let last = self.copy(old_generations, log, &generations)?;
-        self.apply_missed_splits(&generations)?;
+        if !failpoints::is_enabled(Failpoint::RecoveryIgnoresSplits) {
+            self.apply_missed_splits(&generations)?;
+        }
         renumber(&generations, &*self.machine, self.leap)?;
         let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
         let mut batch = single_member_batch(&generations, self.shard, self.node, last, term);

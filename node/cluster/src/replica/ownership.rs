@@ -36,6 +36,11 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::FindUsers(request) => {
             return request.users.iter().map(|it| user_hash(it)).collect();
         }
+        Request::FindRequiredMedia(_)
+            if failpoints::is_enabled(Failpoint::CleanerIgnoresSplits) =>
+        {
+            return Subjects::new();
+        }
         Request::FindRequiredMedia(request) => {
             let ids = request.ids.iter().filter_map(|id| BlobId::parse(id));
             return ids.map(BlobId::owner_hash).collect();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::peer::{FindRequiredMedia, PrepareSplit, ReadAccount, shard_request};
 use roost_proto::storage::{LocalReplica, ReplicaState, Split, command};
@@ -176,10 +177,33 @@ async fn parent_recovered_from_before_a_split_gives_up_the_childs_users() {
         ..LocalReplica::default()
     };
     let parent = replicas.open(&successor, None).await.unwrap();
+    assert_eq!(
+        accounts(&parent),
+        users[..1],
+        "the parent kept a user of the child"
+    );
     // The child's own recovery can start from this replica.
     replicas.open_recovered_children(SHARD).unwrap();
     settle().await;
     let child = replicas.get(child).unwrap();
     assert_eq!(child.id(), ReplicaId(9));
     assert_eq!([accounts(&parent), accounts(&child)].concat(), users);
+}
+
+/// Reruns the previous test in a process that has the failpoint enabled.
+#[test]
+fn recovery_that_ignores_splits_is_detected() {
+    if !failpoints::ARE_AVAILABLE {
+        return;
+    }
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .arg("parent_recovered_from_before_a_split_gives_up_the_childs_users")
+        .env("ROOST_FAILPOINT", Failpoint::RecoveryIgnoresSplits.name())
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        stdout.contains("the parent kept a user of the child"),
+        "{stdout}"
+    );
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId, Blobs};
@@ -86,8 +87,13 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
         replicas.any(|(_, node)| *node == media.context().node_id)
     };
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
+    let shards = if failpoints::is_enabled(Failpoint::CleanerIgnoresSplits) {
+        1
+    } else {
+        placement.shards
+    };
     for blob in run_blocking(blobs, Blobs::list).await? {
-        let shard = ShardId::of_hash(blob.id.owner_hash(), placement.shards);
+        let shard = ShardId::of_hash(blob.id.owner_hash(), shards);
         // No grace period is needed once this node no longer hosts the shard.
         if blob.age > grace_period(media) || !hosts_shard(shard) {
             candidates.entry(shard).or_default().push(blob.id);

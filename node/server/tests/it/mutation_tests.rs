@@ -14,9 +14,10 @@ const SEEDS: std::ops::RangeInclusive<u64> = 1..=300;
 /// wait forever.
 const CLIENT_TIMEOUT_S: u64 = 100;
 
-/// Returns the violation that a failpoint must cause.
-fn expected_violation(failpoint: Failpoint) -> &'static str {
-    match failpoint {
+/// Returns the violation that a failpoint must cause, or `None` if it affects files or recoveries,
+/// which the simulated cluster does not have.
+fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
+    Some(match failpoint {
         Failpoint::NoSync => "Lost",
         Failpoint::VoteNotSaved => "SeqReused",
         Failpoint::CommitAlone => "Lost",
@@ -35,7 +36,11 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
         Failpoint::MovedUnchecked => "InvariantViolated",
         Failpoint::OutboxNotCopied => "InvariantViolated",
         Failpoint::ChildRepeatsRows => "InvariantViolated",
-    }
+        // See `cleaner_that_ignores_splits_is_detected` in the process tests.
+        Failpoint::CleanerIgnoresSplits => return None,
+        // See `recovery_that_ignores_splits_is_detected` in `roost-cluster`.
+        Failpoint::RecoveryIgnoresSplits => return None,
+    })
 }
 
 /// For each failpoint, tries seeds until one causes the expected violation, then checks that the
@@ -45,11 +50,10 @@ fn expected_violation(failpoint: Failpoint) -> &'static str {
 fn every_failpoint_is_detected() {
     let mut undetected = Vec::new();
     for &failpoint in selected_failpoints().iter() {
-        let (name, kind, started_at) = (
-            failpoint.name(),
-            expected_violation(failpoint),
-            Instant::now(),
-        );
+        let Some(kind) = expected_violation(failpoint) else {
+            continue;
+        };
+        let (name, started_at) = (failpoint.name(), Instant::now());
         let mut plans: Vec<Plan> = SEEDS.map(|seed| plan_for(failpoint, seed)).collect();
         plans.sort_by_key(|plan| plan.seed < first_seed_to_try(failpoint));
         let (mut runs, mut other_violations, mut detection) = (0, Vec::new(), None);
