@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
+use futures::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::{Service as _, service_fn};
@@ -140,7 +141,8 @@ pub(crate) async fn serve(
         let connection_task = Box::pin(async move {
             match tls {
                 None => serve_connection(stream, permit, routes).await,
-                Some(tls) => match tls.accept(stream).await {
+                // Boxed, so that the future does not keep space for the handshake and the stream.
+                Some(tls) => match Box::pin(tls.accept(stream).map_ok(Box::new)).await {
                     Ok(stream) => serve_connection(stream, permit, routes).await,
                     Err(error) => tracing::debug!(%error, "TLS handshake failed"),
                 },
@@ -327,13 +329,9 @@ async fn open_session(
     let sessions = Arc::clone(http_auth_and_errors::sessions(&web.services)?);
     let bytes_max = websocket::frame_bytes_max(&web.services.context.config.queue);
     let token = sockets.register(&connection);
-    Ok(
-        with_limits(upgrade, bytes_max).on_upgrade(async move |socket| {
-            let session = websocket::serve(socket, &sessions, connection, sockets.closed.clone());
-            sockets.closed.run_until_cancelled(session).await;
-            drop(token);
-        }),
-    )
+    Ok(with_limits(upgrade, bytes_max).on_upgrade(move |socket| {
+        websocket::serve(socket, &sessions, connection, sockets.closed).map(|()| drop(token))
+    }))
 }
 
 async fn open_xmpp(

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket};
+use futures::stream::SplitSink;
 use futures::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
 use roost_base::config;
 use roost_cluster::listener::{Connection, KEEP_ALIVE_INTERVAL};
 use roost_cluster::router::client_errors;
-use roost_messaging::session::{FrameReadError, Sessions};
+use roost_messaging::session::{FrameReadError, Frames, Sessions};
 use roost_proto::v1::{ClientFrame, Code};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,14 +33,16 @@ pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
 
 /// Serves a session until either side closes it or `closed` is canceled. A client that does not
 /// respond to pings or stops reading is disconnected.
-pub(super) async fn serve(
+///
+/// This is not an `async fn`, whose future would keep space for the socket after it has been split.
+pub(super) fn serve(
     socket: WebSocket,
     sessions: &Arc<Sessions>,
     mut connection: Connection,
     closed: CancellationToken,
-) {
+) -> impl Future<Output = ()> + use<> {
     connection.is_browser = true;
-    let (mut sink, incoming) = socket.split();
+    let (sink, incoming) = socket.split();
     let activity = Arc::new(Notify::new());
     let on_activity = Arc::clone(&activity);
     let mut bytes_max = HELLO_BYTES_MAX;
@@ -53,8 +56,22 @@ pub(super) async fn serve(
     });
     // End the input on close, because the session runs in a separate task that would otherwise keep
     // reading.
-    let incoming = Box::pin(incoming.take_until(closed.cancelled_owned()));
-    let mut frames = sessions.spawn(incoming, connection);
+    let incoming = Box::pin(incoming.take_until(closed.clone().cancelled_owned()));
+    let frames = sessions.spawn(incoming, connection);
+    async move {
+        tokio::select! {
+            () = closed.cancelled() => {}
+            () = write_frames(frames, sink, &activity) => {}
+        }
+    }
+}
+
+/// Writes the session's frames, and pings the client after a period without `activity`.
+async fn write_frames(
+    mut frames: Frames,
+    mut sink: SplitSink<WebSocket, Message>,
+    activity: &Notify,
+) {
     let idle_timer = sleep(KEEP_ALIVE_INTERVAL);
     let mut idle_timer = std::pin::pin!(idle_timer);
     let mut is_ping_pending = false;
