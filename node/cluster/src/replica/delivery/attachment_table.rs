@@ -22,6 +22,8 @@ pub(super) struct Attachments {
     user_by_id: BTreeMap<(LinkId, u64), UserId>,
     /// Users that may have something to push. Always a subset of `users`.
     ready: BTreeSet<UserId>,
+    /// The user that [`Attachments::next_ready`] returned last.
+    last_served: Option<UserId>,
     watch_count: usize,
     /// Devices whose attachments have ended since the last [`Attachments::take_detached`].
     detached: BTreeSet<(UserId, DeviceId)>,
@@ -195,8 +197,16 @@ impl Attachments {
         attachments.any(Attachment::receives_pushes) && self.ready.insert(user.clone())
     }
 
+    /// Removes and returns a ready user, in round-robin order, so that users who keep becoming
+    /// ready cannot starve the others.
     pub(super) fn next_ready(&mut self) -> Option<UserId> {
-        self.ready.pop_first()
+        let after = self.last_served.as_ref();
+        let after = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut later = self.ready.range::<UserId, _>((after, Bound::Unbounded));
+        let user = later.next().or_else(|| self.ready.first())?.clone();
+        self.ready.remove(&user);
+        self.last_served = Some(user.clone());
+        Some(user)
     }
 
     /// Rejects all new attachments from now on.

@@ -548,3 +548,17 @@ async fn stopped_replica_rejects_attachments() {
     let (late_result, _receiver) = attach(&delivery, "bob", 2, request);
     assert_eq!(late_result, Err(Code::Unavailable));
 }
+
+#[tokio::test(start_paused = true)]
+async fn user_who_keeps_becoming_ready_does_not_starve_others() {
+    let (_group, delivery) = delivery().await;
+    let _alice = attach(&delivery, "alice", 1, queue_request(99, 1 << 20));
+    let _bob = attach(&delivery, "bob", 2, queue_request(99, 1 << 20));
+    let mut table = delivery.table.lock();
+    let served = [(); 4].map(|()| {
+        table.wake(&user("alice"));
+        table.wake(&user("bob"));
+        table.next_ready().unwrap()
+    });
+    assert_eq!(served, ["alice", "bob", "alice", "bob"].map(user));
+}
