@@ -29,6 +29,9 @@ use super::split::ChildGroup;
 
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
+/// Maximum number of deferred entries. At low message rates entries are small, and without this
+/// limit a follower would apply several seconds of them in one burst that delays other messages.
+const DEFERRED_ENTRIES_MAX: usize = 32;
 
 /// Receives the effects of batches that this replica proposed, or of all batches if the state
 /// machine has effects on every replica. The callback must not block.
@@ -114,7 +117,9 @@ impl Applier {
         // A child shard cannot elect a leader until a majority has applied the split.
         let needs_immediate_apply = new_entries.iter().any(|entry| self.needs_effects(entry))
             || self.generations.is_preparing_split();
-        if !needs_immediate_apply && self.deferred.bytes <= DEFERRED_BYTES_MAX {
+        let is_full = self.deferred.bytes > DEFERRED_BYTES_MAX
+            || self.deferred.entries.len() > DEFERRED_ENTRIES_MAX;
+        if !needs_immediate_apply && !is_full {
             return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
         Ok(self.flush()?.split_off(previous_len))
