@@ -12,7 +12,7 @@ use crate::load::{Event, GeneratorCommand, Job, Load, Outcome};
 use crate::target::Target;
 
 /// Timeout for opening all sessions of a job.
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for all generators to report their results.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -70,6 +70,14 @@ impl Roost {
         Self::start_initial_nodes(options, shards, NO_RATE_LIMITS, nodes).await
     }
 
+    /// Like [`Roost::start_with`], but the cluster has only one node.
+    ///
+    /// # Errors
+    /// Same as [`Roost::start`].
+    pub(crate) async fn start_single_node(options: &ScenarioOptions, toml: &str) -> Result<Self> {
+        Self::start_initial_nodes(options, options.shards, toml, 1).await
+    }
+
     async fn start_initial_nodes(
         options: &ScenarioOptions,
         shards: u32,
@@ -82,9 +90,10 @@ impl Roost {
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
+        let initial_nodes = nodes.min(NODES);
         let mut config = Config::new(binary, &directory)
             .nodes(nodes)
-            .bootstrap_nodes(NODES)
+            .bootstrap_nodes(initial_nodes)
             .shards(shards)
             .ready_timeout(READY_TIMEOUT)
             .base_port(free_base_port(nodes)?)
@@ -97,10 +106,10 @@ impl Roost {
             certificate = Some(generated.certificate);
         }
         let mut cluster = Cluster::prepare(config)?;
-        for node_number in 1..=NODES {
+        for node_number in 1..=initial_nodes {
             cluster.node_mut(node_number).start()?;
         }
-        for node_number in 1..=NODES {
+        for node_number in 1..=initial_nodes {
             cluster.node_mut(node_number).wait_ready().await?;
         }
         Ok(Self {
@@ -130,7 +139,7 @@ impl Roost {
         }
     }
 
-    /// Like [`Roost::target`], for sessions over WebSocket without TLS.
+    /// Like [`Roost::target`], for sessions over WebSocket.
     pub(crate) fn websocket_target(&self) -> Target {
         let url = |node: &Node| node.web_url().replacen("http", "ws", 1) + "/session";
         Target {
@@ -192,9 +201,12 @@ impl Roost {
     }
 }
 
+/// Returns the sum of a metric's series, or `None` if it has none.
 fn parse_metric(text: &str, name: &str) -> Option<f64> {
-    let line = text.lines().find(|line| line.starts_with(name))?;
-    line.rsplit(' ').next()?.parse().ok()
+    let series = text.lines().filter_map(|line| line.strip_prefix(name));
+    let series = series.filter(|rest| rest.starts_with([' ', '{']));
+    let values = series.filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok());
+    values.reduce(|sum, value| sum + value)
 }
 
 fn directory_bytes(path: &Path) -> Result<u64> {
@@ -221,5 +233,7 @@ mod tests {
         let text = format!("# HELP {SYNCS_METRIC} x\n{SYNCS_METRIC} 42\nother 7\n");
         assert_eq!(parse_metric(&text, SYNCS_METRIC), Some(42.0));
         assert_eq!(parse_metric(&text, "absent"), None);
+        let text = "term{shard=\"0\"} 2\nterm{shard=\"1\"} 3\nterms 9\n";
+        assert_eq!(parse_metric(text, "term"), Some(5.0));
     }
 }

@@ -16,6 +16,8 @@ pub(crate) enum Scenario {
     LatencyCurve,
     /// The cost of idle sessions.
     IdleSessions,
+    /// One node with 5 million accounts and 500,000 sessions; needs 16 GiB of memory.
+    LargeNode,
     /// Many users reconnect at the same time.
     ReconnectStorm,
     /// Deliveries during a node failure.
@@ -26,6 +28,8 @@ pub(crate) enum Scenario {
     ColdRestart,
     /// The cost of an idle cluster.
     IdleCluster,
+    /// Bootstrapping 4,096 shards, and adding a node to 1,024 shards.
+    ManyShards,
     /// Message latency during a flood by another user.
     Fairness,
     /// Growing from three to six nodes with a large data set.
@@ -46,11 +50,13 @@ impl Scenario {
             Self::OnlineDelivery => "online-delivery",
             Self::LatencyCurve => "latency-curve",
             Self::IdleSessions => "idle-sessions",
+            Self::LargeNode => "large-node",
             Self::ReconnectStorm => "reconnect-storm",
             Self::Failover => "failover",
             Self::Scaling => "scaling",
             Self::ColdRestart => "cold-restart",
             Self::IdleCluster => "idle-cluster",
+            Self::ManyShards => "many-shards",
             Self::Fairness => "fairness",
             Self::ScaleOut => "scale-out",
             Self::ShardSplit => "shard-split",

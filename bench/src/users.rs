@@ -14,7 +14,9 @@ use crate::progress;
 
 /// Number of concurrent calls while adding accounts. It is high enough that each shard batches many
 /// accounts into one proposal.
-const ADD_CONCURRENCY: usize = 256;
+const ADD_CONCURRENCY: usize = 768;
+/// Number of connections that share those calls. A node allows 128 open calls per connection.
+const ADD_CONNECTIONS: usize = 24;
 /// Accounts added between progress messages.
 const ACCOUNTS_PER_PROGRESS_LINE: u32 = 50_000;
 /// First user number for senders. Receivers start at 0.
@@ -44,7 +46,9 @@ impl Users {
     /// Splits the users into non-empty parts of roughly equal size.
     pub(crate) fn split(self, parts: u32) -> Vec<Self> {
         let parts = parts.clamp(1, self.count.max(1));
-        let start = |part: u32| self.first + self.count * part / parts;
+        let start = |part: u32| {
+            self.first + (u64::from(self.count) * u64::from(part) / u64::from(parts)) as u32
+        };
         (0..parts)
             .map(|part| Self::new(start(part), start(part + 1) - start(part)))
             .collect()
@@ -93,6 +97,8 @@ pub(crate) async fn add_with(
 ) -> Result<()> {
     let channels: Vec<Channel> = servers
         .iter()
+        .cycle()
+        .take(ADD_CONNECTIONS)
         .map(|server| Ok(Endpoint::from_shared(server.clone())?.connect_lazy()))
         .collect::<Result<_>>()?;
     // The server allows only a few concurrent calls on a connection until its first call has

@@ -36,6 +36,8 @@ pub(crate) enum Load {
     Pairs(Pairs),
     /// Users connect and then stay idle.
     Idle(Users),
+    /// Like `Idle`, but many sessions share each connection. Roost only.
+    IdleMultiplexed(Users),
     /// All users connect simultaneously, and each receives and acknowledges the given number of
     /// queued messages.
     Storm(Users, u64),
@@ -148,7 +150,10 @@ impl Load {
                 parts.map(|users| Self::Storm(users, messages)).collect()
             }
             // One process is enough: these loads are small or throttled by the servers.
-            Self::ReliablePairs(..) | Self::Flood(_) | Self::Groups(_) => vec![self],
+            Self::IdleMultiplexed(_)
+            | Self::ReliablePairs(..)
+            | Self::Flood(_)
+            | Self::Groups(_) => vec![self],
         }
     }
 }

@@ -132,6 +132,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<StartFn> {
         }
         Load::Pairs(pairs) => online_pairs::open(&endpoints, pairs, recorder).await,
         Load::Idle(users) => idle::open(&endpoints, users).await,
+        Load::IdleMultiplexed(users) => idle::open_multiplexed(&endpoints, users).await,
         Load::Storm(users, messages) => {
             Ok(reconnect_storm::open(endpoints, users, messages, recorder))
         }

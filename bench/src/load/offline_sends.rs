@@ -4,14 +4,13 @@ use std::rc::Rc;
 
 use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use tonic::transport::Endpoint;
 
 use super::job::{OPEN_CONCURRENCY, Sends, StartFn, Tasks};
 use super::pacer::sender_paces;
 use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
-use super::session::{Session, pick_endpoint};
+use super::session::{Endpoint, Session, pick_endpoint};
 
 /// Opens the senders' sessions. `session_user` maps each sender to the user that its session logs
 /// in as.

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use tonic::transport::Endpoint;
 
 use super::job::{OPEN_CONCURRENCY, Pairs, RecipientChoice, StartFn, Tasks};
 use super::pacer::sender_paces;
@@ -13,7 +12,7 @@ use super::receiver::Receiver;
 use super::recipient_selection::RecipientSelector;
 use super::recorder::Recorder;
 use super::sender::{CompleteOn, Sender};
-use super::session::{Session, pick_endpoint};
+use super::session::{Endpoint, Session, pick_endpoint};
 use crate::users::Users;
 
 pub(super) async fn open(

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::{Semaphore, watch};
-use tonic::transport::Endpoint;
 
 use super::job::{StartFn, Tasks};
 use super::receiver::Receiver;
 use super::recorder::Recorder;
-use super::session::{Redirect, Session, pick_endpoint};
+use super::session::{Endpoint, Redirect, Session, pick_endpoint};
 use crate::users::Users;
 
 /// Maximum number of concurrent connection attempts, kept below the listener's backlog of 1,024.
@@ -76,8 +75,7 @@ impl Storm {
                 Err(error) => error,
             };
             let Some(Redirect(goodbye)) = error.downcast_ref() else {
-                return Err(error)
-                    .with_context(|| format!("session of user {user} on {} failed", server.uri()));
+                return Err(error).with_context(|| format!("the session of user {user} failed"));
             };
             self.recorder.record_rejection();
             server_index += 1;

@@ -12,13 +12,18 @@ use roost_client::wire::v1::client_frame::Frame as ClientFrameKind;
 use roost_client::wire::v1::messaging_client::MessagingClient;
 use roost_client::wire::v1::server_frame::Frame as ServerFrameKind;
 use roost_client::wire::v1::{Attach, ClientFrame, Goodbye, Hello, ServerFrame};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use tokio_rustls::TlsConnector;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Uri};
 
 use crate::users;
+use crate::wire::connection::connector;
 
 /// Maximum frame size. A frame may hold a full window of bodies.
 const FRAME_BYTES_MAX: usize = 64 << 20;
@@ -26,8 +31,19 @@ const FRAME_BYTES_MAX: usize = 64 << 20;
 /// concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Builds endpoints for the given URLs, using TLS if there is a certificate. A `ws://` URL
-/// selects the WebSocket transport.
+/// A server and the transport for sessions with it.
+#[derive(Clone)]
+pub(crate) enum Endpoint {
+    /// gRPC, with a new connection for each session.
+    Grpc(Box<tonic::transport::Endpoint>),
+    /// gRPC over a connection that sessions share.
+    SharedConnection(Channel),
+    /// The URL of a WebSocket, and the TLS settings for `wss`.
+    WebSocket(Uri, Option<TlsConnector>),
+}
+
+/// Builds endpoints for the given URLs, using TLS if there is a certificate. A `ws://` or `wss://`
+/// URL selects the WebSocket transport.
 ///
 /// # Errors
 /// Fails if a URL is invalid or the certificate is unusable.
@@ -36,17 +52,21 @@ pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Resul
         .map(|file| fs::read(file).with_context(|| format!("failed to read {}", file.display())));
     let pem = pem.transpose()?;
     let endpoint = |server: &String| -> Result<Endpoint> {
-        let endpoint = Endpoint::from_shared(server.clone())?
+        if server.starts_with("ws") {
+            let tls = certificate.map(connector).transpose()?;
+            return Ok(Endpoint::WebSocket(server.parse()?, tls));
+        }
+        let endpoint = tonic::transport::Endpoint::from_shared(server.clone())?
             .tcp_nodelay(true)
             // Use the same setting as the client library.
             .http2_header_table_size(0);
-        Ok(match &pem {
+        Ok(Endpoint::Grpc(Box::new(match &pem {
             Some(pem) => {
                 let authority = Certificate::from_pem(pem);
                 endpoint.tls_config(ClientTlsConfig::new().ca_certificate(authority))?
             }
             None => endpoint,
-        })
+        })))
     };
     servers.iter().map(endpoint).collect()
 }
@@ -93,7 +113,7 @@ impl Session {
         let result = handshake.await.context("timed out waiting for the server");
         result
             .flatten()
-            .with_context(|| format!("failed to open a session on {}", server.uri()))
+            .with_context(|| format!("failed to open a session for user {user}"))
     }
 
     async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
@@ -106,9 +126,10 @@ impl Session {
             watch: false,
             client: "bench".to_owned(),
         })))?;
-        let mut inbound = match server.uri().scheme_str() {
-            Some("ws") => connect_websocket(server, frames).await?,
-            _ => connect_grpc(server, frames).await?,
+        let mut inbound = match server {
+            Endpoint::Grpc(server) => start_grpc(server.connect().await?, frames).await?,
+            Endpoint::SharedConnection(channel) => start_grpc(channel.clone(), frames).await?,
+            Endpoint::WebSocket(url, tls) => connect_websocket(url, tls.as_ref(), frames).await?,
         };
         match inbound.try_next().await?.and_then(|frame| frame.frame) {
             Some(ServerFrameKind::Welcome(welcome)) => Ok(Self {
@@ -150,11 +171,11 @@ impl Session {
     }
 }
 
-async fn connect_grpc(
-    server: &Endpoint,
+async fn start_grpc(
+    channel: Channel,
     frames: mpsc::UnboundedReceiver<ClientFrame>,
 ) -> Result<Inbound> {
-    let response = MessagingClient::new(server.connect().await?)
+    let response = MessagingClient::new(channel)
         .max_decoding_message_size(FRAME_BYTES_MAX)
         .session(UnboundedReceiverStream::new(frames))
         .await?;
@@ -162,13 +183,31 @@ async fn connect_grpc(
 }
 
 async fn connect_websocket(
-    server: &Endpoint,
+    url: &Uri,
+    tls: Option<&TlsConnector>,
+    frames: mpsc::UnboundedReceiver<ClientFrame>,
+) -> Result<Inbound> {
+    let address = url.authority().context("the URL does not have a host")?;
+    let stream = TcpStream::connect(address.as_str()).await?;
+    stream.set_nodelay(true)?;
+    match tls {
+        None => start_websocket(url, stream, frames).await,
+        Some(tls) => {
+            let name = ServerName::from(stream.peer_addr()?.ip());
+            start_websocket(url, tls.connect(name, stream).await?, frames).await
+        }
+    }
+}
+
+async fn start_websocket(
+    url: &Uri,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     frames: mpsc::UnboundedReceiver<ClientFrame>,
 ) -> Result<Inbound> {
     /// The default of 128 KiB would be zeroed before every read.
     const READ_BUFFER_BYTES: usize = 4 << 10;
     let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);
-    let socket = tokio_tungstenite::connect_async_with_config(server.uri(), Some(config), true);
+    let socket = tokio_tungstenite::client_async_with_config(url, stream, Some(config));
     let (sink, messages) = socket.await?.0.split();
     let frames = UnboundedReceiverStream::new(frames);
     // A write error also ends the inbound stream, which reports it.

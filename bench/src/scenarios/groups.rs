@@ -105,6 +105,11 @@ async fn measure_with_busy_group(
         "ms",
         loaded_ms,
     );
+    run.add(
+        "p99 ratio, busy group to quiet",
+        "times",
+        loaded_ms / quiet_ms,
+    );
     Ok(run)
 }
 

@@ -12,7 +12,7 @@ use crate::scenario_options::ScenarioOptions;
 
 /// Time allowed for bootstrap, elections, and leader transfers to the preferred nodes to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
-const SHARD_COUNTS: [u32; 2] = [32, 256];
+const SHARD_COUNTS: [u32; 2] = [32, 1_024];
 
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let mut run = Run::default();

@@ -22,16 +22,14 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     roost.add_users(users(options)).await?;
     let mut run = measure(&roost.target(), options).await?;
     roost.stop().await?;
-    if !options.tls {
-        // Use a new cluster, because the nodes would reuse the memory of the closed sessions.
-        let roost = Roost::start(options, options.shards).await?;
-        roost.add_users(users(options)).await?;
-        run.extend(
-            "WebSocket: ",
-            measure(&roost.websocket_target(), options).await?,
-        );
-        roost.stop().await?;
-    }
+    // Use a new cluster, because the nodes would reuse the memory of the closed sessions.
+    let roost = Roost::start(options, options.shards).await?;
+    roost.add_users(users(options)).await?;
+    run.extend(
+        "WebSocket: ",
+        measure(&roost.websocket_target(), options).await?,
+    );
+    roost.stop().await?;
     Ok(run)
 }
 

@@ -1,7 +1,7 @@
 //! The latency-curve scenario: delivery latency at several offered loads, in open loop. Roost's
 //! clients use WebSocket, as browsers do.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use crate::load::{Load, Pace, Pairs};
 use crate::measurement_window::MeasurementWindow;
@@ -12,7 +12,7 @@ use crate::target::Target;
 use crate::users::{FIRST_SENDER, Users};
 
 /// Offered loads, in messages per second.
-const RATES: [u32; 5] = [250, 500, 1_000, 2_000, 4_000];
+pub(crate) const RATES: [u32; 5] = [250, 500, 1_000, 2_000, 4_000];
 const PAIRS: u32 = 50;
 const BODY_BYTES: usize = 256;
 
@@ -21,7 +21,6 @@ pub(crate) const SENDERS: Users = Users::new(FIRST_SENDER, RATES.len() as u32 * 
 pub(crate) const RECEIVERS: Users = Users::new(0, SENDERS.count);
 
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
-    ensure!(!options.tls, "latency-curve does not support --tls");
     let roost = Roost::start(options, options.shards).await?;
     roost.add_users(SENDERS).await?;
     roost.add_users(RECEIVERS).await?;

@@ -9,7 +9,9 @@ pub(crate) mod files;
 mod groups;
 mod idle_cluster;
 pub(crate) mod idle_sessions;
+mod large_node;
 pub(crate) mod latency_curve;
+mod many_shards;
 pub(crate) mod offline_accept;
 pub(crate) mod online_delivery;
 pub(crate) mod reconnect_storm;
@@ -32,11 +34,13 @@ pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result
         Scenario::OnlineDelivery => online_delivery::run(options).await,
         Scenario::LatencyCurve => latency_curve::run(options).await,
         Scenario::IdleSessions => idle_sessions::run(options).await,
+        Scenario::LargeNode => large_node::run(options).await,
         Scenario::ReconnectStorm => reconnect_storm::run(options).await,
         Scenario::Failover => failover::run(options).await,
         Scenario::Scaling => scaling::run(options).await,
         Scenario::ColdRestart => cold_restart::run(options).await,
         Scenario::IdleCluster => idle_cluster::run(options).await,
+        Scenario::ManyShards => many_shards::run(options).await,
         Scenario::Fairness => fairness::run(options).await,
         Scenario::ScaleOut => scale_out::run(options).await,
         Scenario::ShardSplit => shard_split::run(options).await,

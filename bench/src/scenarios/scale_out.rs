@@ -48,7 +48,7 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
         roost.cluster.node_mut(node_number).start()?;
     }
     let during_ms = measure_p99_ms(&roost, 1, options).await?;
-    wait_balanced(&roost).await?;
+    wait_balanced(&roost, FINAL_NODES).await?;
     let elapsed = start.elapsed().as_secs_f64();
     let received_bytes = roost.sum_metric(RECEIVED_BYTES_METRIC).await?;
     let after_ms = measure_p99_ms(&roost, 2, options).await?;
@@ -101,8 +101,8 @@ async fn measure_p99_ms(roost: &Roost, phase: u32, options: &ScenarioOptions) ->
     Ok(outcome.delivered.quantile_ms(0.99))
 }
 
-/// Waits until replicas are evenly distributed and no move is in progress.
-async fn wait_balanced(roost: &Roost) -> Result<()> {
+/// Waits until replicas are evenly distributed across `nodes` nodes and no move is in progress.
+pub(super) async fn wait_balanced(roost: &Roost, nodes: u16) -> Result<()> {
     let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
     let start = Instant::now();
     loop {
@@ -113,7 +113,7 @@ async fn wait_balanced(roost: &Roost) -> Result<()> {
         let replicas = replica_counts(&status);
         let (max, min) = (replicas.iter().max(), replicas.iter().min());
         let is_balanced = max.zip(min).is_some_and(|(max, min)| max - min <= 1);
-        if is_balanced && replicas.len() == usize::from(FINAL_NODES) && status.moves.is_empty() {
+        if is_balanced && replicas.len() == usize::from(nodes) && status.moves.is_empty() {
             return Ok(());
         }
         let time = start.elapsed();

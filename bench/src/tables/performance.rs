@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::table::{Table, format_number};
 use crate::measurements::{Measurement, ROOST, find, median};
+use crate::scenarios::latency_curve;
 
 /// The metric by which systems are compared.
 const RATE_METRIC: &str = "per server CPU-second";
@@ -19,6 +20,8 @@ const GOALS_TOML: &str = include_str!("../../goals.toml");
 #[serde(deny_unknown_fields)]
 struct ReportedMetric {
     scenario: String,
+    /// Defaults to Roost without TLS.
+    system: Option<String>,
     metric: String,
     description: String,
     /// The initial goal and the next goal.
@@ -65,7 +68,8 @@ pub(super) fn goals(measurements: &[Measurement]) -> Result<String> {
     ];
     let mut table = Table::new(&headings);
     for row in file.metric {
-        let measurement = find(measurements, &row.scenario, ROOST, &row.metric);
+        let system = row.system.as_deref().unwrap_or(ROOST);
+        let measurement = find(measurements, &row.scenario, system, &row.metric);
         let median = measurement.map_or_else(|| "not measured".to_owned(), format_value);
         let runs = measurement.map(format_runs).unwrap_or_default();
         let [first, next] = row.goals;
@@ -146,6 +150,9 @@ pub(super) fn systems(measurements: &[Measurement]) -> String {
     let mut table = Table::new(&headings);
     for system in system_names(measurements) {
         let lookup = |scenario: &str, metric: &str| find(measurements, scenario, system, metric);
+        if lookup("offline-accept", RATE_METRIC).is_none() {
+            continue;
+        }
         let cell = |scenario: &str, metric: &str| {
             lookup(scenario, metric).map_or("-".to_owned(), format_value)
         };
@@ -204,6 +211,51 @@ pub(super) fn systems_plots(measurements: &[Measurement]) -> String {
             (rates.len() > 1).then(|| plot(&title, &rates, "xychart-beta horizontal"))
         });
     plots.collect::<Vec<_>>().join("\n")
+}
+
+/// Renders delivery latency by offered load, as a table and one chart per percentile.
+pub(super) fn latency_curve(measurements: &[Measurement]) -> String {
+    let rates = latency_curve::RATES.map(|rate| format!("{rate}/s"));
+    let mut headings = vec!["delivery latency in ms"];
+    headings.extend(rates.iter().map(String::as_str));
+    let (mut table, mut plots) = (Table::new(&headings), String::new());
+    for percentile in ["p50", "p99"] {
+        let (mut systems, mut lines) = (Vec::new(), String::new());
+        for system in system_names(measurements) {
+            let latencies = rates.iter().map(|rate| {
+                let metric = format!("{rate}: delivered {percentile}");
+                Some(find(measurements, "latency-curve", system, &metric)?.value)
+            });
+            let Some(latencies) = latencies.collect::<Option<Vec<f64>>>() else {
+                continue;
+            };
+            let cells = latencies.iter().copied().map(format_number);
+            table.add_row(&format!("`{system}` {percentile}"), cells);
+            let _ = writeln!(lines, "    line {latencies:.1?}");
+            systems.push(system);
+        }
+        let _ = write!(
+            plots,
+            "\n```mermaid\nxychart-beta\n    title \"{percentile} by offered load: {}\"\n    \
+             x-axis {rates:?}\n    y-axis \"ms\"\n{lines}```\n",
+            systems.join(" and ")
+        );
+    }
+    table.finish() + &plots
+}
+
+/// Renders the resource usage of one node as accounts and sessions are added.
+pub(super) fn large_node(measurements: &[Measurement]) -> String {
+    let metrics = ["memory", "idle CPU", "delivered p50", "delivered p99"];
+    let mut table = Table::new(&[&["node"][..], &metrics].concat());
+    for phase in ["empty", "with accounts", "with sessions"] {
+        let cells = metrics.map(|metric| {
+            let metric = format!("{phase}: {metric}");
+            find(measurements, "large-node", ROOST, &metric).map_or("-".to_owned(), format_value)
+        });
+        table.add_row(phase, cells);
+    }
+    table.finish()
 }
 
 /// Returns the median of the pairwise ratios of interleaved runs.

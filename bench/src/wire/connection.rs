@@ -2,6 +2,7 @@
 //! tracking of in-flight messages.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Result, ensure};
@@ -79,7 +80,7 @@ impl Connection {
 
 /// Returns a connector that trusts the given certificate. The configuration is cached, because a
 /// process has only one target.
-fn connector(certificate: &str) -> Result<TlsConnector> {
+pub(crate) fn connector(certificate: impl AsRef<Path>) -> Result<TlsConnector> {
     static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
     if let Some(config) = CONFIG.get() {
         return Ok(TlsConnector::from(Arc::clone(config)));

@@ -2,7 +2,7 @@
 //! single-threaded and sends all due messages in one batch.
 
 mod amqp;
-mod connection;
+pub(crate) mod connection;
 pub(crate) mod http;
 mod nats;
 pub(crate) mod xmpp;

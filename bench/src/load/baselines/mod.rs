@@ -27,7 +27,7 @@ pub(super) async fn open(
         Load::Storm(users, messages) => Ok(reconnect_storm::open(
             protocol, servers, users, messages, recorder,
         )),
-        Load::ReliablePairs(..) | Load::Flood(_) | Load::Groups(_) => {
+        Load::IdleMultiplexed(_) | Load::ReliablePairs(..) | Load::Flood(_) | Load::Groups(_) => {
             bail!("this load is only supported for Roost")
         }
     }
