@@ -119,7 +119,7 @@ fn decide_join(
         );
     }
     check_not_removed(response)?;
-    immutable_settings(local).check_immutable(plan.shards, plan.replication_factor)?;
+    immutable_settings(local).check_immutable(response.shards, plan.replication_factor)?;
     match &response.cluster {
         Some(cluster) => Ok(Decision::Join(Box::new(JoinInfo {
             token: AdminToken::parse(&response.admin_token)?,

@@ -469,6 +469,10 @@ impl AdmissionPolicy for Bootstrap {
         let requester_settings = decision::immutable_settings(&requester);
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
+        if let Some(plan) = &introduction.plan {
+            // A joining node checks its settings against the current shard count.
+            introduction.shards = plan.shards.max(self.context.placement().shards);
+        }
         let record = requester.node.unwrap_or_default();
         self.warn_if_foreign(&record.peer_address, Some(&requester.cluster_id));
         let own_cluster_id = &introduction.cluster_id;
@@ -494,7 +498,7 @@ impl AdmissionPolicy for Bootstrap {
             // member.
             let placement = self.context.placement();
             if requester_settings
-                .check_immutable(placement.shards, placement.replication_factor)
+                .check_immutable(introduction.shards, placement.replication_factor)
                 .is_ok()
             {
                 introduction.join_blocked_reason = self.context.join_requests.submit(node, record);
