@@ -168,6 +168,9 @@ async fn save_files(
     files: Vec<(String, File)>,
 ) -> Result<(), Failure> {
     for (from, file) in files {
+        std::fs::create_dir_all(directory).map_err(|error| {
+            Failure::usage(format!("failed to create {}: {error}", directory.display()))
+        })?;
         let account = server.account_client(&args.receiver)?;
         let progress = message_output::Progress::new("downloaded");
         let download = account.download(&from, &file, directory, |done, total| {
