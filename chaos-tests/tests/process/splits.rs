@@ -84,6 +84,30 @@ async fn doubling_keeps_messages_files_and_backups() -> Result<()> {
     cluster.tear_down().await
 }
 
+/// `--to` prevents an accidental second doubling, and a new node may be configured with the new
+/// shard count.
+#[tokio::test]
+async fn doubling_can_be_repeated_and_nodes_can_join_afterward() -> Result<()> {
+    let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(1), |config| {
+        config.bootstrap_nodes(1)
+    })?;
+    cluster.restart(1).await?;
+    let cli = cli_runner::Cli::new(&cluster.local, cluster.directory())?;
+    for (to, code, last_line) in [
+        ("4", cli_runner::USAGE, ""),
+        ("2", cli_runner::OK, "2 of 2 shards\n"),
+        ("2", cli_runner::OK, "the cluster already has 2 shards\n"),
+    ] {
+        let output = cli.run(&["shard", "double", "--to", to]).await?;
+        let output = output.expect(code)?;
+        ensure!(output.stdout.ends_with(last_line), "{}", output.stdout);
+    }
+    cluster.set_shards(2);
+    "[cluster]\nshards = 2".clone_into(&mut cluster.local.node_mut(2).overrides_mut().toml);
+    cluster.restart(2).await?;
+    cluster.tear_down().await
+}
+
 #[tokio::test]
 async fn cleaner_keeps_the_files_of_moved_users() -> Result<()> {
     ensure!(files_after_cleanup(Overrides::default()).await? == 1);

@@ -101,7 +101,7 @@ enum Command {
     Lock(registration_lock::Args),
     /// Delete your account.
     Unregister(unregister::Args),
-    /// Recover shards that have lost quorum, and pause replica moves (requires the admin token).
+    /// Add shards, recover shards, and pause replica moves (requires the admin token).
     Shard(shard::Args),
     /// Show nodes, shards and queues (requires the admin token).
     Status(status::Args),

@@ -29,14 +29,19 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Double the number of shards while the cluster is in use, and show the progress. If a doubling
-    /// is already in progress, follow that one. Interrupting the command does not stop the splits.
+    /// Double the number of shards while the cluster is in use, and show the progress. If a
+    /// doubling is already in progress, follow that one. Interrupting the command does not stop the
+    /// splits.
     Double {
+        /// The expected result. Makes the command safe to repeat: it does nothing if the cluster
+        /// already has this many shards.
+        #[arg(long, value_name = "SHARDS")]
+        to: Option<u32>,
         /// Start the splits and return immediately.
         #[arg(long)]
         no_wait: bool,
-        /// Cancel the splits that have not happened yet. Any shard count works.
-        #[arg(long, conflicts_with = "no_wait")]
+        /// Cancel the splits that have not happened yet. The cluster keeps its current shards.
+        #[arg(long, conflicts_with_all = ["no_wait", "to"])]
         cancel: bool,
         #[command(flatten)]
         admin: AdminArgs,
@@ -129,11 +134,19 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             admin,
             ..
         } => {
-            admin.admin(server)?.set_shard_target(0).await?;
-            "no further splits will start"
+            let admin = admin.admin(server)?;
+            let was_splitting = admin.status().await?.target_shards > 0;
+            admin.set_shard_target(0).await?;
+            if was_splitting {
+                "no further splits will start; `roost status` shows the shard count"
+            } else {
+                "no doubling is in progress"
+            }
         }
-        Action::Double { no_wait, admin, .. } => {
-            return double(&admin.admin(server)?, no_wait).await;
+        Action::Double {
+            to, no_wait, admin, ..
+        } => {
+            return double(&admin.admin(server)?, to, no_wait).await;
         }
         Action::PauseMoves(admin) => {
             admin.admin(server)?.pause_moves(true).await?;
@@ -148,23 +161,53 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-async fn double(admin: &Admin, no_wait: bool) -> Result<Exit, Failure> {
-    /// Interval between progress checks. Each one queries every node.
-    const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+async fn double(admin: &Admin, expected: Option<u32>, no_wait: bool) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
     let status = admin.status().await?;
-    let mut shards = user_shard_count(&status);
+    let shards = user_shard_count(&status);
     let target = (shards + 1).next_power_of_two().max(status.target_shards);
+    match expected {
+        Some(expected) if expected <= shards => {
+            writeln!(out, "the cluster already has {shards} shards")?;
+            return Ok(Exit::Done);
+        }
+        Some(expected) if expected != target => {
+            let message = format!("doubling gives {target} shards, not {expected}");
+            return Err(Failure::usage(message));
+        }
+        _ => {}
+    }
     admin.set_shard_target(target).await?;
+    if status.target_shards == target {
+        writeln!(out, "a doubling is already in progress")?;
+    }
     writeln!(out, "splitting {shards} shards into {target}")?;
     if no_wait {
         return Ok(Exit::Done);
     }
-    // A node that cannot reach the meta shard may report a status from before the change.
-    let (first_epoch, mut warnings) = (status.epoch, status.warnings);
+    follow_splits(admin, &status, target).await
+}
+
+/// Prints the progress and the cluster's warnings until there are `target` shards.
+async fn follow_splits(
+    admin: &Admin,
+    initial_status: &StatusResponse,
+    target: u32,
+) -> Result<Exit, Failure> {
+    /// Interval between progress checks. Each one queries every node.
+    const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+    let mut out = std::io::stdout();
+    let mut shards = user_shard_count(initial_status);
+    let mut warnings: Vec<String> = Vec::new();
     while shards < target {
         tokio::time::sleep(STATUS_INTERVAL).await;
-        let status = admin.status().await?;
+        let status = admin.status().await.map_err(|error| {
+            let message = format!(
+                "{error}. The splits continue; to follow them, run `roost shard double --to \
+                 {target}`"
+            );
+            Failure::new(Failure::from(error).exit(), message)
+        })?;
         for warning in status.warnings.iter().filter(|it| !warnings.contains(it)) {
             eprintln!("warning: {warning}");
         }
@@ -172,7 +215,9 @@ async fn double(admin: &Admin, no_wait: bool) -> Result<Exit, Failure> {
             shards = user_shard_count(&status);
             writeln!(out, "{shards} of {target} shards")?;
         }
-        if shards < target && status.target_shards < target && status.epoch > first_epoch {
+        // A node that cannot reach the meta shard may report a status from before the change.
+        let is_current = status.epoch > initial_status.epoch;
+        if shards < target && status.target_shards < target && is_current {
             return Err(Failure::new(
                 Exit::Rejected,
                 format!("canceled at {shards} shards"),
