@@ -26,13 +26,12 @@ pub(crate) fn write(document: &Path) -> Result<()> {
 }
 
 /// Returns all tables in document order.
-fn blocks() -> Result<[Block; 7]> {
+fn blocks() -> Result<[Block; 6]> {
     let measurements: Vec<Measurement> =
         serde_json::from_str(MEASUREMENTS_JSON).context("bench/measured.json")?;
     Ok([
         Block::new("goals-reached", performance::goals(&measurements)?),
         Block::new("latency-curve", performance::latency_curve(&measurements)),
-        Block::new("large-node", performance::large_node(&measurements)),
         Block::new("growth", performance::growth(&measurements)),
         Block::new("growth-plots", performance::growth_plots(&measurements)),
         Block::new("systems", performance::systems(&measurements)),

@@ -244,20 +244,6 @@ pub(super) fn latency_curve(measurements: &[Measurement]) -> String {
     table.finish() + &plots
 }
 
-/// Renders the resource usage of one node as accounts and sessions are added.
-pub(super) fn large_node(measurements: &[Measurement]) -> String {
-    let metrics = ["memory", "idle CPU", "delivered p50", "delivered p99"];
-    let mut table = Table::new(&[&["node"][..], &metrics].concat());
-    for phase in ["empty", "with accounts", "with sessions"] {
-        let cells = metrics.map(|metric| {
-            let metric = format!("{phase}: {metric}");
-            find(measurements, "large-node", ROOST, &metric).map_or("-".to_owned(), format_value)
-        });
-        table.add_row(phase, cells);
-    }
-    table.finish()
-}
-
 /// Returns the median of the pairwise ratios of interleaved runs.
 fn median_ratio(runs: &[f64], reference: &[f64]) -> f64 {
     let ratios: Vec<f64> = runs
