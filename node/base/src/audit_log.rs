@@ -5,7 +5,7 @@
 //! account change gets a second record with its outcome, which `roost restore --replay` reads.
 //! Records identify accounts by a keyed hash, never by phone number.
 //!
-//! The node never deletes records. It reopens the file for each record, so the operator can rotate
+//! The node never deletes records. It reopens the file for each write, so the operator can rotate
 //! it.
 
 use std::fs::{File, OpenOptions};
@@ -13,7 +13,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::ClusterSecret;
@@ -107,34 +106,35 @@ pub fn audit_id(secret: &ClusterSecret, user: &str) -> String {
 
 /// The audit log of one node.
 #[derive(Debug)]
-pub struct AuditLog(Mutex<PathBuf>);
+pub struct AuditLog(PathBuf);
 
 impl AuditLog {
     /// Creates a handle to the audit log in `data_dir`.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
-        Self(Mutex::new(data_dir.join("admin.log")))
+        Self(data_dir.join("admin.log"))
     }
 
-    /// Appends a record and syncs it. Blocks the calling thread.
+    /// Appends records and syncs them. Blocks the calling thread.
     ///
     /// # Errors
-    /// Fails if the disk is full or faulty. A partially written line is removed, provided that the
-    /// file can still be truncated.
-    pub fn append(&self, record: &AuditRecord) -> io::Result<()> {
-        let mut json = serde_json::to_vec(record)?;
-        json.push(b'\n');
-        let path = self.0.lock();
+    /// Fails if the disk is full or faulty. Partially written records are removed, provided that
+    /// the file can still be truncated.
+    pub fn append(&mut self, records: &[AuditRecord]) -> io::Result<()> {
+        let mut json = Vec::new();
+        for record in records {
+            serde_json::to_writer(&mut json, record)?;
+            json.push(b'\n');
+        }
+        let path = &self.0;
         let mut options = OpenOptions::new();
-        let mut file = options.create(true).append(true).mode(0o600).open(&*path)?;
+        let mut file = options.create(true).append(true).mode(0o600).open(path)?;
         let length = file.metadata()?.len();
         file.write_all(&json)
             .inspect_err(|_| drop(file.set_len(length)))?;
         if let (0, Some(directory)) = (length, path.parent()) {
             File::open(directory)?.sync_all()?;
         }
-        // Unlock first, so that concurrent commands can share a sync.
-        drop(path);
         file.sync_data()
     }
 }

@@ -325,7 +325,7 @@ impl RestoredShard {
         // Copy the replayed lines to the new audit log, because the new cluster may be lost before
         // its first backup and the old logs may be gone by then. Lines that block a user are
         // omitted because they contain a phone number.
-        let log = AuditLog::new(&config.data_dir);
+        let mut log = AuditLog::new(&config.data_dir);
         for line in applied_lines
             .into_iter()
             .filter(|line| line.command != Action::Block)
@@ -334,7 +334,7 @@ impl RestoredShard {
                 replayed_at: Some(self.restored_start.clone()),
                 ..line
             };
-            log.append(&line).context("failed to write admin.log")?;
+            log.append(&[line]).context("failed to write admin.log")?;
         }
         let totals = reader(&self.view).applied()?;
         summary.accounts += totals.accounts;

@@ -118,15 +118,9 @@ impl AdminService {
             outcome,
             replayed_at: None,
         };
-        let (log, writers) = (Arc::clone(&self.log), Arc::clone(&self.log_writers));
-        let write = async {
-            let permit = writers.acquire_owned().await?;
-            let append = move || (log.append(&line), permit).0;
-            anyhow::Ok(tokio::task::spawn_blocking(append).await??)
-        };
-        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, write).await {
+        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, self.log.append(line)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error.to_string(),
+            Ok(Err(reason)) => reason,
             Err(_) => "the disk is not responding".to_owned(),
         };
         tracing::error!(reason, ?command, "failed to write admin.log");

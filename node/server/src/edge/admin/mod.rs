@@ -1,6 +1,7 @@
 //! The admin API: a gRPC service authenticated with the admin token.
 
 mod account_list_and_export;
+mod audit_writer;
 mod authorization;
 mod backup;
 mod nodes;
@@ -39,10 +40,11 @@ use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::Code;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use self::audit_writer::AuditWriter;
 use super::to_status;
 
 /// Timeout for a shard to respond to an operator's request. The client waits slightly longer, so
@@ -57,9 +59,6 @@ const PAGE_SIZE: u32 = 200;
 const EXPORT_ROWS_MAX: usize = 16;
 /// Timeout for writing a line to the audit log. The command fails if it expires.
 const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of threads that write the audit log. This limits how many threads a hung disk can
-/// block.
-const LOG_WRITERS_MAX: usize = 32;
 /// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -71,8 +70,7 @@ type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The admin service.
 pub struct AdminService {
     services: Arc<ServiceHandle>,
-    log: Arc<AuditLog>,
-    log_writers: Arc<Semaphore>,
+    log: AuditWriter,
     rejection_throttle: Throttle,
 }
 
@@ -81,8 +79,7 @@ impl AdminService {
     #[must_use]
     pub fn new(services: Arc<ServiceHandle>) -> Self {
         Self {
-            log: Arc::new(AuditLog::new(&services.context.config.data_dir)),
-            log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
+            log: AuditWriter::start(AuditLog::new(&services.context.config.data_dir)),
             rejection_throttle: Throttle::new(),
             services,
         }
