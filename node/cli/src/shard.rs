@@ -298,8 +298,8 @@ async fn recover(
     }
 }
 
-/// Returns whether a shard is unable to commit. Having a leader is not enough: a former leader that
-/// has just restarted briefly reports itself as leader, even if all other replicas are gone.
+/// Returns whether a shard is unable to commit. Having a leader is not enough: a leader still reports
+/// that role after all other replicas are gone.
 fn is_down(shard: &Shard) -> bool {
     let unreachable = shard
         .replicas

@@ -52,8 +52,8 @@ pub struct Survivor {
     pub children: Vec<(ShardId, Vec<(ReplicaId, NodeId)>)>,
 }
 
-/// Replaces a replica with its [successor](ReplicaId::successor), which becomes the shard's leader
-/// and only member when opened. A majority of the other members must be permanently gone. Requires
+/// Replaces a replica with its [successor](ReplicaId::successor), which is the shard's only member
+/// and elects itself as leader. A majority of the other members must be permanently gone. Requires
 /// enough disk space and time to write a second copy of the shard.
 ///
 /// If the replica has missed a split, the split is applied first. This may create a replica of the
@@ -229,8 +229,7 @@ fn single_member_batch(
         log_id: LogId::new(CommittedLeaderId::new(term, replica.0), last.index + 1),
         payload: Payload::Membership(Membership::new(vec![BTreeSet::from([replica.0])], members)),
     };
-    let mut batch =
-        log::initial_log_batch(replica, last, Vote::new_committed(term, replica.0), &first);
+    let mut batch = log::initial_log_batch(replica, last, Vote::new(term, replica.0), &first);
     let row = LocalReplica {
         replica: replica.0,
         shard: shard.0,

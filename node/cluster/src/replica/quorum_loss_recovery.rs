@@ -109,7 +109,7 @@ impl Replicas {
         let end = replica.group().log_end();
         let end = end.map_err(|error| replica.handle_read_error(error))?;
         let blocked_reason = blocked_reason.await.err().unwrap_or_default();
-        // A former leader that has just restarted still considers itself the leader.
+        // A leader that has just lost its majority still considers itself the leader.
         let has_majority = state.voters == [replica.id()] || !blocked_reason.is_empty();
         Ok(RecoverResponse {
             blocked_reason,

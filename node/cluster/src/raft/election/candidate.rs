@@ -86,10 +86,19 @@ impl Candidate {
             self.campaign().await;
             contact_after_campaign = Some(self.local.contact.last_leader_contact());
             let retry_delay = self.local.timing.election_min / 2;
-            tokio::time::sleep(retry_delay.min(CAMPAIGN_TIME_MIN)).await;
+            let retry_at = Instant::now() + retry_delay;
+            // The campaign of a sole voter is already over, and did not involve other nodes.
+            if !self.is_sole_voter() {
+                tokio::time::sleep(retry_delay.min(CAMPAIGN_TIME_MIN)).await;
+            }
             drop(permit);
-            tokio::time::sleep(retry_delay.saturating_sub(CAMPAIGN_TIME_MIN)).await;
+            tokio::time::sleep_until(retry_at).await;
         }
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        let metrics = self.local.raft.metrics();
+        metrics.borrow().membership_config.voter_ids().count() == 1
     }
 
     /// In a new group, waits until the first leader is elected or the first election delay ends.

@@ -38,7 +38,6 @@ use tokio::time::Instant;
 
 pub use self::heartbeat::Heartbeater;
 pub use self::membership::{ChangeError, DesiredReplicas, Members, MembershipStep};
-use self::state::RestartPoint;
 pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
 use super::adapter::{self, LinkFactory, StateMachine};
 use super::apply::{Applier, EffectSink, StateGenerations, View};
@@ -160,7 +159,6 @@ impl RaftGroup {
             snapshot_limits: config.snapshot_limits,
             split_hold: config.split_hold.clone(),
         };
-        let restart_point = RestartPoint::from_log(&log);
         let raft_config = Arc::new(adapter::config(&timing, &config.shard.to_string()));
         let raft = Raft::new(replica.0, raft_config, links, log.clone(), machine).await;
         let raft = raft.map_err(|fatal| {
@@ -171,14 +169,8 @@ impl RaftGroup {
                     detail: fatal.to_string(),
                 })
         })?;
-        let (leader_info, watch_leader) =
-            state::watch_leadership(&raft, contact.clone(), restart_point);
-        let state = StateWatch::new(
-            &raft,
-            generations.clone(),
-            log.first_error().clone(),
-            restart_point,
-        );
+        let (leader_info, watch_leader) = state::watch_leadership(&raft, contact.clone());
+        let state = StateWatch::new(&raft, generations.clone(), log.first_error().clone());
         let local = Local {
             raft,
             log,
@@ -305,9 +297,8 @@ impl RaftGroup {
         }
     }
 
-    /// Waits until an entry from this leader's own term has been applied. openraft skips this check
-    /// for a leader that restarted within its term, although that leader's state may lack entries
-    /// that it committed before the restart.
+    /// Waits until [`RaftGroup::leader_info`], which may lag behind openraft's core, shows that an
+    /// entry from this leader's own term has been applied.
     async fn wait_for_own_term_applied(&self) -> Result<(), ReadError> {
         let mut leader_info = self.leader_info();
         let applied = leader_info.wait_for(|leader_info| {
@@ -387,8 +378,7 @@ impl RaftGroup {
     /// Returns the number of entries that this replica has yet to apply, including both the entries
     /// in its log and those that a leader has reported as committed. Returns `None` while the lag
     /// is unknown: on a follower until the first append since the group was opened, and on a leader
-    /// until a majority has responded. A replica that was the leader before a restart resumes
-    /// leadership immediately, with an unknown lag.
+    /// until a majority has responded.
     #[must_use]
     pub fn lag_entries(&self) -> Option<u64> {
         let state = self.state.current();

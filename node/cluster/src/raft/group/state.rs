@@ -12,7 +12,6 @@ use tokio::sync::watch;
 
 use super::super::apply::StateGenerations;
 use super::super::error::{FirstError, Stopped};
-use super::super::log::LogStore;
 use super::super::replication::LastContact;
 use super::super::types::{LogId, Membership, Metrics, Raft, ServerState, Vote};
 
@@ -61,9 +60,8 @@ pub struct State {
     /// it.
     pub last_applied: Option<u64>,
     /// Leader only: whether the first entry of the leader's own term has been applied, and with it
-    /// everything accepted earlier. After a restart within the same term, it indicates whether
-    /// everything that was in the log at the restart has been applied. The leader must not serve
-    /// reads or attachments until this is true.
+    /// everything accepted earlier. The leader must not serve reads or attachments until this is
+    /// true.
     pub applied_own_term: bool,
     /// Leader only: time since a majority last responded.
     pub quorum_age: Option<Duration>,
@@ -152,19 +150,6 @@ impl State {
     }
 }
 
-/// The vote and last log index at the time the replica was opened. They are not available from
-/// openraft's metrics until its core has run.
-///
-/// A leader that is reopened within its term resumes leadership immediately. It may have committed
-/// and acknowledged every entry in its log, but its state may be older, because only the writes
-/// that reached the disk survive. Without this check, openraft would confirm reads of that stale
-/// state.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RestartPoint {
-    vote: Vote,
-    last_log: Option<u64>,
-}
-
 /// Watches a group's state. Each read builds a new [`State`]; use [`LeaderInfo`] for frequent
 /// reads.
 #[derive(Clone)]
@@ -172,7 +157,6 @@ pub struct StateWatch {
     metrics: watch::Receiver<Metrics>,
     generations: Arc<StateGenerations>,
     first_error: FirstError,
-    restart_point: RestartPoint,
 }
 
 type ServerMetrics = RaftServerMetrics<u64, NodeId>;
@@ -182,14 +166,12 @@ impl StateWatch {
         raft: &Raft,
         generations: Arc<StateGenerations>,
         first_error: FirstError,
-        restart_point: RestartPoint,
     ) -> Self {
         let metrics = raft.metrics();
         Self {
             metrics,
             generations,
             first_error,
-            restart_point,
         }
     }
 
@@ -269,9 +251,7 @@ impl StateWatch {
             last_log: metrics.last_log_index,
             last_applied: metrics.last_applied.map(|id| id.index),
             applied_own_term: role == Role::Leader
-                && self
-                    .restart_point
-                    .has_applied_own_term(metrics.vote, metrics.last_applied),
+                && has_applied_own_term(metrics.vote, metrics.last_applied),
             quorum_age: metrics.millis_since_quorum_ack.map(Duration::from_millis),
             matched: replication
                 .filter(|(id, _)| **id != metrics.id)
@@ -290,22 +270,10 @@ impl StateWatch {
     }
 }
 
-impl RestartPoint {
-    /// Captures the restart point. Must be called before anything is appended to the log.
-    pub(super) fn from_log(log: &LogStore) -> Self {
-        Self {
-            vote: log.vote(),
-            last_log: log.last().map(|id| id.index),
-        }
-    }
-
-    /// See [`State::applied_own_term`]. Compares the leader id, not just the term, because two
-    /// replicas may be leader in the same term, one after the other.
-    fn has_applied_own_term(&self, vote: Vote, applied: Option<LogId>) -> bool {
-        let in_same_term = vote.leader_id == self.vote.leader_id;
-        let has_caught_up = !in_same_term || applied.map(|id| id.index) >= self.last_log;
-        has_caught_up && applied.map(|id| id.leader_id) == Some(vote.leader_id)
-    }
+/// See [`State::applied_own_term`]. Compares the leader id, not just the term, because two replicas
+/// may be leader in the same term, one after the other.
+fn has_applied_own_term(vote: Vote, applied: Option<LogId>) -> bool {
+    applied.map(|id| id.leader_id) == Some(vote.leader_id)
 }
 
 /// Tracks a group's leadership until the group stops. Returns a receiver and the task that updates
@@ -317,7 +285,6 @@ impl RestartPoint {
 pub(super) fn watch_leadership(
     raft: &Raft,
     contact: LastContact,
-    restart_point: RestartPoint,
 ) -> (
     watch::Receiver<LeaderInfo>,
     impl Future<Output = ()> + use<>,
@@ -326,7 +293,7 @@ pub(super) fn watch_leadership(
     let initial = {
         let server_metrics = server_metrics.borrow_and_update();
         contact.set_members(&server_metrics.membership_config);
-        leader_info(&server_metrics, &metrics.borrow_and_update(), restart_point)
+        leader_info(&server_metrics, &metrics.borrow_and_update())
     };
     let (sender, receiver) = watch::channel(initial);
     let task = async move {
@@ -343,7 +310,7 @@ pub(super) fn watch_leadership(
             let mut current = {
                 let server_metrics = server_metrics.borrow_and_update();
                 contact.set_members(&server_metrics.membership_config);
-                leader_info(&server_metrics, &metrics.borrow_and_update(), restart_point)
+                leader_info(&server_metrics, &metrics.borrow_and_update())
             };
             if changed.is_err() {
                 current.role = Role::Stopped;
@@ -363,11 +330,7 @@ pub(super) fn watch_leadership(
 
 /// Builds the `LeaderInfo`. `metrics` may be slightly older than `server_metrics`; in that case
 /// `metrics` is about to change, which triggers another call.
-fn leader_info(
-    server_metrics: &ServerMetrics,
-    metrics: &Metrics,
-    restart_point: RestartPoint,
-) -> LeaderInfo {
+fn leader_info(server_metrics: &ServerMetrics, metrics: &Metrics) -> LeaderInfo {
     let membership = server_metrics.membership_config.membership();
     let role = role(server_metrics.state);
     let is_leader = role == Role::Leader;
@@ -377,7 +340,7 @@ fn leader_info(
         term: server_metrics.vote.leader_id.term,
         leader: leader(server_metrics.current_leader, membership),
         applied_own_term: is_leader
-            && restart_point.has_applied_own_term(server_metrics.vote, metrics.last_applied),
+            && has_applied_own_term(server_metrics.vote, metrics.last_applied),
         has_quorum_ack: is_leader && metrics.millis_since_quorum_ack.is_some(),
         voters: voters
             .filter_map(|id| membership.get_node(&id).copied())

@@ -75,7 +75,11 @@ struct Log {
     /// Cumulative bytes of the entries read at open or appended since. The difference between two
     /// readings is the amount appended in between.
     appended_bytes: u64,
+    /// See [`LogStore::on_next_entry`]. Holds at most one callback per follower.
+    next_entry_callbacks: Vec<EntryCallback>,
 }
+
+type EntryCallback = Box<dyn FnOnce(&Entry) + Send + Sync>;
 
 impl LogStore {
     /// Opens the log: reads the entries after `applied` (the last applied entry), fails if the log
@@ -187,6 +191,19 @@ impl LogStore {
         self.0.syncer.request(Box::new(callback));
     }
 
+    /// Calls `callback` with the next entry as soon as it is written, before it is durable. Does
+    /// nothing unless the log ends with `last`. The callback must not block or access the log.
+    pub(super) fn on_next_entry(
+        &self,
+        last: Option<LogId>,
+        callback: impl FnOnce(&Entry) + Send + Sync + 'static,
+    ) {
+        let mut log = self.0.log.write();
+        if log.last == last {
+            log.next_entry_callbacks.push(Box::new(callback));
+        }
+    }
+
     /// Waits until everything written so far is durable.
     pub(super) async fn sync(&self) -> Result<(), Error> {
         let (done, synced) = oneshot::channel();
@@ -296,6 +313,10 @@ impl LogStore {
             written.push(entry);
         }
         self.0.store.write(batch)?;
+        if let Some(first) = written.first() {
+            let callbacks = log.next_entry_callbacks.drain(..);
+            callbacks.for_each(|callback| callback(first));
+        }
         written.into_iter().for_each(|entry| log.append(entry));
         Ok(())
     }

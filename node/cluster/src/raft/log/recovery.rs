@@ -19,13 +19,18 @@ pub(super) fn recover(
 ) -> Result<Log, Error> {
     let purged: Option<LogId> = read_row(store, &Key::Purged(replica))?;
     let vote: Option<Vote> = read_row(store, &Key::Vote(replica))?;
+    let mut vote = vote.unwrap_or_default();
+    // openraft would let a former leader resume its term. It must win a new election instead,
+    // because followers may hold entries that it sent but had not synced.
+    vote.committed &= vote.leader_id.node_id != replica.0;
     let mut log = Log {
         purged,
         first_index: None,
         last: purged,
         cache,
-        vote: vote.unwrap_or_default(),
+        vote,
         appended_bytes: 0,
+        next_entry_callbacks: Vec::new(),
     };
     let first_unpurged = purged.map_or(0, |id| id.index + 1);
     // Also read the last applied entry, to verify that the log matches the state.

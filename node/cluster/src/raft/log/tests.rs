@@ -54,7 +54,7 @@ fn is_corrupt<T>(result: &Result<T, Error>) -> bool {
 #[tokio::test]
 async fn entries_and_votes_survive_crash() {
     let (disk, mut log) = log_with_ten_entries().await;
-    let vote = Vote::new_committed(3, 9);
+    let vote = Vote::new_committed(3, REPLICA.0 + 1);
     log.save_vote(&vote).await.unwrap();
     let extent = log.extent();
     let mut log = open(&disk.crash(0)).await.unwrap();
@@ -62,6 +62,16 @@ async fn entries_and_votes_survive_crash() {
     assert_eq!(log.read_vote().await.unwrap(), Some(vote));
     let entries = log.try_get_log_entries(..).await.unwrap();
     assert_eq!(entries, (0..10).map(entry).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn leader_keeps_its_vote_but_not_its_leadership_after_crash() {
+    let (disk, mut log) = log_with_ten_entries().await;
+    let vote = Vote::new_committed(3, REPLICA.0);
+    log.save_vote(&vote).await.unwrap();
+    let mut log = open(&disk.crash(0)).await.unwrap();
+    let recovered = log.read_vote().await.unwrap();
+    assert_eq!(recovered, Some(Vote::new(3, REPLICA.0)));
 }
 
 /// Recovered entries are synced before the replica can acknowledge them.

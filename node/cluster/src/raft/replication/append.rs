@@ -1,4 +1,4 @@
-//! Sends appends to another replica, with three workarounds for openraft 0.9.
+//! Sends appends to another replica, with four workarounds for openraft 0.9.
 //!
 //! First, openraft cancels an append that does not get a response within a fixed time, and resends
 //! the same entries. On a slow link, the duplicates would consume the bandwidth that the original
@@ -12,7 +12,12 @@
 //!
 //! Third, openraft sends an empty append after each commit. A follower rarely needs it, so it is
 //! usually skipped ([`AppendSender::is_redundant`]).
+//!
+//! Fourth, openraft replicates an entry only after the leader has synced it, so a commit takes two
+//! syncs in a row. A follower that is up to date instead gets the entry as soon as it is written
+//! ([`EarlyAppend`]).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -21,10 +26,13 @@ use parking_lot::Mutex;
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::super::log::{LogStore, is_complete};
 use super::super::types::codec::entry_bytes;
-use super::super::types::{AppendRequest, AppendResponse, LogId, Vote, VoteRequest};
+use super::super::types::{
+    AppendRequest, AppendResponse, Entry, LogId, Payload, Vote, VoteRequest,
+};
 use super::rpc_client::{CallError, Remote};
 use crate::peer::Lane;
 
@@ -42,6 +50,7 @@ pub(crate) struct AppendSender {
     log: LogStore,
     /// The append that is awaiting its response.
     in_flight: Option<InFlightAppend>,
+    early: Arc<Mutex<EarlyAppend>>,
     /// Send time of the last successful append, or `None` if an append has failed since.
     last_success_at: Option<Instant>,
     /// The last entry in the other replica's log, if known.
@@ -51,6 +60,11 @@ pub(crate) struct AppendSender {
 impl AppendSender {
     pub(crate) fn new(remote: Remote, log: LogStore) -> Self {
         Self {
+            early: Arc::new(Mutex::new(EarlyAppend {
+                remote: remote.clone(),
+                committed: None,
+                in_flight: None,
+            })),
             remote,
             log,
             in_flight: None,
@@ -66,6 +80,7 @@ impl AppendSender {
         request: &AppendRequest,
         deadline: Duration,
     ) -> Result<AppendResponse, CallError> {
+        self.early.lock().committed = request.leader_commit;
         if self.is_redundant(request) {
             return Ok(AppendResponse::Success);
         }
@@ -111,7 +126,8 @@ impl AppendSender {
         let in_flight = self.in_flight.take();
         let in_flight = in_flight.filter(|in_flight| in_flight.covers(request));
         let is_retry = in_flight.is_some();
-        let in_flight = match in_flight {
+        let early = self.early.lock().in_flight.take();
+        let in_flight = match in_flight.or(early.filter(|early| early.covers(request))) {
             Some(in_flight) => in_flight,
             None => {
                 self.remote.check_quorum(request, deadline).await?;
@@ -139,7 +155,62 @@ impl AppendSender {
             remote_last,
         } = result?;
         self.remote_last = remote_last;
+        if response == AppendResponse::Success {
+            self.send_next_entry_early(request);
+        }
         Ok((sent_at, response))
+    }
+
+    /// If `accepted` ends with the last entry in the log, arranges for the next entry to be sent as
+    /// soon as it is written.
+    fn send_next_entry_early(&self, accepted: &AppendRequest) {
+        let (vote, prev) = (accepted.vote, last_log_id_after(accepted));
+        let early = Arc::downgrade(&self.early);
+        self.log.on_next_entry(prev, move |entry| {
+            if let Some(early) = early.upgrade() {
+                early.lock().start(vote, prev, entry);
+            }
+        });
+    }
+}
+
+/// Sends an entry while the leader is still syncing it (Ongaro's dissertation, section 10.2.1).
+///
+/// openraft learns of the response only when it requests the same append, after the leader's own
+/// sync, so the rule for commits is unchanged. However, a follower may now hold an entry that the
+/// leader loses in a crash. A restarted leader therefore never resumes its term, in which it could
+/// write a different entry with the same id.
+struct EarlyAppend {
+    remote: Remote,
+    /// The commit index in openraft's last request.
+    committed: Option<LogId>,
+    /// The append that was sent early, until openraft requests it.
+    in_flight: Option<InFlightAppend>,
+}
+
+impl EarlyAppend {
+    /// Sends `entry` if it is a proposal by the leader that holds `vote`. Membership changes are
+    /// left to openraft, because they affect which replicas receive them.
+    fn start(&mut self, vote: Vote, prev: Option<LogId>, entry: &Entry) {
+        if entry.log_id.leader_id != vote.leader_id
+            || !matches!(entry.payload, Payload::Normal(_))
+            || self.remote.has_lost_quorum()
+        {
+            return;
+        }
+        let request = AppendRequest {
+            entries: vec![entry.clone()],
+            ..empty_append(vote, prev, self.committed)
+        };
+        let (remote, sent) = (self.remote.clone(), request.clone());
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            Ok(AppendOutcome {
+                response: remote.append(Lane::Traffic, &sent, APPEND_TIMEOUT).await?,
+                remote_last: last_log_id_after(&sent),
+            })
+        }));
+        let response = task.map(|result| result.unwrap_or(Err(CallError::Aborted)));
+        self.in_flight = Some(InFlightAppend::new(&request, response));
     }
 }
 

@@ -50,6 +50,8 @@ pub(crate) enum CallError {
     Superseded,
     #[error("not sending appends because a majority of the voters is not responding")]
     NoQuorum,
+    #[error("the task that sent the request was aborted")]
+    Aborted,
 }
 
 impl Remotes {
@@ -134,7 +136,8 @@ impl Remote {
         Ok(())
     }
 
-    fn has_lost_quorum(&self) -> bool {
+    /// Whether a majority of the voters has not responded recently.
+    pub(crate) fn has_lost_quorum(&self) -> bool {
         self.contact.time_since_quorum() > self.timing.quorum_timeout()
     }
 

@@ -432,6 +432,16 @@ impl Cluster {
         group.shutdown().await;
     }
 
+    /// Delivers the heartbeat call that node `from` makes while it leads another idle group.
+    pub(super) fn extend_leases(&self, from: u64, to: u64) {
+        let (_, _, _, heartbeater) = self.net.route(node(from), node(to)).unwrap();
+        let call = roost_proto::peer::Heartbeats {
+            extends_leases: true,
+            heartbeats: Vec::new(),
+        };
+        heartbeater.handle(node(from), &call, |_| None);
+    }
+
     /// Returns the number of Raft requests and individual heartbeats delivered so far.
     pub(super) fn group_messages(&self) -> usize {
         self.net.0.lock().group_messages

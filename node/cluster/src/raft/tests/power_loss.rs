@@ -10,7 +10,7 @@ use roost_base::ids::ReplicaId;
 use roost_proto::peer::{raft_request, request};
 use roost_state::storage::{Column, keys};
 
-use super::cluster_fixture::Cluster;
+use super::cluster_fixture::{Cluster, batch};
 
 /// Accepted batches survive when all replicas lose power right after the last batch is accepted.
 #[tokio::test(start_paused = true)]
@@ -71,6 +71,48 @@ async fn accepted_batches_survive_rolling_crashes() {
                 "seed {seed}, node {number}"
             );
         }
+    }
+}
+
+/// The leader and its followers sync an entry at the same time, and the commit waits for that.
+#[tokio::test(start_paused = true)]
+async fn commit_takes_one_sync() {
+    const SYNC_TIME: Duration = Duration::from_millis(40);
+    let cluster = Cluster::start_with_sync_latency(2).await;
+    cluster.commit_batch(1).await;
+    let group = cluster.group(cluster.leader().await);
+    cluster.set_sync_latency(SYNC_TIME);
+    for number in 2..=5 {
+        tokio::time::sleep(SYNC_TIME).await;
+        let started_at = tokio::time::Instant::now();
+        group.propose(batch(number)).await.unwrap();
+        let elapsed = started_at.elapsed();
+        assert!((SYNC_TIME..SYNC_TIME * 2).contains(&elapsed), "{elapsed:?}");
+    }
+}
+
+/// A leader loses an entry that its followers already have, and restarts before they notice. If it
+/// resumed its term, it would write another entry with the same id, which they would not store.
+#[tokio::test(start_paused = true)]
+async fn leader_does_not_reuse_id_of_lost_entry() {
+    const SYNC_TIME: Duration = Duration::from_millis(40);
+    let mut cluster = Cluster::start_with_sync_latency(3).await;
+    cluster.commit_batch(1).await;
+    let leader = cluster.leader().await;
+    cluster.set_sync_latency(SYNC_TIME);
+    tokio::time::sleep(SYNC_TIME).await;
+    let group = cluster.group(leader);
+    drop(tokio::time::timeout(SYNC_TIME / 2, group.propose(batch(2))).await);
+    cluster.set_sync_latency(Duration::ZERO);
+    cluster.crash(leader, 0).await;
+    cluster.start_replica(leader).await;
+    let group = cluster.group(leader);
+    drop(tokio::time::timeout(SYNC_TIME, group.propose(batch(3))).await);
+    cluster.commit_batch(4).await;
+    for number in 1..=3 {
+        cluster.wait_for_catch_up(number).await;
+        let applied = cluster.applied_batches(number);
+        assert_eq!(applied, BTreeSet::from([1, 2, 4]), "node {number}");
     }
 }
 

@@ -82,6 +82,21 @@ async fn leader_that_stops_unnoticed_is_replaced_when_its_leases_expire() {
     assert!(time < Duration::from_secs(16), "{time:?}");
 }
 
+/// A restarted node extends the leases of its previous process as soon as it leads any idle group.
+#[tokio::test(start_paused = true)]
+async fn lease_from_before_a_restart_does_not_prevent_an_election() {
+    let (mut cluster, leader, followers) = start_quiesced(0).await;
+    cluster.crash(leader, 0).await;
+    cluster.start_replica(leader).await;
+    for _ in 0..30 {
+        for follower in followers {
+            cluster.extend_leases(leader, follower);
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert!((1..=3).any(|node| cluster.role(node) == Role::Leader));
+}
+
 #[tokio::test(start_paused = true)]
 async fn idle_group_survives_follower_faults_without_election() {
     for seed in 0..20 {

@@ -201,8 +201,6 @@ async fn lag_is_unknown_after_restart_until_first_append() {
     cluster.wait_for_catch_up(offline_node).await;
     assert_eq!(cluster.group(leader).lag_entries(), Some(0));
     assert_eq!(cluster.group(offline_node).lag_entries(), Some(0));
-    // A former leader immediately resumes its old term, even if another replica has been leader
-    // since.
     for (number, offline_node) in [(2, offline_node), (3, leader)] {
         cluster.crash(offline_node, 0).await;
         cluster.commit_batch(number).await;
@@ -563,9 +561,9 @@ async fn unknown_feature_level_stops_replica() {
     assert_eq!(cluster.applied_batches(leader), up_to(1));
 }
 
-/// A leader that restarts quickly is still the leader, but its log is fully purged, so it does not
-/// have any entries with which to probe the followers' logs. It must not send a snapshot, because
-/// the followers are up to date.
+/// After a leader restarts, all logs are fully purged, so the next leader does not have any earlier
+/// entries with which to probe the followers' logs. It must not send a snapshot, because the
+/// followers are up to date.
 #[tokio::test(start_paused = true)]
 async fn quick_leader_restart_does_not_send_snapshot() {
     let mut cluster = Cluster::start(11).await;
@@ -579,23 +577,6 @@ async fn quick_leader_restart_does_not_send_snapshot() {
     let leader = cluster.leader().await;
     cluster.crash(leader, usize::MAX).await;
     cluster.start_replica(leader).await;
-    let mut state = cluster.group(leader).state();
-    let election = state.wait_for(|state| state.role == Role::Leader);
-    let state = tokio::time::timeout(Timing::LOCAL.election_min / 2, election).await;
-    let state = state
-        .expect("the leader should resume its term in time")
-        .unwrap()
-        .clone();
-    assert_eq!(
-        state.purged, state.last_log,
-        "the log should be fully purged"
-    );
-    for number in (1..=3).filter(|number| *number != leader) {
-        let group = cluster.group(leader);
-        let caught_up = group.wait_until_caught_up(ReplicaId(number));
-        let deadline = Duration::from_secs(10);
-        assert_eq!(tokio::time::timeout(deadline, caught_up).await, Ok(true));
-    }
     cluster.commit_batch(21).await;
     for number in 1..=3 {
         cluster.wait_for_catch_up(number).await;
@@ -676,10 +657,10 @@ async fn new_leader_does_not_resend_replicated_entries() {
     );
 }
 
-/// After a power loss, a leader that restarts within its term does not confirm reads while its
-/// state is missing accepted batches (its log was synced, but its state was not). Every node loses
-/// the tail of its state, and entries are delayed so that the followers confirm the leader before
-/// they report their log positions.
+/// After a power loss, the next leader does not confirm reads while its state is missing accepted
+/// batches (its log was synced, but its state was not). Every node loses the tail of its state, and
+/// entries are delayed so that the followers confirm the leader before they report their log
+/// positions.
 #[tokio::test(start_paused = true)]
 async fn restarted_leader_does_not_serve_stale_reads() {
     for seed in 0..10 {
@@ -700,13 +681,14 @@ async fn restarted_leader_does_not_serve_stale_reads() {
             up_to(5),
             "the crash should have lost state"
         );
+        let elections = (1..=3).map(|number| {
+            let mut state = cluster.group(number).state();
+            Box::pin(async move { state.wait_for(|it| it.role == Role::Leader).await.is_ok() })
+        });
+        let election = futures::future::select_all(elections);
+        let election = tokio::time::timeout(Duration::from_secs(5), election).await;
+        let leader = election.expect("a leader should be elected").1 as u64 + 1;
         let group = cluster.group(leader);
-        let mut state = group.state();
-        let election = state.wait_for(|state| state.role == Role::Leader);
-        let election = tokio::time::timeout(Timing::LOCAL.election_min / 2, election).await;
-        election
-            .expect("the leader should resume its term")
-            .unwrap();
         let confirmation = async { while group.confirm_read().await.is_err() {} };
         let confirmation = tokio::time::timeout(Duration::from_secs(5), confirmation).await;
         confirmation.expect("the read should be confirmed while a majority is up");
