@@ -24,14 +24,15 @@ use roost_state::storage::{Column, Error, Op, value};
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
+use super::blocking::block_in_place;
 use super::generations::StateGenerations;
 use super::split::ChildGroup;
 
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
-/// Maximum number of deferred entries. At low message rates entries are small, and without this
-/// limit a follower would apply several seconds of them in one burst that delays other messages.
-const DEFERRED_ENTRIES_MAX: usize = 32;
+/// Maximum number of entries that are applied on an async worker. More take milliseconds, during
+/// which the worker's other tasks would wait, and possibly no thread would poll the sockets.
+const INLINE_ENTRIES_MAX: usize = 16;
 
 /// Receives the effects of batches that this replica proposed, or of all batches if the state
 /// machine has effects on every replica. The callback must not block.
@@ -117,9 +118,7 @@ impl Applier {
         // A child shard cannot elect a leader until a majority has applied the split.
         let needs_immediate_apply = new_entries.iter().any(|entry| self.needs_effects(entry))
             || self.generations.is_preparing_split();
-        let is_full = self.deferred.bytes > DEFERRED_BYTES_MAX
-            || self.deferred.entries.len() > DEFERRED_ENTRIES_MAX;
-        if !needs_immediate_apply && !is_full {
+        if !needs_immediate_apply && self.deferred.bytes <= DEFERRED_BYTES_MAX {
             return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
         Ok(self.flush()?.split_off(previous_len))
@@ -133,6 +132,14 @@ impl Applier {
 
     /// Applies the deferred entries. After an error, the group must stop.
     pub(crate) fn flush(&mut self) -> Result<Vec<Outcomes>, Error> {
+        if self.deferred.entries.len() > INLINE_ENTRIES_MAX {
+            block_in_place(|| self.apply_deferred())
+        } else {
+            self.apply_deferred()
+        }
+    }
+
+    fn apply_deferred(&mut self) -> Result<Vec<Outcomes>, Error> {
         let (mut entries, mut outcomes) = (self.deferred.take().into_iter(), Vec::new());
         while entries.len() > 0 {
             self.apply_batch(&mut entries, &mut outcomes)?;

@@ -2,6 +2,7 @@
 //! stored.
 
 mod applier;
+mod blocking;
 mod generations;
 mod split;
 

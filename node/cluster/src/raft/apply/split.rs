@@ -14,12 +14,12 @@ use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::shard::SplitCopy;
 use roost_state::storage::keys::{self, Key, StatePrefix};
 use roost_state::storage::{Batch, Column, Error, Op, Store, value};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
 use super::super::log;
 use super::super::types::{LogId, Membership, Progress, StoredMembership};
 use super::applier::progress_row;
+use super::blocking::block_in_place;
 use super::generations::StateGenerations;
 
 /// Number of bytes copied per step. The applier waits while a step runs.
@@ -294,28 +294,4 @@ fn delete_if_unrecorded(store: &dyn Store, replica: ReplicaId) -> Result<(), Err
 /// Returns the id of the entry that a new group's log starts after. No leader wrote it.
 fn initial_log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, 0), index)
-}
-
-/// Runs blocking work after handing this worker's other tasks to another thread. The simulation's
-/// single-threaded runtime cannot do that, and runs the work directly.
-fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn blocking_work_does_not_stall_other_tasks() {
-        let blocked_task = tokio::spawn(async {
-            let (sender, receiver) = std::sync::mpsc::channel();
-            tokio::spawn(async move { sender.send(()) });
-            block_in_place(|| receiver.recv_timeout(Duration::from_secs(30)))
-        });
-        assert!(matches!(blocked_task.await, Ok(Ok(()))));
-    }
 }
