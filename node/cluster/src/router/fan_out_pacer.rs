@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::rate_limiters::Gcra;
-use roost_proto::storage::OutboxItem;
+use roost_proto::storage::Inbound;
 use roost_proto::storage::outbox_item::Content;
 use tokio::time::Instant;
 
@@ -39,13 +39,9 @@ impl FanOutPacer {
         }
     }
 
-    /// Waits until a command with these items may be forwarded.
-    pub(super) async fn wait_for_turn<'a>(&self, items: impl Iterator<Item = &'a OutboxItem>) {
-        let deliveries = items.map(|item| match &item.content {
-            Some(Content::GroupMessage(message)) => message.to.len() as u32,
-            _ => 0,
-        });
-        let delay = self.reserve(deliveries.sum());
+    /// Waits until the command may be forwarded.
+    pub(super) async fn wait_for_turn(&self, inbound: &Inbound) {
+        let delay = self.reserve(group_deliveries(inbound));
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -63,6 +59,21 @@ impl FanOutPacer {
         usage.charge(now, self.delivery_time * deliveries);
         delay
     }
+}
+
+/// Whether the command delivers to so many group members that it would noticeably delay a message
+/// in the same log entry.
+pub(super) fn is_burst(inbound: &Inbound) -> bool {
+    group_deliveries(inbound) >= *PACED_DELIVERIES.start()
+}
+
+fn group_deliveries(inbound: &Inbound) -> u32 {
+    let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
+    let deliveries = items.map(|item| match &item.content {
+        Some(Content::GroupMessage(message)) => message.to.len() as u32,
+        _ => 0,
+    });
+    deliveries.sum()
 }
 
 #[cfg(test)]

@@ -20,9 +20,9 @@ use roost_base::{failpoints, metrics};
 use roost_proto::storage::{Done, Inbound, OutboxTrim, Outcome, command, outcome};
 use tokio::sync::Notify;
 
-use super::fan_out_pacer::FanOutPacer;
+use super::fan_out_pacer::{FanOutPacer, is_burst};
 use super::{Error, Router};
-use crate::replica::proposal_encoding::encode_lingering;
+use crate::replica::proposal_encoding::{encode, encode_lingering};
 use crate::replica::{Linger, Replica};
 
 /// Maximum number of rows per command to the destination.
@@ -203,10 +203,7 @@ impl<'a> OutboxRelay<'a> {
         let Some(inbound) = self.next_inbound()? else {
             return Ok(false);
         };
-        let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
-        self.pacer
-            .wait_for_turn(items.collect::<Vec<_>>().into_iter())
-            .await;
+        self.pacer.wait_for_turn(&inbound).await;
         let last_number = inbound
             .items
             .last()
@@ -310,7 +307,12 @@ impl<'a> OutboxRelay<'a> {
     }
 
     async fn propose(&self, inbound: Inbound, timeout: Duration) -> Result<Outcome, Error> {
-        let inbound = encode_lingering(command::Command::Inbound(inbound));
+        // A lingering burst would wait for another user's message, and then delay it.
+        let inbound = if is_burst(&inbound) {
+            encode(command::Command::Inbound(inbound))
+        } else {
+            encode_lingering(command::Command::Inbound(inbound))
+        };
         let proposal =
             self.router
                 .propose_encoded(ShardId::of_outbox(self.destination), inbound, timeout);

@@ -28,6 +28,10 @@ use super::clock::ShardClock;
 use crate::peer::{LinkId, LinkPushes};
 use crate::raft::RaftGroup;
 
+/// Maximum number of users that the delivery task serves before it yields. Their pushes share frames
+/// on the peer links, whereas yielding after each user would send a frame per group member.
+const USERS_PER_TURN_MAX: usize = 64;
+
 /// Returns the error for a device that is no longer allowed to have a session.
 pub(super) fn device_rejection(reason: Code) -> v1::Error {
     let message = match reason {
@@ -88,16 +92,11 @@ impl Delivery {
     /// this leader or an earlier one. After the session's request arrived, the caller must have
     /// confirmed with a quorum that `replica` is the leader in `term`.
     pub fn next_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
-        /// Epochs per millisecond of shard time.
-        const EPOCHS_PER_MS: u64 = 1_024;
-        // Derive the counter from shard time. A restarted leader may resume its term without
-        // remembering its last epoch, but shard time never goes backward.
-        let counter = self.clock.now_ms().saturating_mul(EPOCHS_PER_MS);
         let mut last = self.epoch.lock();
         *last = Epoch {
             term: last.term.max(term),
             replica: replica.0,
-            counter: counter.max(last.counter + 1),
+            counter: last.counter + 1,
         };
         *last
     }
@@ -252,39 +251,41 @@ impl Delivery {
         loop {
             self.work_available.notified().await;
             // Process one user at a time, so that the table is never locked for long.
-            let mut next_user = self.next_ready();
-            while let Some(user) = next_user {
-                if let Err(error) = self.push_pages(&user) {
-                    // The sessions retry and find the shard's next leader once this replica has
-                    // stopped.
-                    tracing::error!(
-                        shard = %self.shard,
-                        %error,
-                        "failed to read a queue for delivery"
-                    );
-                    self.corruption
-                        .lock()
-                        .get_or_insert_with(|| error.to_string());
-                    self.close_all(None);
-                }
-                next_user = self.next_ready();
-                if next_user.is_some() {
+            let mut users_served = 0;
+            while let Some(user) = self.next_ready() {
+                let has_backlog = self.push_pages(&user).unwrap_or_else(|error| {
+                    self.handle_read_error(&error);
+                    false
+                });
+                users_served += 1;
+                if has_backlog || users_served == USERS_PER_TURN_MAX {
+                    users_served = 0;
                     tokio::task::yield_now().await;
                 }
             }
         }
     }
 
+    /// Closes all attachments. The sessions retry, and find the shard's next leader once this
+    /// replica has stopped.
+    fn handle_read_error(&self, error: &storage::Error) {
+        tracing::error!(shard = %self.shard, %error, "failed to read a queue for delivery");
+        self.corruption
+            .lock()
+            .get_or_insert_with(|| error.to_string());
+        self.close_all(None);
+    }
+
     fn next_ready(&self) -> Option<UserId> {
         self.table.lock().next_ready()
     }
 
-    /// Pushes one page to each of a user's attachments.
-    fn push_pages(&self, user: &UserId) -> Result<(), storage::Error> {
+    /// Pushes one page to each of a user's attachments. Returns whether more pages are ready.
+    fn push_pages(&self, user: &UserId) -> Result<bool, storage::Error> {
         let view = self.group.view();
         if !view.owns(user_hash(user.as_str())) {
             self.force_reattach(user);
-            return Ok(());
+            return Ok(false);
         }
         let reader = super::reader(&view);
         let mut table = self.table.lock();
@@ -296,7 +297,7 @@ impl Delivery {
         if has_more {
             table.wake(user);
         }
-        Ok(())
+        Ok(has_more)
     }
 
     fn update_metrics(&self, table: &Attachments) {

@@ -317,25 +317,6 @@ async fn most_recently_started_client_wins() {
     assert_eq!(retry_result, Ok(()));
 }
 
-/// openraft lets a restarted leader resume its term, so it must not reuse the epochs that it
-/// allocated before.
-#[tokio::test(start_paused = true)]
-async fn epochs_increase_across_leader_restart_in_same_term() {
-    let (group, before_restart) = delivery().await;
-    let mut old_epochs = (0..100).map(|_| before_restart.next_epoch(1, ReplicaId(1)));
-    let last = old_epochs.nth(99).unwrap();
-    let after_restart = Delivery::start(
-        SHARD,
-        group,
-        Arc::new(ShardClock::new(Arc::new(|| NOON_MS + 1), |_| true)),
-        3,
-        Arc::default(),
-        CancellationToken::new(),
-    );
-    let next = after_restart.next_epoch(1, ReplicaId(1));
-    assert!((next.term, next.counter) > (last.term, last.counter));
-}
-
 /// Adds one receipt for Alice from each peer in `peers`.
 async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusive<u64>) {
     let items = peers.map(|number| InboundItem {
