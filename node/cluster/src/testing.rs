@@ -99,6 +99,7 @@ pub fn replica_config(group: &Arc<RaftGroup>) -> ReplicaConfig {
             timeout: Duration::from_secs(5),
         },
         attachments_max: 1,
+        ticker_origin: tokio::time::Instant::now(),
         outbox: Arc::default(),
         external_jobs: JobQueues::new().0,
         disk_low: Arc::new(|| false),

@@ -25,6 +25,9 @@ impl Replica {
     /// corruption, and its disk is not stalled.
     #[must_use]
     pub fn is_serving(&self) -> bool {
+        if self.group.leader_info().borrow().role != Role::Leader {
+            return false;
+        }
         // Call `time_since_contact` before `borrow`: both borrow the same watch, and nested borrows
         // can deadlock.
         let has_quorum = self.group.time_since_contact() <= QUORUM_SILENCE_MAX;

@@ -47,13 +47,17 @@ async fn catch_up(replica: &Replica) {
 
 /// Returns a ticker whose phase depends on the replica's id. Applying the deferred entries of
 /// several replicas simultaneously, on one node or in one shard, would cause a latency spike.
-fn staggered_ticker(replica: &Replica, period: Duration) -> Interval {
+///
+/// All tickers on a node fire on a common grid, so that the number of wakeups does not grow with the
+/// number of replicas.
+pub(super) fn staggered_ticker(replica: &Replica, period: Duration) -> Interval {
     /// Multiples of the golden ratio are evenly spread (Knuth, TAOCP vol. 3, section 6.4).
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    /// Number of phases. Replicas that share a phase wake their node only once.
-    const SLOTS: u32 = 128;
-    let slot = replica.id().0.wrapping_mul(GOLDEN_RATIO) >> (u64::BITS - SLOTS.ilog2());
-    let start = Instant::now() + period * slot as u32 / SLOTS;
+    /// Spacing of the grid. It divides every period.
+    const SLOT: Duration = Duration::from_millis(50);
+    let slots = period.as_millis() / SLOT.as_millis();
+    let slot = (u128::from(replica.id().0.wrapping_mul(GOLDEN_RATIO)) * slots) >> u64::BITS;
+    let start = replica.ticker_origin + SLOT * slot as u32;
     let mut ticker = tokio::time::interval_at(start, period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticker

@@ -102,6 +102,7 @@ pub struct Replica {
     disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
     peer_health: Arc<PeerHealth>,
     disk_stalled: watch::Receiver<bool>,
+    ticker_origin: tokio::time::Instant,
     /// See [`Replica::leader`].
     leader: watch::Sender<Option<NodeId>>,
     rules: RulesProvider,
@@ -138,6 +139,8 @@ pub struct ReplicaConfig {
     /// Whether a sync of this node's store is taking longer than
     /// [`Timing::sync_max`](crate::raft::Timing::sync_max).
     pub disk_stalled: watch::Receiver<bool>,
+    /// Reference time for periodic tasks, shared by all replicas on the node.
+    pub ticker_origin: tokio::time::Instant,
 }
 
 impl Replica {
@@ -183,6 +186,7 @@ impl Replica {
             disk_low: config.disk_low,
             peer_health: config.peer_health,
             disk_stalled: config.disk_stalled,
+            ticker_origin: config.ticker_origin,
             leader: watch::Sender::default(),
             rules: config.rules,
             backup_snapshots: BackupSnapshots::default(),

@@ -83,6 +83,7 @@ pub struct Replicas {
     pub(super) metrics_round: AtomicU32,
     /// The timeouts and intervals of all groups.
     pub timing: Timing,
+    created_at: tokio::time::Instant,
     pub(super) snapshot_throttle: Arc<SnapshotLimits>,
     pub(super) faults: NodeFaults,
     heartbeater: Heartbeater,
@@ -112,6 +113,7 @@ impl Replicas {
             },
             snapshot_throttle: Arc::new(snapshot_limits),
             heartbeater: Heartbeater::new(Arc::clone(&peers), base_timing),
+            created_at: tokio::time::Instant::now(),
             context,
             peers,
             peer_health: Arc::default(),
@@ -212,6 +214,7 @@ impl Replicas {
                 disk_low: self.disk_low(),
                 peer_health: Arc::clone(&self.peer_health),
                 disk_stalled: self.faults.disk_stalled.subscribe(),
+                ticker_origin: self.created_at,
             },
         );
         self.learn_shard_count(group.view().shards());

@@ -8,10 +8,10 @@ use roost_proto::storage::{Job, JobId, RunJob, command};
 use roost_state::shard::is_external;
 use roost_state::shard::read::Reader;
 use roost_state::storage;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use super::due_time::DueTime;
-use super::maintenance::has_more;
+use super::maintenance::{has_more, staggered_ticker};
 use super::{Error, ExternalJob, Replica, reader};
 
 /// Interval between checks for due jobs. A new external job triggers a check immediately.
@@ -29,8 +29,7 @@ type DispatchTimes = BTreeMap<(u64, u64), Instant>;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = staggered_ticker(replica, POLL_INTERVAL);
     let (mut dispatched, mut after) = (DispatchTimes::new(), None);
     let mut due_time = DueTime::default();
     loop {

@@ -49,8 +49,11 @@ const REFLECTION_SERVICE: &str = "grpc.reflection.v1.ServerReflection";
 /// ALPN protocol name for XMPP (XEP-0368).
 const XMPP_ALPN: &str = "xmpp-client";
 
-/// Interval between readiness checks for the standard health service.
-const READINESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between readiness checks for the standard health service, while the node is not ready.
+const UNREADY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The same interval while the node is ready. It is longer, because each check then visits every
+/// replica.
+const READY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time allowed for connections to close at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -314,9 +317,13 @@ async fn watch_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
         if last_reported.replace(ready) != Some(ready) {
             report_readiness(reporter, ready).await;
         }
+        let interval = if ready {
+            READY_CHECK_INTERVAL
+        } else {
+            UNREADY_CHECK_INTERVAL
+        };
         // A phase change, such as the start of a drain, ends the wait early.
-        let _ =
-            tokio::time::timeout(READINESS_INTERVAL, services.context.health.phase_changed()).await;
+        let _ = tokio::time::timeout(interval, services.context.health.phase_changed()).await;
     }
 }
 
