@@ -38,6 +38,7 @@ pub struct Config {
     base_port: u16,
     shards: u32,
     replication_factor: Option<u32>,
+    storage_memory_mib: Option<u32>,
     token: String,
     /// Certificate and key for client connections.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
@@ -76,6 +77,7 @@ impl Config {
             base_port: 7400,
             shards: 16,
             replication_factor: None,
+            storage_memory_mib: None,
             token: DEFAULT_CLUSTER_TOKEN.to_owned(),
             tls: None,
             sms_sink: None,
@@ -100,7 +102,7 @@ impl Config {
         }
     }
 
-    /// Sets the number of shards, which is fixed at bootstrap.
+    /// Sets the initial number of shards.
     #[must_use]
     pub fn shards(self, shards: u32) -> Self {
         Self { shards, ..self }
@@ -158,6 +160,15 @@ impl Config {
     pub fn ready_timeout(self, ready_timeout: Duration) -> Self {
         Self {
             ready_timeout,
+            ..self
+        }
+    }
+
+    /// Sets each node's `storage.memory_bytes`, in MiB. The default depends on the machine.
+    #[must_use]
+    pub fn storage_memory_mib(self, mib: u32) -> Self {
+        Self {
+            storage_memory_mib: Some(mib),
             ..self
         }
     }
@@ -308,8 +319,12 @@ impl Config {
                 ("replication_factor", replicas.into()),
             ]),
         );
-        let storage = section([("disk_reserve_percent", DISK_RESERVE_PERCENT.into())]);
-        table.insert("storage".into(), storage);
+        let mut storage = Table::new();
+        storage.insert("disk_reserve_percent".into(), DISK_RESERVE_PERCENT.into());
+        if let Some(mib) = self.storage_memory_mib {
+            storage.insert("memory_bytes".into(), (i64::from(mib) << 20).into());
+        }
+        table.insert("storage".into(), storage.into());
         table
     }
 

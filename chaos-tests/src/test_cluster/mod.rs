@@ -85,6 +85,8 @@ impl TestCluster {
             .nodes(setup.nodes)
             .shards(setup.shards)
             .base_port(ports.base_port())
+            // Tests assert on memory usage, which must not depend on the machine.
+            .storage_memory_mib(48)
             .toml(setup.toml);
         let mut trust = Trust::System;
         if setup.tls {

@@ -125,7 +125,7 @@ async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
         (
             2,
             "shards = 4",
-            "cluster.shards is 4, but the cluster was created with at most 2",
+            "cluster.shards is 4, but the cluster has only 2",
         ),
         (
             1,

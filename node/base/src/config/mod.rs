@@ -9,8 +9,8 @@
 //! sets for a Service named roost) are ignored.
 
 mod derived;
+mod memory_defaults;
 mod reload;
-mod session_capacity;
 mod settings;
 mod validate;
 
@@ -106,8 +106,8 @@ pub enum Error {
     Omitted(Vec<&'static str>),
     /// `cluster.shards` was raised after bootstrap.
     #[error(
-        "config: cluster.shards is {value}, but the cluster was created with at most {shards}; \
-         remove the setting, and add shards with `roost shard double`"
+        "config: cluster.shards is {value}, but the cluster has only {shards}; remove the \
+         setting, and add shards with `roost shard double`"
     )]
     Shards {
         /// The given value.

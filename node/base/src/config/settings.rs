@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, session_capacity};
+use super::{Error, memory_defaults};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
@@ -343,7 +343,7 @@ section! {
         /// Maximum number of sessions on this node. Beyond this limit, new clients are redirected
         /// to another node. The default is the number of sessions that fit in three quarters of the
         /// memory available to the process, at 56 KiB each.
-        sessions_max: usize = session_capacity::session_capacity(), within 1..=10_000_000;
+        sessions_max: usize = memory_defaults::session_capacity(), within 1..=10_000_000;
         /// Maximum number of messages per second that one user may send across all sessions and
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable
         /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.
@@ -364,8 +364,8 @@ section! {
         /// disables the reserve.
         disk_reserve_percent: u32 = 10, within 0..=90;
         /// Memory for caches and write buffers. The node needs additional memory, mainly for
-        /// sessions.
-        memory_bytes: u64 = 48 * MIB, within 12 * MIB..=1024 * GIB;
+        /// sessions. In a container, the default is derived from the container's memory limit.
+        memory_bytes: u64 = memory_defaults::storage_bytes(), within 12 * MIB..=1024 * GIB;
         /// Maximum time until a delivered message is purged from every file in the data directory
         /// (contract C5). This includes the Raft log, so a node that was offline for more than a
         /// third of this time catches up from a snapshot.

@@ -94,12 +94,13 @@ impl Options {
 
     pub(super) fn column_families(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
+        let large_buffer_bytes = (self.write_buffer_bytes / 2).max(24 * MIB);
         [
             // The sync marker is overwritten hundreds of times per second. This buffer is large
             // enough that the marker alone does not cause flushes.
             (Column::Node, 8 * MIB),
-            (Column::Log, 24 * MIB),
-            (Column::State, 24 * MIB),
+            (Column::Log, large_buffer_bytes),
+            (Column::State, large_buffer_bytes),
         ]
         .map(|(column, write_buffer_bytes)| {
             let mut options = column_options(&cache, write_buffer_bytes);

@@ -1,7 +1,8 @@
-//! Derives the session capacity from the memory available to this process: the machine's memory, or
-//! the cgroup limit if that is lower, as in a container.
+//! Derives default settings from the memory available to this process: the machine's memory, or the
+//! cgroup limit if that is lower, as in a container.
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -13,18 +14,34 @@ const SESSION_BYTES: u64 = 56 << 10;
 /// Upper bound on the session limit that is derived from memory. A higher limit must be set
 /// explicitly and requires a higher open file limit.
 const SESSIONS_MAX: u64 = 100_000;
+/// Range of the default size of the caches and write buffers, in bytes.
+const STORAGE_BYTES: RangeInclusive<u64> = 48 << 20..=64 << 30;
 
 /// Returns the number of sessions that fit in three quarters of the memory. The rest is reserved
 /// for caches and in-flight messages.
 pub(super) fn session_capacity() -> usize {
-    static SESSIONS: LazyLock<usize> = LazyLock::new(|| {
+    sessions_for_memory(available_bytes())
+}
+
+/// Returns the size of the caches and write buffers: 1/32 of the memory. The kernel's page cache
+/// also holds table files, and unlike these caches it shrinks when sessions need the memory.
+pub(super) fn storage_bytes() -> u64 {
+    storage_bytes_for_memory(available_bytes())
+}
+
+fn available_bytes() -> u64 {
+    static BYTES: LazyLock<u64> = LazyLock::new(|| {
         let machine = rustix::system::sysinfo();
         let machine = machine.totalram.saturating_mul(machine.mem_unit.into());
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let limit = cgroup_memory_limit(Path::new(CGROUP_ROOT), &cgroups);
-        sessions_for_memory(machine.min(limit.unwrap_or(u64::MAX)))
+        machine.min(limit.unwrap_or(u64::MAX))
     });
-    *SESSIONS
+    *BYTES
+}
+
+fn storage_bytes_for_memory(memory: u64) -> u64 {
+    (memory / 32).clamp(*STORAGE_BYTES.start(), *STORAGE_BYTES.end())
 }
 
 fn sessions_for_memory(memory: u64) -> usize {
@@ -70,6 +87,18 @@ mod tests {
             (0, 1),
         ] {
             assert_eq!(sessions_for_memory(memory), sessions);
+        }
+    }
+
+    #[test]
+    fn storage_memory_scales_with_memory() {
+        for (memory, storage) in [
+            (512 << 20, 48 << 20),
+            (2 << 30, 64 << 20),
+            (128 << 30, 4 << 30),
+            (u64::MAX, 64 << 30),
+        ] {
+            assert_eq!(storage_bytes_for_memory(memory), storage);
         }
     }
 
