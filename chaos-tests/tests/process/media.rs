@@ -54,7 +54,6 @@ pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize
 async fn cli_sends_and_saves_files() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let save_dir = cluster.directory().join("saved");
-    fs::create_dir(&save_dir)?;
     for (name, text) in [("coffee.jpg", "Look!"), ("coffee.mp4", "")] {
         let path = format!("{SAMPLE_MEDIA_DIR}{name}");
         let send = ["send", "--as", ANN, "--to", BOB, "--file", &path, text];

@@ -102,6 +102,9 @@ async fn doubling_can_be_repeated_and_nodes_can_join_afterward() -> Result<()> {
         let output = output.expect(code)?;
         ensure!(output.stdout.ends_with(last_line), "{}", output.stdout);
     }
+    let output = cli.run(&["shard", "double", "--cancel"]).await?;
+    let stdout = output.expect(cli_runner::OK)?.stdout;
+    ensure!(stdout == "no doubling is in progress\n", "{stdout}");
     cluster.set_shards(2);
     "[cluster]\nshards = 2".clone_into(&mut cluster.local.node_mut(2).overrides_mut().toml);
     cluster.restart(2).await?;

@@ -28,6 +28,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Runs a round periodically and after each relevant event. Never returns.
 pub(super) async fn run(router: Arc<Router>) {
     let mut placements = router.context.placements.subscribe();
+    let mut last_warning = None;
     loop {
         tokio::select! {
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
@@ -35,6 +36,10 @@ pub(super) async fn run(router: Arc<Router>) {
             Ok(()) = placements.changed() => {}
         }
         let warning = run_round(&router).await.err();
+        if let Some(reason) = warning.as_ref().filter(|_| warning != last_warning) {
+            tracing::info!(reason, "a shard split is waiting");
+        }
+        last_warning.clone_from(&warning);
         router.context.health.set_warning("split", warning);
     }
 }
