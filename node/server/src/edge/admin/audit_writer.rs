@@ -59,24 +59,26 @@ mod tests {
 
     fn record(number: usize) -> AuditRecord {
         let record = json!({ "command": "add-device", "name": number.to_string() });
-        serde_json::from_value(record).unwrap()
+        serde_json::from_value(record).expect("valid record")
     }
 
     #[tokio::test]
     async fn failed_write_is_reported_to_every_caller_and_later_writes_succeed() {
         const RECORDS: usize = 2 * RECORDS_MAX;
-        let directory = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().expect("create directory");
         let data_dir = directory.path().join("data");
         let writer = AuditWriter::start(AuditLog::new(&data_dir));
         let append_all = || join_all((0..RECORDS).map(|number| writer.append(record(number))));
         assert!(append_all().await.iter().all(Result::is_err));
 
-        std::fs::create_dir(&data_dir).unwrap();
+        std::fs::create_dir(&data_dir).expect("create directory");
         assert!(append_all().await.iter().all(Result::is_ok));
-        let text = std::fs::read_to_string(data_dir.join("admin.log")).unwrap();
-        let records = text.lines().map(|line| serde_json::from_str(line).unwrap());
+        let text = std::fs::read_to_string(data_dir.join("admin.log")).expect("read log");
+        let records = text
+            .lines()
+            .map(|line| serde_json::from_str(line).expect("valid record"));
         let mut records: Vec<AuditRecord> = records.collect();
-        records.sort_by_key(|record| record.name.parse::<usize>().unwrap());
+        records.sort_by_key(|record| record.name.parse::<usize>().expect("numeric name"));
         assert_eq!(records, (0..RECORDS).map(record).collect::<Vec<_>>());
     }
 }
