@@ -20,7 +20,9 @@ export function useReadReceipts(
     !chat.isMessageRequest &&
     isVisible &&
     (isAtEnd || chat.lastSortKey === lastSortKeyAtOpen)
-  const { id } = chat
+  const { id, lastSortKey } = chat
+  // If a message arrives right after a read mark, `shouldMarkRead` never renders as false.
+  // biome-ignore lint/correctness/useExhaustiveDependencies: runs again for each new message
   useEffect(() => {
     if (!shouldMarkRead) return
     const markRead = (): void => {
@@ -36,7 +38,7 @@ export function useReadReceipts(
       removeEventListener('focus', markRead)
       document.removeEventListener('visibilitychange', markRead)
     }
-  }, [roost, id, shouldMarkRead])
+  }, [roost, id, shouldMarkRead, lastSortKey])
 }
 
 function useIsDisplayed(element: RefObject<HTMLElement | null>): boolean {
