@@ -11,6 +11,8 @@ import { buildElement } from './build_element.mjs'
 
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
+/** Chunks that are not precached, because few visits need them. */
+const ON_DEMAND = /^(history|qr_code)-/
 
 const [, , outdir = 'node_modules/.chat'] = process.argv
 const binDirectory = join(import.meta.dirname, 'node_modules/.bin')
@@ -48,10 +50,12 @@ await build({
 })
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest'])
   cpSync(`chat/${file}`, join(outdir, file))
-const precached = readdirSync(outdir)
+const appFiles = readdirSync(outdir)
+const onDemand = appFiles.filter((file) => ON_DEMAND.test(file))
+const precached = appFiles.filter((file) => !onDemand.includes(file))
 const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
 const files = Object.fromEntries(
-  precached.map((file) => [
+  appFiles.map((file) => [
     file.replace('index.html', ''),
     `sha256-${digest(readFileSync(join(outdir, file)))}`,
   ]),
@@ -61,7 +65,7 @@ await build({
   outdir,
   bundle: true,
   minify: true,
-  define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files }) },
+  define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files, onDemand }) },
   logLevel: 'warning',
 })
 await build({ entryPoints: { client: 'client/src/index.ts' }, outdir, ...moduleOptions })

@@ -346,6 +346,43 @@ export class TestUser {
     }
   }
 
+  /** Runs `start`, waits for the download that it triggers, and returns the file's path. */
+  async download(directory, start) {
+    const session = await browser.target().createCDPSession()
+    await session.send('Browser.setDownloadBehavior', {
+      behavior: 'allowAndName',
+      browserContextId: this.page.browserContext().id,
+      downloadPath: directory,
+      eventsEnabled: true,
+    })
+    const name = new Promise((resolve) =>
+      session.on(
+        'Browser.downloadProgress',
+        ({ state, guid }) => state === 'completed' && resolve(guid),
+      ),
+    )
+    await start()
+    return path.join(directory, await name)
+  }
+
+  /**
+   * Checks the accessibility of the current screen. If SCREENSHOT_DIR is set, also takes
+   * screenshots in both color schemes, at phone and desktop width.
+   */
+  async review(name) {
+    await this.checkAccessibility()
+    if (!process.env.SCREENSHOT_DIR) return
+    const viewport = this.page.viewport()
+    for (const { width, height } of [PHONE, DESKTOP]) {
+      await this.page.setViewport({ ...viewport, width, height })
+      for (const scheme of ['dark', 'light']) {
+        await this.setColorScheme(scheme)
+        await this.screenshot(`${name}-${width}-${scheme}`)
+      }
+    }
+    await this.page.setViewport(viewport)
+  }
+
   async screenshot(file) {
     const directory = process.env.SCREENSHOT_DIR
     if (directory) await this.page.screenshot({ path: path.join(directory, `${file}.png`) })

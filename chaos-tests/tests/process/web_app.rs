@@ -165,6 +165,13 @@ async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
     run_script("tabs_and_devices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
+/// Chats move to a new browser with a typed code, a QR code or a file. No message is lost or
+/// duplicated although both tabs close and a node is killed during a transfer.
+#[tokio::test]
+async fn history_moves_to_a_new_browser() -> Result<()> {
+    run_script("history.mjs", &web_app_dir()?, &photo_path()).await
+}
+
 /// The core of the web app works in each browser engine, even with a hostile sender.
 #[tokio::test]
 async fn web_app_works_in_chromium() -> Result<()> {

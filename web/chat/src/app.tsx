@@ -3,8 +3,9 @@
 import { lazy, type ReactNode, Suspense, useEffect, useState, useSyncExternalStore } from 'react'
 import { ChatList } from './chat_list/chat_list'
 import { Brand } from './components/icon'
+import { onDemand } from './components/on_demand'
 import { Conversation } from './conversation/conversation'
-import { useChats, useConnection, useRoost, useTyping } from './hooks'
+import { useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
 import { Onboarding } from './onboarding/onboarding'
 import { ChatInfo } from './panels/chat_info'
@@ -17,8 +18,10 @@ import { usePresence } from './presence'
 import { type Route, useRoute } from './routes'
 
 const Viewer = lazy(() => import('./conversation/image_viewer'))
+const TransferCard = onDemand(async () => (await import('./history')).TransferCard)
 
 const PANELS = {
+  history: onDemand(async () => (await import('./history')).HistoryPanel),
   new: NewChat,
   group: NewGroup,
   settings: Settings,
@@ -67,6 +70,7 @@ export function MainLayout(): ReactNode {
             typing={typing}
           />
         )}
+        <HistoryTransfers />
       </nav>
       <main className="pane">
         {chat ? (
@@ -101,13 +105,37 @@ function sidebarPanel(route: Route): ReactNode {
   if (route.type === 'join')
     return <JoinGroup group={route.group} code={route.code} name={route.name} />
   const PanelComponent = route.type === 'panel' ? PANELS[route.panel] : undefined
-  return PanelComponent && <PanelComponent />
+  return (
+    PanelComponent && (
+      <Suspense>
+        <PanelComponent />
+      </Suspense>
+    )
+  )
 }
 
 /** Returns the panel shown next to the conversation, if any. */
 function detailsPanel(route: Route): ReactNode {
   if (route.type === 'info') return <ChatInfo key={route.chat} chat={route.chat} />
   return route.type === 'receipts' && <GroupReceipts chat={route.chat} sortKey={route.sortKey} />
+}
+
+function HistoryTransfers(): ReactNode {
+  const transfers = useQuery(
+    'history',
+    (roost) => roost.getHistoryTransfers(),
+    ({ type }) => type === 'history',
+  )
+  if (useConnection().type === 'ended' || !transfers?.length) return null
+  return (
+    <div className="notice-cards">
+      <Suspense>
+        {transfers.map((transfer) => (
+          <TransferCard key={transfer.id} transfer={transfer} />
+        ))}
+      </Suspense>
+    </div>
+  )
 }
 
 /** Shows the number of unread chats in the tab title. */

@@ -8,8 +8,11 @@
 
 import { baseUrl, storageName } from './base_url'
 
-/** `files` maps each path, relative to the base URL, to its digest. */
-declare const BUILD: { id: string; files: Record<string, string> }
+/**
+ * `files` maps each path, relative to the base URL, to its digest. The paths in `onDemand` are
+ * cached when they are first used, and the others during installation.
+ */
+declare const BUILD: { id: string; files: Record<string, string>; onDemand: string[] }
 
 interface WorkerScope {
   skipWaiting(): Promise<void>
@@ -33,13 +36,14 @@ const cacheName = `${prefix}${BUILD.id}`
 const files = new Map(
   Object.entries(BUILD.files).map(([path, digest]) => [baseUrl() + path, digest]),
 )
+const onDemand = new Set(BUILD.onDemand.map((path) => baseUrl() + path))
 
 worker.addEventListener('install', (event) => {
   // During a rolling upgrade, nodes serve two builds. A file from the other build fails the
   // integrity check, and the browser retries the installation later.
-  const requests = [...files].map(
-    ([url, integrity]) => new Request(url, { integrity, cache: 'no-cache' }),
-  )
+  const requests = [...files]
+    .filter(([url]) => !onDemand.has(url))
+    .map(([url, integrity]) => new Request(url, { integrity, cache: 'no-cache' }))
   event.waitUntil(caches.open(cacheName).then((cache) => cache.addAll(requests)))
 })
 
@@ -57,6 +61,15 @@ worker.addEventListener('activate', (event) => {
 worker.addEventListener('fetch', (event) => {
   const { origin, pathname } = new URL(event.request.url)
   if (event.request.method !== 'GET' || !files.has(origin + pathname)) return
-  const cached = caches.open(cacheName).then((cache) => cache.match(pathname))
-  event.respondWith(cached.then((response) => response ?? fetch(event.request)))
+  event.respondWith(respond(event.request, origin + pathname))
 })
+
+async function respond(request: Request, url: string): Promise<Response> {
+  const cache = await caches.open(cacheName)
+  const cached = await cache.match(url)
+  if (cached || !onDemand.has(url)) return cached ?? fetch(request)
+  const response = await fetch(url, { integrity: files.get(url) })
+  // A full cache must not keep the user from exporting their chats.
+  await cache.put(url, response.clone()).catch(console.warn)
+  return response
+}

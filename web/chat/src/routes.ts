@@ -22,6 +22,7 @@ const PANEL_NAMES = [
   'settings',
   'devices',
   'link',
+  'history',
   'lock',
   'blocked',
   'delete',
@@ -48,13 +49,13 @@ export const panelPath = (panel: PanelName): string => `#${panel}`
 /**
  * Returns the URL in the QR code for linking a device. The fragment is never sent to the server.
  */
-export const deviceLinkUrl = (user: string, code: string): string =>
-  `${location.origin}${location.pathname}#add/${user}/${code}`
+export const deviceLinkUrl = (user: string, code: string, secret: string): string =>
+  `${location.origin}${location.pathname}#add/${user}/${code}/${secret}`
 
-/** Returns the user and code if this page was opened through a device link URL. */
-export function parseDeviceLink(): { user: string; code: string } | undefined {
-  const [name, user, code] = location.hash.slice(1).split('/').map(safeDecode)
-  return name === 'add' && user && code ? { user, code } : undefined
+/** Returns the user, code and link secret if this page was opened through a device link URL. */
+export function parseDeviceLink(): { user: string; code: string; secret?: string } | undefined {
+  const [name, user, code, secret] = location.hash.slice(1).split('/').map(safeDecode)
+  return name === 'add' && user && code ? { user, code, secret } : undefined
 }
 
 /** The element keeps its route here, because it must not change the host page's URL. */

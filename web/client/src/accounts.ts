@@ -6,9 +6,9 @@
 import { type Client, ConnectError, createClient, type Interceptor } from '@connectrpc/connect'
 import { createGrpcWebTransport } from '@connectrpc/connect-web'
 import type { Account } from './core/store.js'
-import { basicCredentials } from './file_transfers.js'
 import { Accounts } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Code, ErrorSchema } from './gen/roost/v1/messaging_pb.js'
+import { basicCredentials } from './media_client.js'
 
 /** Client for the account API. Every method rejects with {@link ServerError}. */
 export type AccountsClient = Client<typeof Accounts>

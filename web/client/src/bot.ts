@@ -151,7 +151,9 @@ async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message
       last: [chat, Infinity],
       limit: PAGE_SIZE,
     })
-    const message = page.find(({ isOwn, content }) => !isOwn && 'text' in content)
+    const message = page.find(
+      ({ isOwn, isImported, content }) => !isOwn && !isImported && 'text' in content,
+    )
     const last = page.at(-1)
     if (message || !last) return message
     afterSortKey = last.sortKey

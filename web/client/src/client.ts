@@ -10,8 +10,9 @@ import { type AccountsClient, createAccountsClient, ServerError } from './accoun
 import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
 import { getText, isImage } from './core/body.js'
+import type { HistoryTransfer } from './core/history_state.js'
 import { addSignInNotice, storeContact } from './core/inbox.js'
-import { deleteMessage, getOrCreateChat } from './core/messages.js'
+import { deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
 import {
   abandonInFlight,
   type Draft,
@@ -36,17 +37,20 @@ import {
 import { enqueueDownload } from './core/transfer_state.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Subscription } from './gen/roost/v1/messaging_pb.js'
+import type { History } from './history/index.js'
 import { ProfileFetcher } from './profiles.js'
 import { isDeviceRemovedCode, Reconnector } from './reconnect.js'
 import type { ConnectionState, LeaderElection, TabMessage } from './tab_leader.js'
 
 export { isAppUser, toAppId, toRoostId, userIdFromToken } from './app_ids.js'
-export { type BotReply, ServerError }
+export { ArchiveError, PASSPHRASE_LENGTH_MIN } from './history/error.js'
+export { type BotReply, type History, type HistoryTransfer, ServerError }
 
 /** An event passed to {@link Roost.subscribe} listeners. */
 export type RoostEvent =
   | Extract<TabMessage, { type: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }>
   | { type: 'account' }
+  | { type: 'history' }
 
 /** A chat with the profile and last message that a chat list displays. */
 export interface ChatView extends Chat {
@@ -99,6 +103,7 @@ const PHONES_MAX = 1_000
 /** Timeout for removing the device from its account on sign-out. */
 const SIGN_OUT_TIMEOUT_MS = 5_000
 
+const NO_ACCOUNT_MESSAGE = 'this device has no account: sign in first'
 const WRONG_USER_MESSAGE =
   'this store belongs to another user: use a separate store for each user, or sign out first'
 
@@ -274,6 +279,36 @@ export class Roost {
     this.#setAccount(undefined)
     this.#election.broadcast({ type: 'account' })
     return isRemoved
+  }
+
+  /**
+   * Loads the API that moves chats to another device or to an encrypted file.
+   *
+   * @throws Error if the device is not signed in or the code cannot be loaded.
+   */
+  async history(): Promise<History> {
+    const { History } = await import('./history/index.js')
+    const account = this.#account
+    if (!account) throw new Error(NO_ACCOUNT_MESSAGE)
+    const { store } = this.#options
+    const checkAccount = async (tx: ReadTransaction): Promise<void> => {
+      if (!isSameDevice(account, await getMetadata(tx, 'account')))
+        throw new Error(NO_ACCOUNT_MESSAGE)
+    }
+    return new History({
+      account,
+      store: {
+        read: (fn) => store.read((tx) => checkAccount(tx).then(() => fn(tx))),
+        write: (fn) => store.write((tx) => checkAccount(tx).then(() => fn(tx))),
+      },
+      broadcast: (message) => this.#broadcast(message),
+    })
+  }
+
+  /** Returns this device's history transfers, oldest first. A `history` event reports changes. */
+  async getHistoryTransfers(): Promise<HistoryTransfer[]> {
+    const rows = await this.#options.store.read((tx) => tx.scan('historyTransfers'))
+    return rows.sort((a, b) => a.startedAtMs - b.startedAtMs).map(({ secrets: _, ...row }) => row)
   }
 
   /**
@@ -611,8 +646,7 @@ export class Roost {
 
   /** Runs `fn` in a write transaction, then sends the chat's new messages. */
   async #updateAndSend(chat: string, fn: TransactionFn): Promise<void> {
-    if (!(await this.#update([chat], fn)))
-      throw new Error('this device has no account: sign in first')
+    if (!(await this.#update([chat], fn))) throw new Error(NO_ACCOUNT_MESSAGE)
     this.#broadcast({ type: 'flush', chat })
   }
 
@@ -762,6 +796,10 @@ export class Roost {
       case 'flush':
         this.#reconnector?.flushChat(message.chat)
         return
+      case 'history':
+        this.#reconnector?.scheduleHistory()
+        this.#emit(message)
+        return
       case 'send-typing':
         this.#sendEphemeral(message.chat, (reconnector, isBlocked) => {
           if (!isBlocked) reconnector.sendTyping(message.chat, message.isTyping)
@@ -880,17 +918,27 @@ async function withQuote(
   { reply, ...message }: Message,
 ): Promise<MessageView> {
   if (!reply) return message
-  const { content } =
-    (reply.sortKey === undefined
-      ? undefined
-      : await tx.get('messages', [message.chat, reply.sortKey])) ?? {}
-  const isDeleted = reply.sortKey !== undefined && (!content || content.type === 'deleted')
+  const quoted = await findQuoted(tx, message, reply)
+  const { content, author = reply.author, sortKey = reply.sortKey } = quoted ?? {}
+  const isDeleted = sortKey !== undefined && (!content || content.type === 'deleted')
   const thumbnail =
     content?.type === 'file' && isImage(content.file) ? content.file.thumbnail : undefined
   return {
     ...message,
-    reply: { ...reply, text: content ? getText(content) : '', thumbnail, isDeleted },
+    reply: { author, sortKey, text: content ? getText(content) : '', thumbnail, isDeleted },
   }
+}
+
+async function findQuoted(
+  tx: ReadTransaction,
+  message: Message,
+  { author, sortKey, messageRef }: NonNullable<Message['reply']>,
+): Promise<Message | undefined> {
+  if (sortKey !== undefined) return tx.get('messages', [message.chat, sortKey])
+  const me = (await getMetadata(tx, 'account'))?.user ?? ''
+  const quoted = messageRef && (await findReferenced(tx, message.chat, me, { author, messageRef }))
+  // A sender must not be able to quote a message that had not been written yet.
+  return quoted && quoted.sortKey < message.sortKey ? quoted : undefined
 }
 
 async function readAttachment({ content, ...attachment }: Attachment): Promise<FileDraft> {
@@ -922,6 +970,8 @@ async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): P
   const cursor = await getMetadata(tx, 'cursor')
   if (cursor) setMetadata(tx, 'previousCursor', cursor)
   for (const name of ['cursor', 'seqsBeforeGaps', 'isRemoved']) tx.delete('metadata', name)
+  for (const { id } of await tx.scan('historyTransfers')) tx.delete('historyTransfers', id)
+  for (const { seq } of await tx.scan('historySignals')) tx.delete('historySignals', seq)
   await abandonInFlight(tx, removedDevice)
   await addSignInNotice(tx, Date.now())
 }

@@ -45,7 +45,7 @@ export interface ConnectionOptions {
   /** Delivers a message to this tab and all others. */
   broadcast: (message: TabMessage) => void
   onOpened: (welcome: Welcome) => void
-  /** Called when there may be new files to download or upload. */
+  /** Called when there may be new files to download or upload, or new history signals. */
   onTransfersChanged: () => void
 }
 

@@ -19,7 +19,7 @@ export async function openIndexedDb(name = 'roost'): Promise<Store> {
 }
 
 async function connect(name: string): Promise<IDBPDatabase> {
-  const database = await openDB(name, 4, {
+  const database = await openDB(name, 5, {
     upgrade(database) {
       for (const table of TABLES.filter((table) => !database.objectStoreNames.contains(table))) {
         const key = PRIMARY_KEYS[table]

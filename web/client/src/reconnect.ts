@@ -22,6 +22,8 @@ import {
   type Goodbye,
   type Welcome,
 } from './gen/roost/v1/messaging_pb.js'
+import { HistoryRunner } from './history_runner.js'
+import { MediaClient } from './media_client.js'
 import { type ConnectionState, LeadershipLostError, type TabMessage } from './tab_leader.js'
 
 /** Initial and maximum backoff between connection attempts. */
@@ -71,6 +73,12 @@ export interface ReconnectorOptions {
 export class Reconnector {
   readonly #options: ReconnectorOptions
   readonly #transfers: FileTransfers
+  readonly #history: HistoryRunner
+  /** The store, with writes that fail once another tab is the leader. */
+  readonly #fencedStore: Pick<Store, 'read' | 'write'> = {
+    read: (fn) => this.#options.store.read(fn),
+    write: (fn) => this.#write(fn),
+  }
   /**
    * This tab's fencing token. It is random because signing out clears the store, so a counter would
    * restart and repeat earlier values.
@@ -98,7 +106,13 @@ export class Reconnector {
       write: (fn) => this.#write(fn),
       onReady: (chat) => this.flushChat(chat),
     })
-    options.stopSignal.addEventListener('abort', () => {
+    const { account, nodes, broadcast, stopSignal } = options
+    this.#history = new HistoryRunner(
+      { account, broadcast, store: this.#fencedStore },
+      new MediaClient(account, nodes, stopSignal),
+      stopSignal,
+    )
+    stopSignal.addEventListener('abort', () => {
       this.#connection?.close()
       this.#endBackoff?.()
     })
@@ -133,6 +147,11 @@ export class Reconnector {
     if (this.#hasClaimedLeadership) void this.#transfers.schedule()
     this.#connection?.flushChat(chat)
     this.#endBackoff?.()
+  }
+
+  /** Advances history transfers. A service worker does not run long enough for that. */
+  scheduleHistory(): void {
+    if (this.#hasClaimedLeadership && !this.#options.isBackground) this.#history.schedule()
   }
 
   /** Connects immediately, or pings the server if already connected. */
@@ -174,11 +193,14 @@ export class Reconnector {
     this.#connection = new Connection(
       connect(`${this.#nodes[0]?.replace(/^http/, 'ws')}/session`),
       {
-        store: { read: (fn) => store.read(fn), write: (fn) => this.#write(fn) },
+        store: this.#fencedStore,
         login: { ...account, cursor, seqsBeforeGaps, epoch: this.#epoch },
         broadcast,
         onOpened: (welcome) => this.#handleOpened(welcome),
-        onTransfersChanged: () => void this.#transfers.schedule(),
+        onTransfersChanged: () => {
+          void this.#transfers.schedule()
+          this.scheduleHistory()
+        },
       },
     )
     return this.#connection.closed
@@ -199,6 +221,7 @@ export class Reconnector {
     })
     this.#hasClaimedLeadership = true
     void this.#transfers.schedule()
+    this.scheduleHistory()
   }
 
   #handleOpened({ epoch }: Welcome): void {

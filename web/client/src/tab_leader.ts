@@ -14,6 +14,8 @@ export type TabMessage =
   | { type: 'changed'; chats: string[] }
   /** This chat may have messages or a read mark to send. */
   | { type: 'flush'; chat: string }
+  /** A history transfer changed. */
+  | { type: 'history' }
   /** A tab signed in or out. */
   | { type: 'account' }
   /** A new tab requests the connection state from the leader. */

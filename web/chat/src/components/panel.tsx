@@ -1,15 +1,6 @@
 /** Building blocks for panels such as New chat and Settings, which replace the chat list. */
 
-import {
-  type FormEvent,
-  lazy,
-  type ReactNode,
-  Suspense,
-  useEffect,
-  useId,
-  useRef,
-  useState,
-} from 'react'
+import { type FormEvent, type ReactNode, Suspense, useEffect, useId, useRef, useState } from 'react'
 import { makeAvatar } from 'roost-client'
 import { displayName } from '../display_names'
 import { useChat, useRoost } from '../hooks'
@@ -17,6 +8,7 @@ import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { Avatar } from './avatar'
 import { BackButton, Icon } from './icon'
+import { onDemand } from './on_demand'
 
 export function Panel(props: {
   title: string
@@ -269,7 +261,7 @@ export function AvatarPicker({
   )
 }
 
-const LazyQrCode = lazy(() => import('./qr_code'))
+const LazyQrCode = onDemand(async () => (await import('./qr_code')).default)
 
 /** A lazily loaded QR code. A placeholder reserves its space. */
 export function QrCode({ text, label }: { text: string; label: string }): ReactNode {

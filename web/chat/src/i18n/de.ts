@@ -300,7 +300,7 @@ export const de: Strings = {
   signOutQuestion: 'Diesen Browser abmelden?',
   deleteChatsAndSignOut: 'Chats löschen und abmelden',
   signOutHint:
-    'Die Chats in diesem Browser werden gelöscht, und sie sind vielleicht die einzige Kopie: Der Server hat keinen Verlauf, und ein anderes Gerät hat nur, was nach dem Verbinden kam.',
+    'Die Chats in diesem Browser werden gelöscht, und sie sind vielleicht die einzige Kopie. Um sie zu behalten, exportiere sie vorher unter Chatverlauf oder verknüpfe ein weiteres Gerät.',
   unsentTitle: (count) =>
     `${plural(count, 'Nachricht ist', 'Nachrichten sind')} noch nicht gesendet`,
   unsentHint: 'Sie sind nur auf diesem Gerät. Wenn du dich jetzt abmeldest, sind sie verloren.',
@@ -314,6 +314,9 @@ export const de: Strings = {
     'Dein Profil, die Nachrichten, die auf dich warten, und die Chats in diesem Browser werden gelöscht. Alle deine Geräte werden abgemeldet. Was du gesendet hast, bleibt bei den Empfängern.',
   deleteAccountQuestion: 'Dein Konto für immer löschen?',
   deletePermanently: 'Für immer löschen',
+
+  chatHistory: 'Chatverlauf',
+  loadFailed: 'Dieser Teil der App konnte nicht geladen werden. Prüfe deine Verbindung.',
 
   errors: {
     NOT_FOUND: 'niemand hier hat diese Nummer',

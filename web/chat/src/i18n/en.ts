@@ -294,7 +294,7 @@ export const en = {
   signOutQuestion: 'Sign out of this browser?',
   deleteChatsAndSignOut: 'Delete chats and sign out',
   signOutHint:
-    'The chats in this browser will be deleted, and they may be the only copy: the server keeps no history, and other devices have only the messages received since they were linked.',
+    'The chats in this browser will be deleted, and they may be the only copy. To keep them, first export them under Chat history, or link another device.',
   unsentTitle: (count: number) =>
     `${plural(count, 'message has', 'messages have')} not been sent yet`,
   unsentHint: 'If you sign out now, unsent messages will be lost.',
@@ -308,6 +308,10 @@ export const en = {
     'Your profile, your undelivered messages and the chats in this browser will be deleted, and all your devices will be signed out. Recipients keep the messages you sent them.',
   deleteAccountQuestion: 'Permanently delete your account?',
   deletePermanently: 'Delete permanently',
+
+  // Screens that load on demand. Their own strings are in history.ts.
+  chatHistory: 'Chat history',
+  loadFailed: 'This part of the app could not be loaded. Check your connection.',
 
   // Errors by protocol code. Messages that start in lowercase are appended to "Not sent: ".
   errors: {

@@ -342,7 +342,10 @@ function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode
     action.run(async () => {
       await roost.linkDevice(phone.trim(), normalizedCode, deviceName(), country)
       if (deviceLink || user) replaceRoute('#')
-      await syncGroups(roost)
+      await Promise.all([
+        roost.history().then((history) => history.request(deviceLink?.secret)),
+        syncGroups(roost),
+      ])
     })
   }
   const input = {

@@ -85,6 +85,7 @@ export function Settings(): ReactNode {
       <ErrorMessage text={action.error} />
       <ul className="rows">
         {panelRow('laptop', strings.devices, 'devices')}
+        {panelRow('archive', strings.chatHistory, 'history')}
         {!IS_EMBEDDED && panelRow('lock', strings.registrationLock, 'lock')}
         {!IS_EMBEDDED && <Notifications />}
         {panelRow('block', strings.blockedUsers, 'blocked')}
@@ -197,11 +198,14 @@ export function Devices(): ReactNode {
 export function LinkDevice(): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const [code, setCode] = useState('')
+  const [{ code, secret }, setLink] = useState({ code: '', secret: '' })
   const user = roost.account?.user ?? ''
   // biome-ignore lint/correctness/useExhaustiveDependencies: `action` changes on every render
   useEffect(() => {
-    action.run(async () => setCode((await roost.accounts.createLinkCode({})).code))
+    action.run(async () => {
+      const { code } = await roost.accounts.createLinkCode({})
+      setLink({ code, secret: await (await roost.history()).createLinkSecret() })
+    })
   }, [roost])
   // A link code is single-use. Once it is used, go back to the device list, which shows the new
   // device.
@@ -224,7 +228,7 @@ export function LinkDevice(): ReactNode {
       </ol>
       <ErrorMessage text={action.error} />
       <div className="card">
-        <QrCode text={code && deviceLinkUrl(user, code)} label={strings.qrCode} />
+        <QrCode text={code && deviceLinkUrl(user, code, secret)} label={strings.qrCode} />
         <p>{strings.linkManually}</p>
         <p>
           <bdi className="numeric">{formatPhoneNumber(user) || user}</bdi>

@@ -54,11 +54,11 @@ export function decodeContent({ kind, body, from, isRedacted }: Envelope): Conte
       return { type: 'text', text: getTextEncoding().decodeUtf8(body) }
     case Kind.FILE: {
       const file = tryDecode(FileSchema, body)
-      return file && { type: 'file', file: toFileInfo(file, from), text: file.caption }
+      return file && fromFileMessage(file, from)
     }
     case Kind.STANZA: {
       const { text, file } = tryDecode(StanzaSchema, body) ?? {}
-      if (file) return { type: 'file', file: toFileInfo(file, from), text: file.caption }
+      if (file) return fromFileMessage(file, from)
       return text ? { type: 'text', text } : undefined
     }
     // Data messages are meant for bots and are not displayed.
@@ -73,6 +73,11 @@ export function decodeContent({ kind, body, from, isRedacted }: Envelope): Conte
 export function encodeBody(content: Content): { kind: Kind; body: Uint8Array } {
   if (content.type !== 'file')
     return { kind: Kind.TEXT, body: getTextEncoding().encodeUtf8(getText(content)) }
+  return { kind: Kind.FILE, body: toBinary(FileSchema, toFileMessage(content)) }
+}
+
+/** Converts a file and its caption to their wire format. */
+export function toFileMessage(content: Extract<Content, { type: 'file' }>): File {
   const { id, name, mimeType, sizeBytes, digest, thumbnail, width, height } = content.file
   const file = {
     id,
@@ -84,7 +89,12 @@ export function encodeBody(content: Content): { kind: Kind; body: Uint8Array } {
     ...validDimensions(width, height),
     caption: content.text,
   }
-  return { kind: Kind.FILE, body: toBinary(FileSchema, create(FileSchema, file)) }
+  return create(FileSchema, file)
+}
+
+/** Converts an untrusted `File` to content. */
+export function fromFileMessage(file: File, owner: string): Content {
+  return { type: 'file', file: toFileInfo(file, owner), text: file.caption }
 }
 
 /**

@@ -18,6 +18,7 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { decodeContent, tryDecode } from './body.js'
+import { hasHistoryWork, isHistorySignal } from './history_state.js'
 import {
   findReferenced,
   getOrCreateChat,
@@ -38,6 +39,7 @@ import {
   isGroup,
   isServiceAccount,
   type Message,
+  NOTICE_SIDE,
   needsConsent,
   PRESENCE_HIDDEN,
   PRIMARY_KEYS,
@@ -139,7 +141,7 @@ export async function storeCursor(
 /** Stores the server's contact entry for another user, and returns that user's id. */
 export async function storeContact(
   tx: WriteTransaction,
-  { user, isSubscribed, isPendingOut, isSubscriber, isPendingIn, isListed, groups }: Contact,
+  { user, name, isSubscribed, isPendingOut, isSubscriber, isPendingIn, isListed, groups }: Contact,
 ): Promise<string> {
   const { isStale: _, ...profile } = (await tx.get('profiles', user)) ?? {
     id: user,
@@ -149,6 +151,7 @@ export async function storeContact(
   const wasSubscriber = profile.isSubscriber !== undefined || groups.includes(PRESENCE_HIDDEN)
   tx.put('profiles', {
     ...profile,
+    contactName: name,
     isContact: profile.isContact || isListed || undefined,
     isSubscribed,
     isPendingOut,
@@ -197,8 +200,14 @@ class EntryHandler {
     // A message to oneself is also delivered to the device that sent it.
     if (this.#isOwn && device === this.account.device) return undefined
     if (kind === Kind.NOTICE) return this.#handleNotice()
+    if (isHistorySignal(this.envelope, this.account.user))
+      return this.#storeHistorySignal(device, new Uint8Array(this.envelope.body))
     const chat = group || to || from
     return chat ? this.#handleMessage(chat) : undefined
+  }
+
+  #storeHistorySignal(device: number, body?: Uint8Array): undefined {
+    this.tx.put('historySignals', { seq: this.queuePosition.seq, device, body })
   }
 
   async #handleMessage(chat: string): Promise<string | undefined> {
@@ -220,7 +229,7 @@ class EntryHandler {
     await handleRevision(this.tx, chat, this.account.user, relatesTo, {
       relation: relatesTo.relation,
       by,
-      text: text ?? '',
+      text: relatesTo.relation === Relation.DELETION ? '' : (text ?? ''),
     })
     return chat
   }
@@ -241,6 +250,15 @@ class EntryHandler {
       PRIMARY_KEYS.dedup.map((name) => dedupKey[name]),
     )
     if (duplicate) return this.#handleDuplicate(chat, duplicate.sortKey, content, messageRef)
+    const stored = await findReferenced(tx, id, this.account.user, {
+      author: envelope.from,
+      messageRef,
+    })
+    // An archive can overtake the copy of a message that another device has just sent.
+    if (stored?.isImported && stored.id === envelope.id) {
+      tx.put('dedup', { ...dedupKey, sortKey: stored.sortKey })
+      return id
+    }
     const message: Message = {
       ...this.#buildMessage(chat, envelope.from, content),
       isOwn: this.#isOwn,
@@ -251,10 +269,9 @@ class EntryHandler {
     if (relatesTo?.relation === Relation.REPLY) {
       const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
       // Prefer the stored author, because the sender can name anyone in the reference.
-      message.reply = {
-        author: quotedMessage?.author ?? relatesTo.author,
-        sortKey: quotedMessage?.sortKey,
-      }
+      message.reply = quotedMessage
+        ? { author: quotedMessage.author, sortKey: quotedMessage.sortKey }
+        : { author: relatesTo.author, messageRef: relatesTo.messageRef }
     }
     if (this.#isOwn) {
       message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
@@ -404,7 +421,11 @@ class EntryHandler {
     const postingRuleChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
     if (postingRuleChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
-    return appendMessage(tx, chat, this.#buildMessage(chat, by, { type: 'group', change }))
+    const noticePosition = this.queuePosition
+    const message = { ...this.#buildMessage(chat, by, { type: 'group', change }), noticePosition }
+    const { sortKey } = message
+    tx.put('messageRefs', { chat: group, side: NOTICE_SIDE, ...noticePosition, sortKey })
+    return appendMessage(tx, chat, message)
   }
 
   async #handleAccountChange(
@@ -412,6 +433,8 @@ class EntryHandler {
     { device, name }: { device: number; name: string },
   ): Promise<string | undefined> {
     if (type === 'device-added' && device === this.account.device) return undefined
+    if (type === 'device-removed' && (await hasHistoryWork(this.tx)))
+      this.#storeHistorySignal(device)
     const chat = await getOrCreateChat(this.tx, SYSTEM_CHAT, this.nowMs)
     if (device !== this.account.device) chat.unread += 1
     return appendMessage(

@@ -4,6 +4,7 @@
  */
 
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
+import { isActive } from './history_state.js'
 import type { Cursor } from './session.js'
 import {
   type Chat,
@@ -31,6 +32,10 @@ const EMOJI =
   // biome-ignore lint/suspicious/noMisleadingCharacterClass: matches single code points on purpose
   /^\p{Regional_Indicator}{2}$|^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
 
+/** Whether a text is valid as a reaction. An empty text removes a reaction. */
+export const isEmoji = (text: string): boolean =>
+  text.length <= EMOJI_LENGTH_MAX && EMOJI.test(text)
+
 /** Returns the stored chat, or a new one that is not stored yet. */
 export async function getOrCreateChat(
   tx: ReadTransaction,
@@ -55,12 +60,13 @@ export function nextSortKey(chat: Chat, nowMs: number): number {
   return Math.max(nowMs * 1000, ...usedKeys.map((sortKey) => (sortKey ?? 0) + 1))
 }
 
-/** Iterates over a chat's messages, newest first, reading pages lazily. */
+/** Iterates over a chat's messages, newest first from `fromSortKey`, reading pages lazily. */
 export async function* newestFirst(
   tx: ReadTransaction,
   chat: string,
+  fromSortKey = Infinity,
 ): AsyncGenerator<Message, void> {
-  for (let last = Infinity; ; ) {
+  for (let last = fromSortKey; ; ) {
     const page = await tx.scan('messages', {
       first: [chat],
       last: [chat, last],
@@ -85,7 +91,14 @@ export async function deleteMessage(
   await deleteFile(tx, message)
   tx.delete('outbox', [chatId, sortKey])
   tx.delete('messages', [chatId, sortKey])
-  if (message.messageRef)
+  if (message.messageRef && message.content.type === 'deleted')
+    tx.put('messageRefs', {
+      chat: chatId,
+      side: sideOf(chatId, message.isOwn),
+      ...message.messageRef,
+      missedRevisions: [{ relation: Relation.DELETION, by: message.author, text: '' }],
+    })
+  else if (message.messageRef)
     tx.delete('messageRefs', messageRefKey(chatId, message.isOwn, message.messageRef))
   const chat = await tx.get('chats', chatId)
   if (chat?.lastSortKey !== sortKey) return
@@ -119,16 +132,24 @@ export async function handleRevision(
   if (indexRow?.sortKey !== undefined) return applyRevision(tx, chat, indexRow.sortKey, revision)
   // A reaction to an outgoing message can arrive before that message's send response.
   const [outboxRow] = await tx.scan('outbox', { first: [chat], last: [chat, Infinity], limit: 1 })
-  if (!isOwn || !outboxRow) return
-  const otherRevisions = (indexRow?.pendingRevisions ?? []).filter(
-    ({ by, relation }) => by !== revision.by || relation !== revision.relation,
-  )
-  tx.put('messageRefs', {
-    chat,
-    side: sideOf(chat, isOwn),
-    ...messageRef,
-    pendingRevisions: [...otherRevisions, revision],
-  })
+  const isPending = isOwn && outboxRow !== undefined
+  // The message may also arrive in an archive. Deletions are always kept, so that an old archive
+  // file does not bring a deleted message back.
+  const mayBeImported =
+    revision.relation === Relation.DELETION || (await tx.scan('historyTransfers')).some(isActive)
+  if (!isPending && !mayBeImported) return
+  const withRevision = (revisions: Revision[] = []): Revision[] => [
+    ...revisions.filter(
+      ({ by, relation }) =>
+        by !== revision.by ||
+        (relation !== revision.relation && revision.relation !== Relation.DELETION),
+    ),
+    revision,
+  ]
+  const row = indexRow ?? { chat, side: sideOf(chat, isOwn), ...messageRef }
+  if (isPending) row.pendingRevisions = withRevision(row.pendingRevisions)
+  if (mayBeImported) row.missedRevisions = withRevision(row.missedRevisions)
+  tx.put('messageRefs', row)
 }
 
 /** Applies a revision to a stored message, if its sender is allowed to make it. */
@@ -141,7 +162,7 @@ export async function applyRevision(
   const message = await tx.get('messages', [chat, sortKey])
   if (!message || message.content.type === 'deleted') return
   const { content, author } = message
-  if (relation === Relation.REACTION && text.length <= EMOJI_LENGTH_MAX && EMOJI.test(text)) {
+  if (relation === Relation.REACTION && isEmoji(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
     tx.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
   } else if (relation === Relation.EDIT && by === author) {
@@ -168,7 +189,7 @@ export async function findReferenced(
   tx: ReadTransaction,
   chat: string,
   me: string,
-  relatesTo: RelatesTo,
+  relatesTo: Omit<RelatesTo, 'relation'>,
 ): Promise<Message | undefined> {
   const isOwn = relatesTo.author === me
   const indexRow = await tx.get(
@@ -196,16 +217,17 @@ async function resolveIncarnation(
 ): Promise<Cursor> {
   if (messageRef.incarnation !== 0) return messageRef
   const side = sideOf(chat, isOwn)
-  const [last] = await tx.scan('messageRefs', {
-    first: [chat, side],
-    last: [chat, side, Infinity],
-    reverse: true,
-    limit: 1,
-  })
+  const range = { first: [chat, side], last: [chat, side, Infinity], reverse: true }
+  let [last] = await tx.scan('messageRefs', { ...range, limit: 1 })
+  // A row without a message holds a revision, whose sender can name any incarnation.
+  if (last && last.sortKey === undefined) {
+    const rows = await tx.scan('messageRefs', { ...range, limit: PAGE_SIZE })
+    last = rows.find(({ sortKey }) => sortKey !== undefined)
+  }
   return { ...messageRef, incarnation: last?.incarnation ?? 0 }
 }
 
 /** See `MessageRefRow.side`. */
-function sideOf(chat: string, isOwn: boolean): 0 | 1 {
+export function sideOf(chat: string, isOwn: boolean): 0 | 1 {
   return isOwn && !isGroup(chat) ? 1 : 0
 }

@@ -26,7 +26,7 @@ import type {
   WriteTransaction,
 } from './store.js'
 
-const RECEIPT_TYPES: Partial<Record<Status, ReceiptType>> = {
+export const RECEIPT_TYPES: Partial<Record<Status, ReceiptType>> = {
   [Status.DELIVERED]: 'delivered',
   [Status.READ]: 'read',
   [Status.EXPIRED]: 'expired',
@@ -225,7 +225,11 @@ async function isQueuedForResend(
   return (await tx.get('outbox', [chat, sortKey]))?.isResend === true
 }
 
-function nextStatus(status: DeliveryStatus, receiptType: ReceiptType | undefined): DeliveryStatus {
+/** Returns the status after a receipt, or `status` itself if the receipt does not advance it. */
+export function nextStatus(
+  status: DeliveryStatus,
+  receiptType: ReceiptType | undefined,
+): DeliveryStatus {
   return receiptType && TRANSITIONS[status.type]?.includes(receiptType)
     ? { type: receiptType }
     : status

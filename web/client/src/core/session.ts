@@ -426,7 +426,9 @@ export class Session {
 }
 
 export function fromWire({ incarnation, seq }: WireCursor): Cursor {
-  return { incarnation: Number(incarnation), seq: Number(seq) }
+  // A sender can put any value into a reference. Rounded up to 2^64, it could not be encoded again.
+  const clamp = (value: bigint) => Math.min(Number(value), Number.MAX_SAFE_INTEGER)
+  return { incarnation: clamp(incarnation), seq: clamp(seq) }
 }
 
 /** Whether `position` is at or before `upTo`. */

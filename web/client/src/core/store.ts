@@ -7,6 +7,7 @@
  */
 
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
+import type { HistorySignalRow, HistoryTransferRow } from './history_state.js'
 import type { Cursor, OutgoingMessage } from './session.js'
 
 /** Local state of a conversation with a user or group. */
@@ -31,7 +32,8 @@ export interface Chat {
   /** Sort key of the last message that `Roost.onMessage` has handled. */
   handledUpTo?: number
   /**
-   * Sort key of this device's last reaction, edit or deletion. Those are not stored as messages.
+   * Sort key of this device's last reaction, edit, deletion or history signal. Those are not stored
+   * as messages.
    */
   lastRevisionKey?: number
   /** Id of the non-contact who added this user to the group. */
@@ -140,6 +142,11 @@ export interface FileContent {
   bytes: Uint8Array
 }
 
+/** A piece of a file that is being imported from an archive. */
+export interface FileChunk extends FileContent {
+  offset: number
+}
+
 /** A pending operation on a message's file. */
 export interface Transfer {
   chat: string
@@ -193,6 +200,10 @@ export interface Message {
   messageRef?: Cursor
   /** Position in this user's queue. Unset for notices and for messages sent by this device. */
   queuePosition?: Cursor
+  /** For a group change, the position of its notice in this user's queue. */
+  noticePosition?: Cursor
+  /** Whether the message came from another device's history or from an archive file. */
+  isImported?: boolean
   /** Set only for outgoing messages. */
   status?: DeliveryStatus
   /**
@@ -203,22 +214,30 @@ export interface Message {
   /** Group members who did not get this outgoing message because their queues were full. */
   notDeliveredTo?: string[]
   isEdited?: boolean
-  /** The quoted message. Its content is not copied, so deleting it also removes the quote. */
-  reply?: { author: string; sortKey?: number }
+  /**
+   * The quoted message. Its content is not copied, so deleting it also removes the quote. If it was
+   * not on this device when the reply was stored, `messageRef` is set instead of `sortKey`.
+   */
+  reply?: { author: string; sortKey?: number; messageRef?: Cursor }
   /** Reaction emoji, keyed by the id of the user who reacted. */
   reactions?: Record<string, string>
 }
+
+/** The `side` under which group changes are indexed by `Message.noticePosition`. */
+export const NOTICE_SIDE = 2
 
 /** A row of the index that maps message refs to stored messages. */
 export interface MessageRefRow {
   chat: string
   /** 1 for refs in the peer's queue; 0 for refs in this user's queue and in groups. */
-  side: 0 | 1
+  side: 0 | 1 | typeof NOTICE_SIDE
   incarnation: number
   seq: number
   sortKey?: number
   /** Reactions, edits and deletions that arrived before the message's send response. */
   pendingRevisions?: Revision[]
+  /** Revisions of a message that is not on this device, to apply if it is imported. */
+  missedRevisions?: Revision[]
 }
 
 /** A reference to an earlier message. */
@@ -314,12 +333,16 @@ export interface Metadata {
   leaderToken: number
   /** Base URLs of the cluster's nodes. */
   nodes: string[]
+  /** The secret in the QR code that this device last displayed. */
+  linkSecret: { secret: Uint8Array; expiresAtMs: number }
 }
 
 /** Cached profile and contact state of a user or group. */
 export interface CachedProfile {
   id: string
   name: string
+  /** This user's own name for them, from the contact list; may be empty. */
+  contactName?: string
   /** An image of at most 1,024 × 1,024 pixels. */
   avatar?: Uint8Array
   /** Whether a message from this service account has been received. */
@@ -369,6 +392,9 @@ export interface Tables {
   profiles: CachedProfile
   files: FileContent
   transfers: Transfer
+  fileChunks: FileChunk
+  historySignals: HistorySignalRow
+  historyTransfers: HistoryTransferRow
 }
 
 export type Table = keyof Tables
@@ -387,6 +413,9 @@ export const PRIMARY_KEYS = {
   profiles: 'id',
   files: ['chat', 'sortKey'],
   transfers: ['chat', 'sortKey'],
+  fileChunks: ['chat', 'sortKey', 'offset'],
+  historySignals: 'seq',
+  historyTransfers: 'id',
 } as const satisfies Record<Table, string | string[]>
 
 /** Keys from `first` to `last`, inclusive. */

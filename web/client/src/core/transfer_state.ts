@@ -7,7 +7,15 @@
 
 import { encodeBody, isImage } from './body.js'
 import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
-import type { Chat, Content, FileInfo, Message, Transfer, WriteTransaction } from './store.js'
+import type {
+  Chat,
+  Content,
+  FileChunk,
+  FileInfo,
+  Message,
+  Transfer,
+  WriteTransaction,
+} from './store.js'
 
 /** Larger images are downloaded only on request. */
 const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
@@ -114,17 +122,37 @@ export async function recordDownloadDone(
   transfer: Transfer,
   bytes: Uint8Array,
 ): Promise<void> {
-  const { chat, sortKey } = transfer
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
-  const file = { ...message.content.file, isDownloaded: true }
+  storeFile(tx, message, bytes)
+  tx.put('transfers', { ...transfer, type: 'release' })
+}
+
+/** Stores the untrusted content of a message's file. */
+export function storeFile(tx: WriteTransaction, message: Message, bytes: Uint8Array): void {
+  if (message.content.type !== 'file') return
+  const { chat, sortKey } = message
+  const { isExpired: _, ...file } = { ...message.content.file, isDownloaded: true }
   // An image that is unsafe to decode becomes a plain file.
   if (isImage(file))
     file.mimeType = readImageHeader(bytes, PIXELS_MAX.image)?.type ?? 'application/octet-stream'
   if (isImage(file)) file.name = imageName(file.name, file.mimeType)
   tx.put('files', { chat, sortKey, bytes })
   tx.put('messages', { ...message, content: { ...message.content, file } })
-  tx.put('transfers', { ...transfer, type: 'release' })
+}
+
+/** Deletes and returns the chunks of a partly imported file, in order. */
+export async function takeFileChunks(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+): Promise<FileChunk[]> {
+  const chunks = await tx.scan('fileChunks', {
+    first: [chat, sortKey],
+    last: [chat, sortKey, Infinity],
+  })
+  for (const { offset } of chunks) tx.delete('fileChunks', [chat, sortKey, offset])
+  return chunks
 }
 
 /**
@@ -146,7 +174,7 @@ export async function recordTransferFailed(
   const { file } = message.content
   if (transfer.type === 'upload')
     tx.put('messages', { ...message, status: { type: 'rejected', code } })
-  else
+  else if (!file.isDownloaded)
     tx.put('messages', {
       ...message,
       content: { ...message.content, file: { ...file, isExpired: true } },
@@ -161,6 +189,7 @@ export async function deleteFile(
   if (content.type !== 'file') return
   const transfer = await tx.get('transfers', [chat, sortKey])
   const { id, owner, isDownloaded, isExpired } = content.file
+  await takeFileChunks(tx, chat, sortKey)
   tx.delete('files', [chat, sortKey])
   tx.delete('transfers', [chat, sortKey])
   if (transfer?.type === 'upload' && transfer.id)

@@ -1,0 +1,259 @@
+/**
+ * Merges archive parts into the store. Messages are identified by their refs, so an archive can
+ * overlap with the messages that this device has received, and can be imported repeatedly.
+ */
+
+import type { ImportPosition } from '../core/history_state.js'
+import { applyRevision, messageRefKey, sideOf } from '../core/messages.js'
+import { nextStatus } from '../core/receipts.js'
+import { type Cursor, fromWire } from '../core/session.js'
+import {
+  type Chat,
+  isGroup,
+  type Message,
+  type MessageRefRow,
+  NOTICE_SIDE,
+  type ReceiptRange,
+  SYSTEM_CHAT,
+  updateProfile,
+  type WriteTransaction,
+} from '../core/store.js'
+import { storeFile, takeFileChunks } from '../core/transfer_state.js'
+import type {
+  Chat as ArchivedChat,
+  Message as ArchivedMessage,
+  Part,
+} from '../gen/roost/history/v1/history_pb.js'
+import { Relation } from '../gen/roost/v1/messaging_pb.js'
+import { fromArchived } from './message_format.js'
+
+export interface ImportOptions {
+  /** Imported messages are placed before those that this device stores after this time. */
+  startedAtMs: number
+  /**
+   * Whether this device has seen all receipts and read marks since the export. That is true for a
+   * transfer, but not for a file.
+   */
+  isCurrent: boolean
+  /** The result of importing the previous part. */
+  position?: ImportPosition
+}
+
+/** Imports a part and returns the position to pass along with the next one. */
+export async function importPart(
+  tx: WriteTransaction,
+  part: Part,
+  options: ImportOptions,
+): Promise<ImportPosition | undefined> {
+  for (const { user, name } of part.contacts) {
+    const contactName = (await tx.get('profiles', user))?.contactName ?? name
+    await updateProfile(tx, user, { isContact: true, contactName })
+  }
+  let { position } = options
+  for (const archived of part.chats) {
+    if (archived.id === SYSTEM_CHAT) continue
+    const chat = (await tx.get('chats', archived.id)) ?? {
+      id: archived.id,
+      timestampMs: 0,
+      unread: 0,
+    }
+    if (position?.chat !== chat.id) {
+      await mergeSettings(tx, chat, archived, options.isCurrent)
+      position = { chat: chat.id, sortKey: options.startedAtMs * 1000 }
+    }
+    const importer = new ChatImporter(tx, part.user, chat, position.sortKey, options.isCurrent)
+    position = { chat: chat.id, sortKey: await importer.import(archived.messages) }
+    tx.put('chats', chat)
+  }
+  return position
+}
+
+/** Copies a chat's settings. Choices that the user has made on this device take precedence. */
+async function mergeSettings(
+  tx: WriteTransaction,
+  chat: Chat,
+  archived: ArchivedChat,
+  isCurrent: boolean,
+): Promise<void> {
+  chat.isPinned ??= archived.isPinned
+  chat.isMuted ??= archived.isMuted
+  chat.isArchived ??= archived.isArchived
+  chat.hasLeft ??= archived.hasLeft
+  chat.addedBy ??= archived.addedBy || undefined
+  chat.hasSentMessage ||= archived.hasSentMessage
+  // An empty chat does not show that the user has accepted anything.
+  if (archived.isMessageRequest) chat.isMessageRequest ??= true
+  else if (archived.messages.length > 0) chat.isMessageRequest = false
+  const isEmpty = chat.lastSortKey === undefined
+  const timestampMs = Math.min(Number(archived.timestampMs), Date.now())
+  chat.timestampMs = isEmpty ? timestampMs : Math.max(chat.timestampMs, timestampMs)
+  if (isCurrent && (isEmpty || chat.unread > 0))
+    chat.unread = Math.max(chat.unread, archived.unread)
+  if (isGroup(chat.id) && !(await tx.get('profiles', chat.id))?.name)
+    await updateProfile(tx, chat.id, { name: archived.name })
+}
+
+/**
+ * Imports messages of one chat, newest first. Each is placed below the previous one, so the order
+ * is preserved even if the two devices' clocks differ.
+ */
+class ChatImporter {
+  #receipts: ReceiptRange[] = []
+  /** The sort keys between this one and `ceiling` are known to be unused. */
+  #floor = Infinity
+
+  constructor(
+    private readonly tx: WriteTransaction,
+    private readonly me: string,
+    private readonly chat: Chat,
+    private ceiling: number,
+    private readonly isCurrent: boolean,
+  ) {}
+
+  /** Returns the sort key of the oldest message. The caller stores the chat. */
+  async import(messages: ArchivedMessage[]): Promise<number> {
+    const { tx, chat } = this
+    const range = { first: [chat.id], last: [chat.id, Infinity] }
+    this.#receipts = await tx.scan('receiptRanges', range)
+    // The other device may have received a message before this device got its send response.
+    const unconfirmedIds = new Set((await tx.scan('outbox', range)).map(({ id }) => id))
+    const items = messages.flatMap((archived) => {
+      const isUnconfirmed = archived.author === this.me && unconfirmedIds.has(archived.id)
+      if (!archived.messageRef || isUnconfirmed) return []
+      const ref = fromWire(archived.messageRef)
+      const message = fromArchived(archived, ref, chat.id, this.me)
+      const side = message.noticePosition ? NOTICE_SIDE : sideOf(chat.id, message.isOwn)
+      return [{ archived, message, indexRow: { chat: chat.id, side, ...ref } as MessageRefRow }]
+    })
+    const index = await readIndex(
+      tx,
+      items.map(({ indexRow }) => indexRow),
+    )
+    for (const { archived, message, indexRow } of items) {
+      const storedRow = index.get(indexKey(indexRow))
+      const sortKey = await this.#merge(message, storedRow?.sortKey)
+      if (storedRow?.sortKey === undefined) tx.put('messageRefs', { ...indexRow, sortKey })
+      // A reference with incarnation 0 cannot be resolved while the chat is empty.
+      const unresolvedRow = index.get(indexKey({ ...indexRow, incarnation: 0 }))
+      for (const revision of [unresolvedRow, storedRow].flatMap(
+        (row) => row?.missedRevisions ?? [],
+      ))
+        await applyRevision(tx, chat.id, sortKey, revision)
+      if (unresolvedRow)
+        tx.delete('messageRefs', messageRefKey(chat.id, message.isOwn, unresolvedRow))
+      if (archived.fileChunk.length > 0) await this.#addFileChunk(sortKey, archived)
+      this.ceiling = Math.min(this.ceiling, sortKey)
+    }
+    return this.ceiling
+  }
+
+  /** Stores a message, or updates the copy that this device has. Returns its sort key. */
+  async #merge(message: Message, indexedKey: number | undefined): Promise<number> {
+    const { tx, chat } = this
+    const indexed =
+      indexedKey === undefined ? undefined : await tx.get('messages', [chat.id, indexedKey])
+    if (indexed?.id === message.id) return this.#update(indexed, message)
+    let sortKey = Math.min(message.sortKey, this.ceiling - 1)
+    while (sortKey <= this.#floor) {
+      const range = { first: [chat.id], last: [chat.id, sortKey], reverse: true, limit: 1 }
+      const [below] = await tx.scan('messages', range)
+      this.#floor = below?.sortKey ?? -Infinity
+      if (below?.sortKey !== sortKey) break
+      // A message's ref changes if it is resent after a restore.
+      if (below.id === message.id && below.author === message.author)
+        return this.#update(below, message)
+      sortKey -= 1
+    }
+    this.#insert({ ...message, sortKey })
+    return sortKey
+  }
+
+  #insert(message: Message): void {
+    const { chat } = this
+    const { sortKey, isOwn, queuePosition, messageRef } = message
+    if (!this.isCurrent && message.status?.type === 'accepted') message.isStatusUnknown = true
+    if (messageRef) this.#applyReceipts(message, messageRef)
+    this.tx.put('messages', message)
+    chat.lastSortKey = Math.max(chat.lastSortKey ?? sortKey, sortKey)
+    if (chat.unread > 0 && !isOwn && queuePosition)
+      chat.lastIncoming ??= {
+        sortKey,
+        queuePosition,
+        messageRef: isGroup(chat.id) ? messageRef : undefined,
+      }
+  }
+
+  /** Applies the receipts that reached this device before the message did. */
+  #applyReceipts(message: Message, { incarnation, seq }: Cursor): void {
+    if (!message.status || message.isStatusUnknown) return
+    const receipts = this.#receipts.filter(
+      (range) => range.incarnation === incarnation && range.first <= seq && seq <= range.last,
+    )
+    // Watermarks do not apply to expired messages, so check `expired` first.
+    for (const type of ['expired', 'read', 'delivered'] as const)
+      if (receipts.some(({ receiptType }) => receiptType === type))
+        message.status = nextStatus(message.status, type)
+  }
+
+  /** Applies the changes that are certain to be newer than this device's copy. */
+  async #update(stored: Message, { content, isEdited, status }: Message): Promise<number> {
+    const { chat, sortKey, author: by } = stored
+    if (stored.status && (status?.type === 'delivered' || status?.type === 'read')) {
+      const newStatus = nextStatus(stored.status, status.type)
+      if (newStatus !== stored.status)
+        this.tx.put('messages', { ...stored, status: newStatus, isStatusUnknown: undefined })
+    }
+    const revise = (relation: Relation, text: string) =>
+      applyRevision(this.tx, chat, sortKey, { relation, by, text })
+    if (content.type === 'deleted') await revise(Relation.DELETION, '')
+    if ('text' in content && isEdited && !stored.isEdited) await revise(Relation.EDIT, content.text)
+    return sortKey
+  }
+
+  async #addFileChunk(sortKey: number, { fileChunk, fileOffset }: ArchivedMessage): Promise<void> {
+    const { tx } = this
+    const chat = this.chat.id
+    const message = await tx.get('messages', [chat, sortKey])
+    if (message?.content.type !== 'file') return
+    const { isDownloaded, sizeBytes } = message.content.file
+    // Copy the chunk, because storing a view would store the whole part.
+    const chunk = { chat, sortKey, offset: Number(fileOffset), bytes: new Uint8Array(fileChunk) }
+    const isLast = chunk.offset + chunk.bytes.length >= sizeBytes
+    if (!isLast && !isDownloaded) return tx.put('fileChunks', chunk)
+    const chunks = [...(await takeFileChunks(tx, chat, sortKey)), chunk]
+    let end = 0
+    // Chunks of an earlier, interrupted import may overlap with these.
+    for (const { offset, bytes } of chunks)
+      if (offset <= end) end = Math.max(end, offset + bytes.length)
+    if (isDownloaded || end !== sizeBytes) return
+    const content = new Uint8Array(sizeBytes)
+    for (const { offset, bytes } of chunks) if (offset < end) content.set(bytes, offset)
+    storeFile(tx, message, content)
+  }
+}
+
+const indexKey = ({ side, incarnation, seq }: MessageRefRow): string =>
+  `${side} ${incarnation} ${seq}`
+
+/**
+ * Reads the stored index rows for these refs, also under incarnation 0. A few range scans are much
+ * faster in IndexedDB than one read per message.
+ */
+async function readIndex(
+  tx: WriteTransaction,
+  refs: MessageRefRow[],
+): Promise<Map<string, MessageRefRow>> {
+  const ranges = new Map<string, { prefix: (string | number)[]; min: number; max: number }>()
+  for (const { chat, side, incarnation, seq } of refs) {
+    for (const prefix of [incarnation, 0].map((incarnation) => [chat, side, incarnation])) {
+      const { min = seq, max = seq } = ranges.get(prefix.join()) ?? {}
+      ranges.set(prefix.join(), { prefix, min: Math.min(min, seq), max: Math.max(max, seq) })
+    }
+  }
+  const index = new Map<string, MessageRefRow>()
+  for (const { prefix, min, max } of ranges.values()) {
+    const range = { first: [...prefix, min], last: [...prefix, max] }
+    for (const row of await tx.scan('messageRefs', range)) index.set(indexKey(row), row)
+  }
+  return index
+}

@@ -1,0 +1,127 @@
+/** Conversion between stored messages and their form in an archive. */
+
+import { create, type MessageInitShape } from '@bufbuild/protobuf'
+import { fromFileMessage, toFileMessage } from '../core/body.js'
+import { isEmoji } from '../core/messages.js'
+import { RECEIPT_TYPES } from '../core/receipts.js'
+import { type Cursor, fromWire, toWire } from '../core/session.js'
+import type { Content, DeliveryStatus, Message, ReadTransaction } from '../core/store.js'
+import {
+  type Message as ArchivedMessage,
+  MessageSchema,
+} from '../gen/roost/history/v1/history_pb.js'
+import { Relation, Status } from '../gen/roost/v1/messaging_pb.js'
+
+const STATUSES: Partial<Record<DeliveryStatus['type'], Status>> = {
+  accepted: Status.ACCEPTED,
+  delivered: Status.DELIVERED,
+  read: Status.READ,
+  expired: Status.EXPIRED,
+}
+
+/**
+ * Returns the archived form of a message, without file content. Returns `undefined` for a message
+ * that the server has not accepted, because two devices must never send the same message.
+ */
+export async function toArchived(
+  tx: ReadTransaction,
+  message: Message,
+): Promise<ArchivedMessage | undefined> {
+  const { id, author, chat, reply, status, queuePosition, isEdited, reactions } = message
+  const messageRef = message.messageRef ?? message.noticePosition
+  if (!messageRef) return undefined
+  const quotedRef =
+    reply?.sortKey === undefined
+      ? reply?.messageRef
+      : (await tx.get('messages', [chat, reply.sortKey]))?.messageRef
+  return create(MessageSchema, {
+    id,
+    author,
+    timestampMs: BigInt(message.timestampMs),
+    storedAtUs: BigInt(message.sortKey),
+    messageRef: toWire(messageRef),
+    queuePosition: queuePosition && toWire(queuePosition),
+    content: toArchivedContent(message.content),
+    status: status && STATUSES[status.type],
+    isStatusUnknown: message.isStatusUnknown,
+    notDeliveredTo: message.notDeliveredTo,
+    isEdited,
+    reactions,
+    reply: reply && {
+      relation: Relation.REPLY,
+      author: reply.author,
+      messageRef: quotedRef && toWire(quotedRef),
+    },
+  })
+}
+
+/** Returns the stored form of an archived message. Its sort key is still the exporting device's. */
+export function fromArchived(
+  archived: ArchivedMessage,
+  messageRef: Cursor,
+  chat: string,
+  me: string,
+): Message {
+  const { id, author, reply, queuePosition, notDeliveredTo } = archived
+  const content = fromArchivedContent(archived)
+  const message: Message = {
+    chat,
+    sortKey: Number(archived.storedAtUs),
+    id,
+    author,
+    isOwn: author === me && content.type !== 'group',
+    timestampMs: Math.min(Number(archived.timestampMs), Date.now()),
+    content,
+    isImported: true,
+  }
+  if (content.type === 'group') return { ...message, noticePosition: messageRef }
+  message.messageRef = messageRef
+  if (queuePosition) message.queuePosition = fromWire(queuePosition)
+  if (message.isOwn) message.status = { type: RECEIPT_TYPES[archived.status] ?? 'accepted' }
+  if (archived.isStatusUnknown) message.isStatusUnknown = true
+  if (notDeliveredTo.length > 0) message.notDeliveredTo = notDeliveredTo
+  if (archived.isEdited) message.isEdited = true
+  if (reply)
+    message.reply = {
+      author: reply.author,
+      messageRef: reply.messageRef && fromWire(reply.messageRef),
+    }
+  const reactions = Object.entries(archived.reactions).filter(([, emoji]) => isEmoji(emoji))
+  if (reactions.length > 0) message.reactions = Object.fromEntries(reactions)
+  return message
+}
+
+function toArchivedContent(content: Content): MessageInitShape<typeof MessageSchema>['content'] {
+  switch (content.type) {
+    case 'text':
+      return { case: 'text', value: content.text }
+    case 'file':
+      return { case: 'file', value: toFileMessage(content) }
+    case 'deleted':
+      return { case: 'deleted', value: { isByOwner: content.isBySelf } }
+    case 'group':
+      return { case: 'groupChange', value: content.change }
+    case 'redacted':
+    case 'unknown':
+    case 'gap':
+    case 'account':
+      return { case: undefined }
+  }
+}
+
+function fromArchivedContent({ content, author }: ArchivedMessage): Content {
+  switch (content.case) {
+    case 'text':
+      return { type: 'text', text: content.value }
+    case 'file':
+      return fromFileMessage(content.value, author)
+    case 'deleted':
+      return { type: 'deleted', isBySelf: content.value.isByOwner }
+    case 'groupChange': {
+      const { name, onlyAdminsPost, added, removed } = content.value
+      return { type: 'group', change: { by: author, name, onlyAdminsPost, added, removed } }
+    }
+    case undefined:
+      return { type: 'unknown' }
+  }
+}

@@ -1,0 +1,113 @@
+/** Advances history transfers by handling signals and moving parts. Runs in the leader tab. */
+
+import type { ExportPosition, HistoryTransferRow } from '../core/history_state.js'
+import { isPermanent, type MediaClient } from '../media_client.js'
+import { PART_BYTES_MAX, sealPart, unsealPart } from './archive_file.js'
+import { seal } from './crypto.js'
+import { exportPart } from './export.js'
+import { importPart } from './import.js'
+import { handleSignal, labels, PENDING_PARTS_MAX } from './signals.js'
+import {
+  changeTransfer,
+  commit,
+  type HistoryContext,
+  TransferTransaction,
+} from './transfer_store.js'
+
+/** The server's file storage. */
+export type PartStorage = Pick<MediaClient, 'createUpload' | 'uploadChunk' | 'downloadAll'>
+
+/**
+ * Handles one signal or moves one part. Returns false if there is nothing to do.
+ *
+ * @throws Error if the network or the store fails. The step can then be repeated.
+ */
+export async function step(context: HistoryContext, media: PartStorage): Promise<boolean> {
+  const [signal] = await context.store.read((tx) => tx.scan('historySignals', { limit: 1 }))
+  if (signal) return handleSignal(context, signal).then(() => true)
+  for (const row of await context.store.read((tx) => tx.scan('historyTransfers'))) {
+    try {
+      if (await movePart(context, media, row)) return true
+    } catch (error) {
+      if (!isPermanent(error, row.role === 'sender' ? 'upload' : 'download')) throw error
+      await changeTransfer(context, row, async (transfer) => {
+        await transfer.set({ errorCode: error.code })
+        await transfer.abort('failed')
+      })
+      return true
+    }
+  }
+  return false
+}
+
+async function movePart(
+  context: HistoryContext,
+  media: PartStorage,
+  row: HistoryTransferRow,
+): Promise<boolean> {
+  const { role, state, pendingParts, exportPosition, secrets } = row
+  if (state !== 'transferring' || !secrets.key) return false
+  if (role === 'receiver' && pendingParts[0])
+    await receivePart(context, media, row, secrets.key, pendingParts[0].fileId)
+  else if (role === 'sender' && exportPosition !== 'end' && pendingParts.length < PENDING_PARTS_MAX)
+    await sendPart(context, media, row, secrets.key, exportPosition)
+  else return false
+  return true
+}
+
+async function sendPart(
+  context: HistoryContext,
+  media: PartStorage,
+  row: HistoryTransferRow,
+  key: Uint8Array,
+  position: ExportPosition | undefined,
+): Promise<void> {
+  const { user } = context.account
+  const index = row.storedParts + row.pendingParts.length
+  const { bytes, progress, next } = await exportPart(context.store, user, position)
+  const content = new Blob([await sealPart(key, index, bytes)])
+  const fileId = await media.createUpload(content.size, { filetype: 'application/octet-stream' })
+  const isNeeded = await changeTransfer(context, row, async (transfer) => {
+    await transfer.deletePart(transfer.row.uploadId)
+    await transfer.set({ uploadId: fileId })
+  })
+  if (!isNeeded)
+    return commit(context, (tx) => new TransferTransaction(tx, user, row).deletePart(fileId))
+  for (let offset = 0; offset < content.size; )
+    offset = await media.uploadChunk({ owner: user, id: fileId }, content, offset)
+  await changeTransfer(context, row, async (transfer) => {
+    const pendingParts = [...row.pendingParts, { fileId, progress }]
+    await transfer.set({ pendingParts, exportPosition: next, uploadId: undefined })
+    await transfer.signal({ case: 'partReady', value: { index, fileId } })
+  })
+}
+
+async function receivePart(
+  context: HistoryContext,
+  media: PartStorage,
+  row: HistoryTransferRow,
+  key: Uint8Array,
+  fileId: string,
+): Promise<void> {
+  const { user } = context.account
+  const { storedParts: index, startedAtMs, importPosition: position } = row
+  const sealed = await media.downloadAll({ owner: user, id: fileId }, PART_BYTES_MAX)
+  const part = await unsealPart(key, index, sealed)
+  const proof = await seal(key, labels.stored(index))
+  await changeTransfer(context, row, async (transfer) => {
+    if (part?.user !== user) return transfer.abort('failed')
+    const options = { startedAtMs, isCurrent: true, position }
+    const pendingParts = row.pendingParts.slice(1)
+    await transfer.set({
+      importPosition: await importPart(transfer.tx, part, options),
+      storedParts: index + 1,
+      pendingParts,
+      progress: part.progress,
+    })
+    await transfer.deletePart(fileId)
+    await transfer.signal({ case: 'partStored', value: { index, proof } })
+    if (part.isLast) await transfer.end('done')
+    else if (row.isPeerRemoved && pendingParts.length === 0) await transfer.end('canceled')
+  })
+  if (part) context.broadcast({ type: 'changed', chats: part.chats.map(({ id }) => id) })
+}
