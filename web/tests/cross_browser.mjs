@@ -377,10 +377,9 @@ async function scrollFromUnread() {
 async function newMessagesWhileScrolledUp() {
   const scrollTo = (top) =>
     ann.run((top) => document.querySelector('.scroller').scrollTo(0, top), top)
-  await inPage(() => {
-    document.querySelector('.jump-to-latest button')?.click()
-    return !document.querySelector('.jump-to-latest')
-  })
+  // Click only once: the jump is asynchronous, so a second click could undo the scroll below.
+  await ann.run(() => document.querySelector('.jump-to-latest button')?.click())
+  await inPage(() => !document.querySelector('.jump-to-latest'))
   await scrollTo(-100)
   await waitForSelector('.jump-to-latest')
   await bob.send(ANN, 'Out of sight')
