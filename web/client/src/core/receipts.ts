@@ -32,6 +32,9 @@ export const RECEIPT_TYPES: Partial<Record<Status, ReceiptType>> = {
   [Status.EXPIRED]: 'expired',
 }
 
+/** The order in which to apply stored receipts: watermarks do not apply to expired messages. */
+export const RECEIPT_ORDER = ['expired', 'read', 'delivered'] as const
+
 /** Allowed status transitions. A delivered message stays delivered even if the server loses it. */
 const TRANSITIONS: Partial<Record<DeliveryStatus['type'], ReceiptType[]>> = {
   accepted: ['delivered', 'read', 'expired'],
@@ -62,8 +65,7 @@ export async function resolveStatus(
     status && status.type !== 'queued' && status.type !== 'unknown' ? status : { type: 'accepted' },
     RECEIPT_TYPES[serverStatus],
   )
-  // Watermarks do not apply to expired messages, so check `expired` first.
-  for (const receiptType of ['expired', 'read', 'delivered'] as const) {
+  for (const receiptType of RECEIPT_ORDER) {
     const key = [chat, messageRef.incarnation, receiptType]
     const [receiptRange] = await tx.scan('receiptRanges', {
       first: [...key, messageRef.seq],

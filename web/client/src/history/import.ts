@@ -5,7 +5,7 @@
 
 import type { ImportPosition } from '../core/history_state.js'
 import { applyRevision, messageRefKey, sideOf } from '../core/messages.js'
-import { nextStatus } from '../core/receipts.js'
+import { nextStatus, RECEIPT_ORDER } from '../core/receipts.js'
 import { type Cursor, fromWire } from '../core/session.js'
 import {
   type Chat,
@@ -189,8 +189,7 @@ class ChatImporter {
     const receipts = this.#receipts.filter(
       (range) => range.incarnation === incarnation && range.first <= seq && seq <= range.last,
     )
-    // Watermarks do not apply to expired messages, so check `expired` first.
-    for (const type of ['expired', 'read', 'delivered'] as const)
+    for (const type of RECEIPT_ORDER)
       if (receipts.some(({ receiptType }) => receiptType === type))
         message.status = nextStatus(message.status, type)
   }

@@ -11,7 +11,7 @@ import { SignalSchema } from '../gen/roost/history/v1/history_pb.js'
 import { Kind } from '../gen/roost/v1/messaging_pb.js'
 import type { TabMessage } from '../tab_leader.js'
 
-/** What the history code needs from the client. */
+/** The dependencies of the history code. */
 export interface HistoryContext {
   account: Account
   /** Writes must fail once `account` is no longer the store's account. */
