@@ -62,6 +62,8 @@ export function parseDeviceLink(): { user: string; code: string; secret?: string
 let elementHash = '#'
 const listeners = new Set<() => void>()
 
+export const currentPath = (): string => (IS_EMBEDDED ? elementHash : location.hash)
+
 export function navigate(path: string): void {
   if (IS_EMBEDDED) {
     elementHash = path
@@ -72,7 +74,7 @@ export function navigate(path: string): void {
 /** Scrolls to a message, even if the route already points to it and the user has scrolled away. */
 export function navigateToMessage(chat: string, sortKey?: number): void {
   const path = chatPath(chat, sortKey)
-  if (path !== (IS_EMBEDDED ? elementHash : location.hash)) {
+  if (path !== currentPath()) {
     navigate(path)
     return
   }
@@ -102,8 +104,9 @@ export function navigateBack(path: string): void {
 }
 
 export function useRoute(): Route {
-  const hash = useSyncExternalStore(IS_EMBEDDED ? subscribeToElementHash : subscribeToHash, () =>
-    IS_EMBEDDED ? elementHash : location.hash,
+  const hash = useSyncExternalStore(
+    IS_EMBEDDED ? subscribeToElementHash : subscribeToHash,
+    currentPath,
   )
   return parseRoute(hash)
 }

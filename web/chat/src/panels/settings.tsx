@@ -26,7 +26,7 @@ import {
   enableNotifications,
   hasPushSubscription,
 } from '../notifications'
-import { deviceLinkUrl, navigateBack, type PanelName, panelPath } from '../routes'
+import { currentPath, deviceLinkUrl, navigateBack, type PanelName, panelPath } from '../routes'
 import { SignOutDialog } from './sign_out'
 
 export function Settings(): ReactNode {
@@ -213,6 +213,8 @@ export function LinkDevice(): ReactNode {
     const openedAtMs = Date.now()
     return roost.subscribe(async (event) => {
       const [last] = affectsChat(SYSTEM_CHAT)(event) ? await roost.getMessages(SYSTEM_CHAT, 1) : []
+      // The user may have moved on while the message was being read.
+      if (currentPath() !== panelPath('link')) return
       const isDeviceAdded =
         last?.content.type === 'account' && last.content.change.type === 'device-added'
       // Sort keys are based on the time in microseconds.
