@@ -225,6 +225,7 @@ mod tests {
                 .collect(),
             own: Vec::new(),
             are_gaps_short_lived: false,
+            history_seq: 0,
             skipped: skipped
                 .iter()
                 .map(|(first, last)| v1::Range {

@@ -44,12 +44,12 @@ const FLOOD_SCENARIO: &str = "smoke";
 /// [`FLOOD_SCENARIO`], they cover every fault; a test next to the scenario definitions enforces
 /// this.
 const CONCURRENT_SCENARIOS: [&str; 2] = [
-    "kill-minority+pair+triple,accounts,shard-split+backup-restore+mixed-versions",
+    "kill-minority+pair+triple,accounts,history+shard-split+backup-restore+mixed-versions",
     "wan,kill-half,membership",
 ];
 
 /// The scenarios that do not require root.
-const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,shard-split+backup-restore+mixed-versions,membership";
+const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,history+shard-split+backup-restore+mixed-versions,membership";
 
 /// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
 /// targets with fixed inputs.
@@ -580,6 +580,14 @@ fn chaos_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     run_all_faults("1", "2")?;
     if plan.mode == Mode::Full {
         run_all_faults("2", "6")?;
+        chaos::run_with(
+            workspace,
+            &args(
+                "history+smoke,history+accounts,shard-split+backup-restore",
+                "4",
+                "2",
+            ),
+        )?;
         chaos::upgrade(workspace, &["--seed", "3"])?;
     }
     Ok(Outcome::Passed)

@@ -107,7 +107,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     );
     let hosts = Hosts::create(nodes).await?;
     let setup = Setup::nodes(nodes).shards(SHARDS).tls();
-    let setup = setup.toml(settings(requirements));
+    let setup = setup.toml(settings(&options.scenario));
     let replicas = if nodes < 5 || requirements.membership {
         3
     } else {
@@ -184,9 +184,12 @@ fn queue_limit(requirements: Requirements) -> usize {
 /// Returns the non-default settings: a low queue limit, frequent consistency checks, and longer
 /// Raft timeouts for a WAN. If `fast_compaction` is required, logs are also purged after 20 s and
 /// tables are rewritten every 10 s.
-fn settings(requirements: Requirements) -> String {
+fn settings(scenario: &Scenario) -> String {
+    let requirements = scenario.requirements();
+    // The window is short enough for entries to leave it during the run.
+    let history_ms = if scenario.has_history() { 20_000 } else { 0 };
     let mut toml = format!(
-        "[queue]\nentries_max = {}\nsender_ids_max = \
+        "[queue]\nhistory_ms = {history_ms}\nentries_max = {}\nsender_ids_max = \
          {SENDER_DEDUP_ENTRIES}\n[raft]\nconsistency_check_interval_ms = 20000\n",
         queue_limit(requirements)
     );

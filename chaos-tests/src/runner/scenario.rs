@@ -15,6 +15,12 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// Whether the cluster runs with server-side history.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        self.name.split('+').any(|part| part == HISTORY)
+    }
+
     /// Returns the combined requirements of all faults.
     #[must_use]
     pub fn requirements(&self) -> Requirements {
@@ -39,6 +45,8 @@ impl Scenario {
 
 /// The scenario in which users sign up.
 const ACCOUNTS: &str = "accounts";
+/// The scenario that enables server-side history, also for the scenarios that it is joined with.
+const HISTORY: &str = "history";
 /// The scenario with every three-node fault, and a variant that omits the faults that require root.
 const SMOKE: &str = "smoke";
 const ROOTLESS: &str = "rootless";
@@ -73,6 +81,11 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "rolling-restart",
             "kill-all*2",
         ],
+    ),
+    (
+        HISTORY,
+        "server-side history is enabled, also for the scenarios that are joined with this one",
+        &["kill-leader", "kill-all"],
     ),
     (
         "gate-kills",

@@ -301,6 +301,7 @@ fn parse_entries(parts: &[&str]) -> server_frame::Frame {
         skipped,
         own,
         are_gaps_short_lived: false,
+        history_seq: 0,
     })
 }
 

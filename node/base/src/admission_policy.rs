@@ -374,7 +374,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             let budget = match change.step {
                 Some(Step::Begin(_)) => Budget::Changes,
                 Some(Step::Complete(_) | Step::Delete(_) | Step::Share(_))
-                | Some(Step::Release(_) | Step::MarkInBucket(_))
+                | Some(Step::Release(_) | Step::MarkInBucket(_) | Step::KeepAsHistory(_))
                 | None => Budget::Requests,
             };
             let policy = Policy::account_change(&change.user, change.by_device);

@@ -259,6 +259,7 @@ fn format_ephemeral_event(ephemeral: &EphemeralEvent, peer: &UserId) -> Option<&
     Some(match ephemeral.event.as_ref()? {
         ephemeral_event::Event::Typing(true) => "  (is typing)",
         ephemeral_event::Event::Typing(false)
+        | ephemeral_event::Event::GroupTyping(_)
         | ephemeral_event::Event::Pubsub(_)
         | ephemeral_event::Event::Iq(_) => {
             return None;

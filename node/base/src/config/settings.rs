@@ -324,6 +324,9 @@ section! {
         /// Maximum time to live of a message, and the default if the sender does not set one.
         /// Larger values are rejected with `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
+        /// How long delivered messages and their files are retained for devices that are added
+        /// later. With 0, they are deleted on delivery. Use the same value on all nodes.
+        history_ms: u64 = 0, within 0..=3650 * DAY;
         /// Maximum size of a message body. Larger sends fail with the final error `TOO_LARGE`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
         /// How long a message id is retained for deduplication, counted from its acceptance and

@@ -29,6 +29,12 @@ impl Config {
         self.validate_proxy()?;
         self.validate_cluster()?;
         require(
+            self.queue.history_ms <= self.queue.ttl_max_ms.min(self.media.ttl_ms),
+            "queue.history_ms",
+            "is longer than messages and files are kept: raise queue.ttl_max_ms and media.ttl_ms \
+             to at least the same value",
+        )?;
+        require(
             is_domain(&self.xmpp.domain),
             "xmpp.domain",
             "must be a lowercase domain, such as chat.example",

@@ -130,6 +130,8 @@ metrics! {
         "Entries in all queues of a shard, bounded by queue.entries_max per queue."
     Gauge QUEUE_BYTES = "roost_shard_queue_bytes", Bytes, by "shard";
         "Bytes in all queues of a shard, bounded by queue.bytes_max per queue."
+    Gauge HISTORY_BYTES = "roost_shard_history_bytes", Bytes, by "shard";
+        "Bytes of messages retained for queue.history_ms, bounded by queue.bytes_max per user."
     Gauge RECEIPT_BYTES = "roost_shard_receipt_bytes", Bytes, by "shard";
         "Bytes of receipts queued for devices in a shard, bounded by 16 MiB per user."
     Counter DROPPED_RECEIPTS = "roost_shard_dropped_receipts_total", Count;

@@ -29,11 +29,12 @@ static REPLICA_GAUGES: [&Gauge; 6] = [
     &metrics::PLACED_REPLICAS,
 ];
 /// Gauges that only the leader reports. Otherwise every queue would be counted once per replica.
-static LEADER_GAUGES: [&Gauge; 9] = [
+static LEADER_GAUGES: [&Gauge; 10] = [
     &metrics::ACCOUNTS,
     &metrics::TIME_AHEAD,
     &metrics::QUEUE_ENTRIES,
     &metrics::QUEUE_BYTES,
+    &metrics::HISTORY_BYTES,
     &metrics::RECEIPT_BYTES,
     &metrics::OLDEST_ENTRY_AGE,
     &metrics::OUTBOX_ROWS,
@@ -188,6 +189,7 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
         time.ahead_ms as f64 / 1_000.0,
         applied.queued_entries as f64,
         applied.queued_bytes as f64,
+        applied.history_bytes as f64,
         applied.receipt_bytes as f64,
         oldest_entry_age_ms(&reader, time) as f64 / 1_000.0,
         applied.outbox_rows as f64,

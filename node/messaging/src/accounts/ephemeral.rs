@@ -10,15 +10,18 @@ use prost::Message as _;
 use roost_base::ids::UserId;
 use roost_cluster::router::Router;
 use roost_proto::peer::{
-    EphemeralRequest, ReadAccount, ReadContacts, shard_request, shard_response,
+    EphemeralRequest, ReadAccount, ReadContacts, ReadGroup, shard_request, shard_response,
 };
 use roost_proto::storage::FanOut;
-use roost_proto::v1::{Contact, EphemeralEvent, Presence, ephemeral_event};
+use roost_proto::v1::{Contact, EphemeralEvent, GroupTyping, Presence, ephemeral_event};
 
 use super::Identity;
 
 /// Number of recipients notified concurrently.
 const FAN_OUT_CONCURRENCY: usize = 16;
+
+/// Maximum size of a group whose members get typing notifications.
+const TYPING_MEMBERS_MAX: usize = 64;
 
 /// Timeout for forwarding one event.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,6 +121,44 @@ impl Audience {
             .await;
         fan_out
     }
+}
+
+/// Sends a typing notification to the other members of a group, if the user is a member. Returns
+/// the cost, which counts the members even if the group is too large, because they were read.
+pub(crate) async fn send_group_typing(
+    router: &Router,
+    identity: &Identity,
+    group: &UserId,
+    is_typing: bool,
+) -> FanOut {
+    let read = shard_request::Request::ReadGroup(ReadGroup {
+        group: group.to_string(),
+        requester: identity.user.to_string(),
+    });
+    let members = match router
+        .request(router.shard_of(group), read, SEND_TIMEOUT)
+        .await
+    {
+        Ok(shard_response::Response::Group(group)) => group.members,
+        _ => Vec::new(),
+    };
+    let fan_out = FanOut {
+        entries: members.len().min(TYPING_MEMBERS_MAX) as u64,
+        bytes: 0,
+    };
+    if members.len() <= TYPING_MEMBERS_MAX {
+        let event = ephemeral_event::Event::GroupTyping(GroupTyping {
+            group: group.to_string(),
+            is_typing,
+        });
+        let others = members
+            .into_iter()
+            .filter(|member| member.user != identity.user.as_str());
+        let requests =
+            others.map(|member| request(identity, member.user, Some(event.clone()), false));
+        futures::future::join_all(requests.map(|request| send(router, request))).await;
+    }
+    fan_out
 }
 
 /// Notifies `to` that the given devices of the user are offline.

@@ -263,7 +263,8 @@ impl Media {
 
     /// Records that this device has downloaded a file or does not want it. The file is deleted once
     /// it has been released by every device that can receive the message it is attached to: the
-    /// readers' devices and the owner's other devices.
+    /// readers' devices and the owner's other devices. With `queue.history_ms`, it is kept as
+    /// history instead.
     ///
     /// # Errors
     /// Same as [`Media::find`].
@@ -282,6 +283,10 @@ impl Media {
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
         match self.is_released(actor, &owner.user, &file.row).await {
+            Ok(true) if self.context().config.queue.history_ms > 0 => {
+                let keep = change_media::Step::KeepAsHistory(true);
+                self.propose_change(&owner, id, keep).await
+            }
             Ok(true) => self.delete_file(&owner, id).await,
             Ok(false) => Ok(()),
             Err(error) => {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use roost_base::ids::UserId;
 use roost_cluster::replica::proposal_encoding::encode_lingering;
 use roost_proto::peer::EphemeralRequest;
 use roost_proto::storage::{FanOut, TouchDevice, command};
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::SessionContext;
-use crate::accounts::ephemeral::{Audience, request, send};
+use crate::accounts::ephemeral::{Audience, request, send, send_group_typing};
 
 /// Maximum number of queued ephemeral events per session. Additional ones are dropped.
 const PENDING_MAX: usize = 32;
@@ -60,7 +61,11 @@ impl EphemeralEvents {
                 self.sender().presence.send_replace(presence);
             }
             // Only the server may send these event types.
-            Some(ephemeral_event::Event::Pubsub(_) | ephemeral_event::Event::Iq(_)) => {}
+            Some(
+                ephemeral_event::Event::Pubsub(_)
+                | ephemeral_event::Event::Iq(_)
+                | ephemeral_event::Event::GroupTyping(_),
+            ) => {}
             other => self.enqueue(event.to, other, is_presence),
         }
     }
@@ -133,7 +138,7 @@ async fn run_sender(
                 }
                 next_announce_at = Instant::now() + ANNOUNCE_INTERVAL;
             }
-            Some(request) = events.recv() => drop(Box::pin(send(&context.router, *request)).await),
+            Some(request) = events.recv() => Box::pin(forward(&context, *request)).await,
             else => break,
         }
     }
@@ -142,6 +147,22 @@ async fn run_sender(
     }
     sleep(OFFLINE_GRACE_PERIOD).await;
     Box::pin(announce_offline(&context)).await;
+}
+
+/// Sends an event to its recipient, or a typing notification to the members of a group.
+async fn forward(context: &SessionContext, request: EphemeralRequest) {
+    let (router, identity) = (&*context.router, &context.identity);
+    if let Some(event) = &request.event
+        && let Some(ephemeral_event::Event::Typing(is_typing)) = event.event
+        && UserId::is_group(&event.to)
+        && let Ok(group) = UserId::parse(&event.to)
+    {
+        let send_events = send_group_typing(router, identity, &group, is_typing);
+        // The event is dropped while the user is over their fan-out limit.
+        drop(context.limiter.broadcast(&identity.user, send_events).await);
+    } else {
+        send(router, request).await;
+    }
 }
 
 /// Announces the user's new presence to their contacts. Fails while the user is over their fan-out

@@ -118,6 +118,7 @@ async fn handle_hello(
         dedup_window_ms: settings.queue.dedup_window_ms,
         ttl_default_ms: settings.queue.ttl_max_ms,
         ttl_max_ms: settings.queue.ttl_max_ms,
+        history_ms: settings.queue.history_ms,
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
         restores: accounts.router.placement().restores.clone(),

@@ -68,6 +68,7 @@ const LIMITS: Limits = Limits {
     device_idle_max_ms: 2 * DAY_MS,
     sms_per_day_max: 4,
     media_bytes_max: 200_000,
+    history_ms: 0,
 };
 
 /// All command kinds, repeated according to their weight.
@@ -146,11 +147,16 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
     let commands = batch.iter().map(|(_, kind)| Command {
         command: Some(kind.clone()),
     });
+    // History is enabled for three days out of five.
+    let history_ms = if time_ms / DAY_MS % 5 < 2 { 0 } else { DAY_MS };
     Some(Batch {
         shards: 1,
         time_ms,
         time_ahead_ms: 0,
-        limits: Some(LIMITS),
+        limits: Some(Limits {
+            history_ms,
+            ..LIMITS
+        }),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands.collect(),
     })

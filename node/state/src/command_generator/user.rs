@@ -362,12 +362,14 @@ impl Generator<'_> {
                 Step::Share(_) => Step::Share(self.user_or_group()),
                 Step::Release(_) => Step::Release(self.device_name()),
                 Step::MarkInBucket(_) => Step::MarkInBucket(true),
+                Step::KeepAsHistory(_) => Step::KeepAsHistory(true),
             }),
         }
     }
 
     pub(super) fn media(&mut self) -> Media {
         Media {
+            is_history: self.flag(),
             size: u64::from(self.byte()) * 1000,
             r#type: "image/jpeg".to_owned(),
             digest: self.optional_hash(),

@@ -164,7 +164,7 @@ impl Stream {
                 }
                 None
             }
-            None => None,
+            Some(ephemeral_event::Event::GroupTyping(_)) | None => None,
         };
         if let Some(stanza) = stanza {
             self.send_stanza(transport, stanza);

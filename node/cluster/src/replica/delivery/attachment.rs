@@ -172,7 +172,8 @@ impl Attachment {
             self.notice_credits -= 1;
         }
         let are_gaps_short_lived = page.are_gaps_short_lived();
-        let entries = prepare_entries(page.entries, clock.now_ms());
+        let history_seq = page.history_seq(self.device);
+        let entries = prepare_entries(page.entries, history_seq, clock.now_ms());
         let bytes: usize = entries.iter().map(body_bytes).sum();
         (queue.next_seq, queue.own_ranges) = (page.next_seq, Vec::new());
         queue.is_catching_up &= page.hit_limit;
@@ -186,6 +187,7 @@ impl Attachment {
             skipped,
             own: own_ranges,
             are_gaps_short_lived,
+            history_seq,
         };
         self.push(push::Push::Entries(entries));
         Ok(page.hit_limit)
@@ -235,11 +237,14 @@ impl Attachment {
     }
 }
 
-/// Converts stored entries to their wire form and records their delivery latency.
-fn prepare_entries(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
+/// Converts stored entries to their wire form and records the delivery latency of those that are
+/// not history.
+fn prepare_entries(entries: Vec<(u64, Entry)>, history_seq: u64, now_ms: u64) -> Vec<v1::Entry> {
     let latency = metrics::DELIVERY_LATENCY.handle();
     let entries = entries.into_iter().map(|(seq, entry)| {
-        latency.record(now_ms.saturating_sub(entry.accepted_ms) as f64 / 1_000.0);
+        if seq > history_seq {
+            latency.record(now_ms.saturating_sub(entry.accepted_ms) as f64 / 1_000.0);
+        }
         let envelope = entry.envelope;
         v1::Entry { seq, envelope }
     });

@@ -7,6 +7,7 @@
 //! While a user has multiple devices, a job removes devices that have been offline for a long time.
 //! Without it, entries would be retained for those devices until the entries expire.
 
+use roost_base::ids::UserId;
 use roost_proto::storage::{
     AccountSettings, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice,
     RenameDevice, TouchDevice, User, job, outcome,
@@ -21,8 +22,11 @@ use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::timers;
 use crate::shard::queue::notices::DeviceChange;
-use crate::shard::queue::{acks, delivery_tracking, notices, receipt_inbox};
+use crate::shard::queue::{acks, delivery_tracking, history, notices, receipt_inbox};
 use crate::storage::Error;
+
+/// Name of the device through which a service account's tokens and webhook act.
+pub(crate) const SERVICE_DEVICE_NAME: &str = "service";
 
 /// Adds a device. Retrying with the same key returns the same outcome.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Outcome, Error> {
@@ -80,6 +84,15 @@ pub(crate) fn add_to_account(
         device.cursor_seq = user.delivered_seq.max(user.trimmable_seq);
         device.receipt_revision = user.next_revision - 1;
     }
+    // XMPP clients and webhooks would take old messages for new ones.
+    let is_service = UserId::is_service(&add.user) && add.name == SERVICE_DEVICE_NAME;
+    history::position_new_device(
+        ctx,
+        &add.user,
+        &user,
+        &mut device,
+        !add.has_password && !is_service,
+    )?;
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
     store(ctx, &add.user, user)?;
@@ -106,8 +119,16 @@ pub(crate) fn replace_all(
     device.server_key.clone_from(&register.server_key);
     let revisions = old_devices.iter().map(|device| device.receipt_revision);
     device.receipt_revision = revisions.min().unwrap_or(0);
+    let has_history = user.history_window.is_some() || user.history_entries > 0;
+    if has_history {
+        history::discard(&mut user, &mut device);
+    }
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
+    if has_history {
+        acks::trim_and_report(ctx, user_id, &mut user)?;
+        receipt_inbox::start_trim(ctx, user_id, &mut user)?;
+    }
     for device in &old_devices {
         notices::notify_device_change(ctx, user_id, &mut user, device, DeviceChange::Removed)?;
     }

@@ -30,6 +30,9 @@ const RELEASED_MAX: usize = 8_192;
 /// Maximum number of files that one expiry job scans.
 const PASS_FILES_MAX: usize = 1_024;
 
+/// Maximum number of files that are considered for eviction: as many as the default quota holds.
+const EVICT_SCAN_FILES_MAX: usize = 16_384;
+
 /// File expiry times are rounded up to a granularity of one second, plus one second per MiB of the
 /// user's files, up to ten minutes. This avoids rescanning a large set of files each time one of
 /// them expires.
@@ -51,6 +54,7 @@ pub(crate) fn change(
         (Some(Change::Begin(media)), None) => {
             let mut account = settings::load(ctx, user)?;
             account.media_bytes = account.media_bytes.saturating_add(charged_bytes(media));
+            evict_history(ctx, user, &mut account)?;
             if account.media_bytes > ctx.limits.media_bytes_max {
                 let reason = "the account's file quota is exceeded: delete some files or wait for \
                      them to expire";
@@ -58,6 +62,7 @@ pub(crate) fn change(
             }
             let media = Media {
                 is_complete: false,
+                is_history: false,
                 expires_ms: ctx.now().saturating_add(UPLOAD_MAX_MS),
                 released_by: vec![DeviceRef {
                     user: user.clone(),
@@ -111,10 +116,11 @@ pub(crate) fn change(
         }
         (Some(Change::Delete(_)), Some(stored_media)) => {
             let mut account = settings::load(ctx, user)?;
-            account.media_bytes = subtract(account.media_bytes, charged_bytes(&stored_media));
-            ctx.txn.delete_row(&key);
-            delete_sent_index(ctx, user, &stored_media);
+            delete(ctx, user, &mut account, key.encode(), &stored_media);
             settings::put(ctx, user, &account);
+        }
+        (Some(Change::KeepAsHistory(_)), Some(media)) if media.is_complete && !media.is_history => {
+            keep_as_history(ctx, user, &key, media)?;
         }
         // The command was already applied.
         _ => {}
@@ -144,9 +150,7 @@ pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result
         id.clone_into(&mut account.last_scanned_media_id);
         let media: Media = value::decode("file", &key, bytes)?;
         if media.expires_ms <= ctx.now() {
-            account.media_bytes = subtract(account.media_bytes, charged_bytes(&media));
-            ctx.txn.delete(key.clone());
-            delete_sent_index(ctx, user, &media);
+            delete(ctx, user, &mut account, key.clone(), &media);
         } else {
             update_next_expiry(&mut account, media.expires_ms);
         }
@@ -211,12 +215,85 @@ pub(crate) fn delete_for_message(
     let key = Key::Media(ctx.prefix(), user, &id);
     if let Some(media) = ctx.txn.row::<Media>(&key)? {
         let mut account = settings::load(ctx, user)?;
-        account.media_bytes = subtract(account.media_bytes, charged_bytes(&media));
-        ctx.txn.delete_row(&key);
+        delete(ctx, user, &mut account, key.encode(), &media);
         settings::put(ctx, user, &account);
     }
     ctx.txn.delete_row(&sent_ref);
     Ok(())
+}
+
+/// Shortens a file's life to the history window, and makes it eligible for eviction.
+fn keep_as_history(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: &str,
+    key: &Key<'_>,
+    mut media: Media,
+) -> Result<(), Error> {
+    media.is_history = true;
+    let excess_ms = media.ttl_ms.saturating_sub(ctx.limits.history_ms);
+    media.expires_ms = media.expires_ms.saturating_sub(excess_ms).max(ctx.now());
+    ctx.txn.put_row(key, &media);
+    let mut account = settings::load(ctx, user)?;
+    account.history_media_bytes += charged_bytes(&media);
+    track_expiry(ctx, user, &mut account, media.expires_ms);
+    settings::put(ctx, user, &account);
+    Ok(())
+}
+
+/// Deletes the oldest files that are kept only as history, if that brings `account` within its
+/// quota. Otherwise, writes nothing. The caller stores `account`.
+fn evict_history(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: &str,
+    account: &mut AccountSettings,
+) -> Result<(), Error> {
+    let bytes_max = ctx.limits.media_bytes_max;
+    let excess_bytes = account.media_bytes.saturating_sub(bytes_max);
+    if !(1..=account.history_media_bytes).contains(&excess_bytes) {
+        return Ok(());
+    }
+    let (mut files, mut evictable_bytes) = (Vec::new(), 0);
+    for row in ctx
+        .txn
+        .scan(keys::media_of(ctx.prefix(), user, ""))
+        .take(EVICT_SCAN_FILES_MAX)
+    {
+        let (key, bytes) = row?;
+        let mut media: Media = value::decode("file", &key, bytes)?;
+        if media.is_history {
+            evictable_bytes += charged_bytes(&media);
+            media.released_by = Vec::new();
+            files.push((key, media));
+        }
+    }
+    if evictable_bytes < excess_bytes {
+        return Ok(());
+    }
+    files.sort_by_key(|(_, media)| media.expires_ms);
+    for (key, media) in files {
+        // Free more than necessary, so that the next upload does not repeat the scan.
+        if account.media_bytes <= bytes_max - bytes_max / 16 {
+            break;
+        }
+        delete(ctx, user, account, key, &media);
+    }
+    Ok(())
+}
+
+/// Deletes a file's rows. The caller stores `account`.
+fn delete(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: &str,
+    account: &mut AccountSettings,
+    key: Bytes,
+    media: &Media,
+) {
+    account.media_bytes = subtract(account.media_bytes, charged_bytes(media));
+    if media.is_history {
+        account.history_media_bytes = subtract(account.history_media_bytes, charged_bytes(media));
+    }
+    ctx.txn.delete(key);
+    delete_sent_index(ctx, user, media);
 }
 
 fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) {

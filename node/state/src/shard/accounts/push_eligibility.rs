@@ -8,7 +8,7 @@
 
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, SendPush, User};
-use roost_proto::v1::{Envelope, Reference};
+use roost_proto::v1::{Envelope, Kind, Reference};
 
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
@@ -35,6 +35,10 @@ pub(crate) fn on_append(
     let relates_to = envelope.relates_to.as_deref();
     let is_redaction = relates_to.is_some_and(Reference::redacts);
     if envelope.from.is_empty() || !envelope.to.is_empty() || is_redaction {
+        return;
+    }
+    // Data that a user's devices exchange, such as a history transfer, is not displayed.
+    if envelope.from == user_id && envelope.kind() == Kind::Data && !envelope.urgent {
         return;
     }
     user.last_push_seq = seq;
@@ -68,8 +72,7 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
     if !device.has_push || user.suspended {
         return None;
     }
-    let seen_seq = device.cursor_seq.max(user.trimmable_seq);
-    let is_urgent = user.urgent_seq > seen_seq && now_ms < user.urgent_until_ms;
+    let is_urgent = user.urgent_seq > seen_seq(user, device) && now_ms < user.urgent_until_ms;
     if is_urgent && now_ms >= device.next_urgent_push_ms {
         return Some(PushKind::Urgent);
     }
@@ -78,7 +81,7 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
 
 /// Whether a message that triggers a push is pending for this device.
 pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
-    user.last_push_seq > device.cursor_seq.max(user.trimmable_seq)
+    user.last_push_seq > seen_seq(user, device)
 }
 
 /// Clears the push state of a device that has reconnected, so that the next message can wake it
@@ -93,4 +96,12 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
 /// Returns the number of the device to wake.
 pub(crate) fn target_device(wake: &SendPush) -> u32 {
     wake.target.as_ref().map_or(0, |target| target.device)
+}
+
+/// Returns the seq up to which entries are acknowledged, deleted, or history for this device.
+fn seen_seq(user: &User, device: &Device) -> u64 {
+    device
+        .cursor_seq
+        .max(device.history_seq)
+        .max(user.trimmable_seq)
 }

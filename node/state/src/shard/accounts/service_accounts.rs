@@ -16,9 +16,6 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 
-/// Name of the device that nodes use on behalf of a service account.
-const DEVICE_NAME: &str = "service";
-
 /// Maximum number of tokens per service account. Adding more fails with `QUEUE_FULL`.
 const SERVICE_TOKENS_MAX: usize = 16;
 
@@ -50,7 +47,7 @@ pub(crate) fn change(
     }
     let add = AddDevice {
         user: user_id.clone(),
-        name: DEVICE_NAME.to_owned(),
+        name: devices::SERVICE_DEVICE_NAME.to_owned(),
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
     };

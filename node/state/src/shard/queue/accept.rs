@@ -117,7 +117,8 @@ impl<'a> PairRows<'a> {
             cache_indexes: (user_index, sender_index, usage_index),
             group_sender: None,
             // A message that a user sends to themselves already reaches all of their devices.
-            sends_copies: send.has_other_devices && send.from != send.to,
+            sends_copies: (send.has_other_devices || ctx.limits.history_ms > 0)
+                && send.from != send.to,
             is_dirty,
         })
     }
@@ -356,10 +357,10 @@ impl<'a> PairRows<'a> {
             return fan_out::post(ctx, self.to, user, group_sender, envelope, ttl_ms);
         }
         let bytes = entries::entry_bytes(&envelope);
-        let entries_before = user.entries;
+        let before = (user.entries, user.history_seq);
         let capacity = eviction::ensure_capacity(ctx, self.to, user, self.id.sender, bytes)?;
-        // Entries may have been evicted even if the message is rejected.
-        self.is_dirty |= user.entries != entries_before;
+        // Entries may have been evicted or moved to the history even if the message is rejected.
+        self.is_dirty |= (user.entries, user.history_seq) != before;
         let is_counted = match capacity {
             Capacity::Available { is_counted } => is_counted,
             Capacity::RetryLater => {

@@ -4,13 +4,15 @@
 //! immediately, and reads no longer return it. Rows are deleted in bounded batches: the first batch
 //! by the ack itself, the rest by `Trim` commands. A `Trim` row exists until the last batch is
 //! deleted.
+//!
+//! With server-side [`history`], an entry is also needed until it leaves the history window.
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
-use super::{cleanup_schedule, delivery_tracking, entries};
+use super::{cleanup_schedule, delivery_tracking, entries, history};
 use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
@@ -60,6 +62,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         if slowest_seq != Some(user.devices[index].cursor_seq) {
             remove_copies(ctx, &ack.user, &mut user, start + 1)?;
         }
+        history::move_delivered(ctx, &ack.user, &mut user)?;
         schedule_trim_if_needed(ctx, &ack.user, &mut user);
     }
     let cursor = Cursor {
@@ -82,6 +85,7 @@ pub(crate) fn trim_and_report(
     user: &mut User,
 ) -> Result<(), Error> {
     try_trim_and_report(ctx, user_id, user)?;
+    history::move_delivered(ctx, user_id, user)?;
     schedule_trim_if_needed(ctx, user_id, user);
     Ok(())
 }
@@ -103,7 +107,8 @@ pub(crate) fn remove_copies(
     let last = other_devices.map(|device| device.cursor_seq).min();
     let (first, last) = (
         first.max(user.trimmable_seq + 1),
-        last.unwrap_or(user.next_seq - 1),
+        last.unwrap_or(user.next_seq - 1)
+            .min(history::released_seq(user)),
     );
     if first > last {
         return Ok(());
@@ -150,17 +155,18 @@ fn try_trim_and_report(
     user_id: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
-    // Without devices, `trimmable_seq` does not advance: entries are retained until a device is
-    // added or they expire.
+    // Without devices, entries that are not history are retained until a device is added or they
+    // expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
     let trimmable_seq = if failpoints::is_enabled(Failpoint::DeletedEarly) {
         cursors.max()
     } else {
         cursors.min()
     };
-    if let Some(slowest_seq) = trimmable_seq {
-        user.trimmable_seq = user.trimmable_seq.max(slowest_seq);
-    }
+    let slowest_seq = trimmable_seq.unwrap_or(user.history_seq);
+    user.trimmable_seq = user
+        .trimmable_seq
+        .max(slowest_seq.min(history::released_seq(user)));
     let old_trimmed_seq = user.trimmed_seq;
     if !trim_entries(ctx, user_id, user)? {
         return Ok(false);

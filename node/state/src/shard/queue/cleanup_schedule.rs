@@ -23,7 +23,7 @@ pub(crate) fn schedule_expiry(
     user: &mut User,
     expires_ms: u64,
 ) {
-    let rounding = EXPIRY_ROUNDING_MS * (1 + user.entries / 1000);
+    let rounding = EXPIRY_ROUNDING_MS * (1 + (user.entries + user.history_entries) / 1000);
     let due_ms = expires_ms.div_ceil(rounding).saturating_mul(rounding);
     if user.expiry_due_ms == 0 || due_ms < user.expiry_due_ms {
         set_expiry(ctx, user_id, user, due_ms);

@@ -10,7 +10,7 @@ use roost_base::ids::UserHash;
 use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
-use super::{cleanup_schedule, message_index};
+use super::{cleanup_schedule, history, message_index};
 use crate::shard::accounts::{push_eligibility, webhooks};
 use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
@@ -75,6 +75,7 @@ pub(crate) fn append(
     ttl_ms: u64,
     holder: Option<UserHash>,
 ) -> Result<u64, Error> {
+    history::retain_next(ctx, user_id, user);
     let seq = user.next_seq;
     let bytes = entry_bytes(&envelope);
     if let Some(holder) = holder {
@@ -168,9 +169,8 @@ pub(crate) fn redact_body(
     let bytes = std::mem::take(&mut envelope.body).len() as u64;
     envelope.file_id.clear();
     envelope.is_redacted = true;
-    user.bytes = subtract(user.bytes, bytes);
-    ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, bytes);
-    if let Some(holder) = holder(&entry) {
+    subtract_usage(ctx, user, seq, 0, bytes);
+    if let Some(holder) = holder(&entry).filter(|_| seq > user.history_seq) {
         let mut share = load_share(ctx, user_id, holder)?;
         share.bytes = subtract(share.bytes, bytes);
         let key = Key::QueueShare(ctx.prefix(), user_id, holder);
@@ -195,15 +195,13 @@ pub(crate) fn remove(
             message_index::remove(ctx, user_id, entry.seq, refs)?;
         }
         ctx.txn.delete_row(&Key::Entry(prefix, user_id, entry.seq));
-        user.entries = subtract(user.entries, 1);
-        user.bytes = subtract(user.bytes, entry.bytes);
-        ctx.applied.queued_entries = subtract(ctx.applied.queued_entries, 1);
-        ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, entry.bytes);
     }
-    if user.entries == 0 {
+    release_quota(ctx, user_id, user, removed)?;
+    // An open history window may still hold receipts.
+    if user.entries + user.history_entries == 0 && user.history_window.is_none() {
         cleanup_schedule::clear_expiry(ctx, user_id, user);
     }
-    release_shares(ctx, user_id, removed)
+    Ok(())
 }
 
 /// Returns the usage of a queue that is charged to `holder`.
@@ -216,15 +214,39 @@ pub(crate) fn load_share(
     Ok(ctx.txn.hot(&key)?.unwrap_or_default())
 }
 
-/// Subtracts deleted entries from their senders' shares.
-fn release_shares(
+/// Subtracts from the totals that the entry `seq` counts toward.
+fn subtract_usage(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: &mut User,
+    seq: u64,
+    entries: u64,
+    bytes: u64,
+) {
+    if seq <= user.history_seq {
+        user.history_entries = subtract(user.history_entries, entries);
+        user.history_bytes = subtract(user.history_bytes, bytes);
+        ctx.applied.history_bytes = subtract(ctx.applied.history_bytes, bytes);
+    } else {
+        user.entries = subtract(user.entries, entries);
+        user.bytes = subtract(user.bytes, bytes);
+        ctx.applied.queued_entries = subtract(ctx.applied.queued_entries, entries);
+        ctx.applied.queued_bytes = subtract(ctx.applied.queued_bytes, bytes);
+    }
+}
+
+/// Subtracts entries from the totals and from their senders' shares. The caller stores `user`.
+pub(crate) fn release_quota(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
-    removed: &[EntryHeader],
+    user: &mut User,
+    released: &[EntryHeader],
 ) -> Result<(), Error> {
     let mut shares: BTreeMap<UserHash, QueueShare> = BTreeMap::new();
-    for entry in removed {
-        let Some(holder) = entry.holder else { continue };
+    for entry in released {
+        subtract_usage(ctx, user, entry.seq, 1, entry.bytes);
+        let Some(holder) = entry.holder.filter(|_| entry.seq > user.history_seq) else {
+            continue;
+        };
         let share = shares.entry(holder).or_default();
         share.entries += 1;
         share.bytes += entry.bytes;

@@ -15,7 +15,7 @@ use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
 
-use super::{delivery_tracking, entries};
+use super::{delivery_tracking, entries, history};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
@@ -55,7 +55,13 @@ pub(crate) fn ensure_capacity(
         if user.trimmed_seq < user.trimmable_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
             return Ok(Capacity::RetryLater);
         }
-        match evict(ctx, user_id, user)? {
+        let freed_count = if user.history_window.is_some() {
+            let count = history::move_delivered(ctx, user_id, user)?;
+            (count > 0 || user.history_seq >= user.delivered_seq).then_some(count)
+        } else {
+            evict(ctx, user_id, user)?
+        };
+        match freed_count {
             Some(0) => return Ok(Capacity::Exhausted(code)),
             Some(count) => evicted_count += count,
             None => return Ok(Capacity::RetryLater),
@@ -126,7 +132,7 @@ fn exceeded_limit(
 
 /// Deletes one page of the oldest entries that any device has acked, and returns their count.
 /// Returns `None` if the receipts do not fit in the outbox.
-fn evict(
+pub(crate) fn evict(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
@@ -149,7 +155,9 @@ fn evict(
     (user.trimmable_seq, user.trimmed_seq) = (last, last);
     user.missed_seq = user.missed_seq.max(last);
     user.receipts_issued_seq = user.receipts_issued_seq.max(last);
-    ctx.effects.evicted_entries += oldest.len() as u64;
+    let is_missed = |seq| user.devices.iter().any(|device| device.cursor_seq < seq);
+    ctx.effects.evicted_entries +=
+        oldest.iter().filter(|entry| is_missed(entry.seq)).count() as u64;
     ctx.wake(user_id);
     Ok(Some(oldest.len()))
 }

@@ -1,4 +1,4 @@
-//! Deletes entries whose time to live has elapsed.
+//! Deletes entries whose time to live has elapsed, and moves the [`history`] window forward.
 //!
 //! When a queue is due for expiry, a pass scans all of its entries. The pass runs in bounded steps
 //! and stores its progress in the user's row.
@@ -6,7 +6,7 @@
 use roost_proto::storage::{Expire, Outcome, User};
 
 use super::entries::EntryHeader;
-use super::{acks, cleanup_schedule, delivery_tracking, entries};
+use super::{acks, cleanup_schedule, delivery_tracking, entries, history, receipt_inbox};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::done;
 use crate::storage::Error;
@@ -81,17 +81,14 @@ fn continue_pass(
         return Ok(false);
     }
     user.expiry_scan_seq = last_seq;
-    for entry in &retained_entries {
-        let due_ms = if entry.expires_ms <= now {
-            now.saturating_add(EXPIRY_RETRY_DELAY_MS)
-        } else {
-            entry.expires_ms
-        };
-        user.expiry_next_ms = match user.expiry_next_ms {
-            0 => due_ms,
-            next_ms => next_ms.min(due_ms),
-        };
+    if let Some(window) = &mut user.history_window {
+        let old_entries = retained_entries
+            .iter()
+            .take_while(|entry| history::is_outside_window(ctx, entry.accepted_ms));
+        window.released_seq =
+            old_entries.fold(window.released_seq, |seq, entry| seq.max(entry.seq));
     }
+    record_next_due(ctx, user_id, &mut user, &retained_entries);
     if let Some(last) = expired_entries.last() {
         user.expired_seq = user.expired_seq.max(last.seq);
         let last_missed = expired_entries
@@ -105,11 +102,35 @@ fn continue_pass(
         acks::trim_and_report(ctx, user_id, &mut user)?;
         ctx.wake(user_id);
     }
+    if user.history_window.is_some() {
+        acks::trim_and_report(ctx, user_id, &mut user)?;
+        acks::remove_copies(ctx, user_id, &mut user, first)?;
+    }
     if is_complete {
-        finish_pass(ctx, user_id, &mut user);
+        finish_pass(ctx, user_id, &mut user)?;
     }
     ctx.txn.put_user(user_id, user);
     Ok(!is_complete)
+}
+
+/// Lowers the time of the next pass to the earliest time at which one of these entries is due.
+fn record_next_due(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+    retained_entries: &[EntryHeader],
+) {
+    for entry in retained_entries {
+        let due_ms = if entry.expires_ms <= ctx.now() {
+            ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS)
+        } else {
+            history::entry_due_ms(ctx, user_id, user, entry)
+        };
+        user.expiry_next_ms = match user.expiry_next_ms {
+            0 => due_ms,
+            next_ms => next_ms.min(due_ms),
+        };
+    }
 }
 
 /// Advances `trimmable_seq` past the expired entries at the head of the queue.
@@ -128,7 +149,11 @@ fn advance_head(
     Ok(())
 }
 
-fn finish_pass(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+fn finish_pass(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<(), Error> {
     let next_ms = user.expiry_next_ms;
     cleanup_schedule::clear_expiry(ctx, user_id, user);
     // `next_ms` is 0 if the pass did not retain any entries. In that case, all remaining rows are
@@ -136,4 +161,13 @@ fn finish_pass(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
     if next_ms != 0 {
         cleanup_schedule::schedule_expiry(ctx, user_id, user, next_ms);
     }
+    if user.history_window.is_none() {
+        return Ok(());
+    }
+    if ctx.limits.history_ms == 0 {
+        user.history_window = None;
+        acks::trim_and_report(ctx, user_id, user)?;
+    }
+    receipt_inbox::advance_history_window(ctx, user_id, user)?;
+    receipt_inbox::start_trim(ctx, user_id, user)
 }

@@ -10,6 +10,7 @@ pub(crate) mod delivery_tracking;
 pub(crate) mod entries;
 pub(crate) mod eviction;
 pub(crate) mod expiry;
+pub(crate) mod history;
 pub(crate) mod message_index;
 pub(crate) mod notices;
 pub(crate) mod producers;

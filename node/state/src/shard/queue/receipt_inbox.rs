@@ -16,7 +16,7 @@ use roost_base::ids::UserId;
 use roost_proto::storage::{Number, Outcome, ReceiptAck, ReceiptRow, User};
 use roost_proto::v1::{Code, Receipt};
 
-use super::cleanup_schedule;
+use super::{cleanup_schedule, history};
 use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
 use crate::shard::engine::outbox::is_watermark;
@@ -50,7 +50,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
         // exist.
         0
     } else {
-        min_acked_revision(&user).unwrap_or_default()
+        trimmable_revision(&user).unwrap_or_default()
     };
     user.devices[index].receipt_revision = ack.revision;
     if !trim_from(ctx, &ack.user, &mut user, trimmed_revision)? {
@@ -58,6 +58,30 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
     }
     ctx.txn.put_user(&ack.user, user);
     Ok(done(false))
+}
+
+/// Moves the history window past a bounded number of old receipts, and schedules the pass that
+/// continues. The caller stores `user`.
+pub(crate) fn advance_history_window(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<(), Error> {
+    let Some(mut window) = user.history_window else {
+        return Ok(());
+    };
+    let revisions = window.released_revision + 1..user.next_revision;
+    let rows = load_rows(ctx, user_id, revisions, TRIM_STEP_ROWS_MAX + 1)?;
+    for (index, (revision, row)) in rows.into_iter().enumerate() {
+        if index == TRIM_STEP_ROWS_MAX || !history::is_outside_window(ctx, row.written_ms) {
+            let due_ms = history::release_due_ms(ctx, user_id, row.written_ms);
+            cleanup_schedule::schedule_expiry(ctx, user_id, user, due_ms);
+            break;
+        }
+        window.released_revision = revision;
+    }
+    user.history_window = Some(window);
+    Ok(())
 }
 
 /// Starts deleting the rows that every device has acknowledged. The caller stores `user`.
@@ -107,6 +131,7 @@ pub(crate) fn merge(
         receipt: Some(receipt.clone()),
         written_ms: ctx.now(),
     };
+    history::retain_next(ctx, user_id, &mut user);
     add_usage(ctx, &mut user, &receipt);
     let key = Key::Receipt(ctx.prefix(), user_id, revision);
     ctx.txn.put_new_row(&key, &row);
@@ -172,7 +197,7 @@ fn trim_from(
     user: &mut User,
     trimmed_revision: u64,
 ) -> Result<bool, Error> {
-    let up_to = match min_acked_revision(user) {
+    let up_to = match trimmable_revision(user) {
         Some(revision) => revision,
         None if user.removed => user.next_revision,
         None => return Ok(true),
@@ -192,11 +217,12 @@ fn trim_from(
     Ok(is_done)
 }
 
-/// Returns the highest revision that every device has acknowledged, or `None` if there are no
-/// devices.
-fn min_acked_revision(user: &User) -> Option<u64> {
-    let devices = user.devices.iter();
-    devices.map(|device| device.receipt_revision).min()
+/// Returns the highest revision that every device has acknowledged and that the history no longer
+/// needs, or `None` if all rows are retained for the user's next device.
+fn trimmable_revision(user: &User) -> Option<u64> {
+    let acked = user.devices.iter().map(|device| device.receipt_revision);
+    let released = user.history_window.map(|window| window.released_revision);
+    acked.chain(released).min()
 }
 
 /// Evicts the oldest rows until a new receipt fits. Also evicts a bounded number of rows that are
@@ -226,7 +252,8 @@ fn evict_oldest(
             let receipt = row.receipt.unwrap_or_default();
             user.dropped_revision = revision;
             delete_receipt(ctx, user_id, user, revision, &receipt)?;
-            ctx.effects.dropped_receipts += 1;
+            let acked = user.devices.iter().map(|device| device.receipt_revision);
+            ctx.effects.dropped_receipts += u64::from(acked.min() < Some(revision));
         }
         if is_last_batch {
             break;

@@ -13,7 +13,7 @@ use roost_proto::storage::{MarkRead, MessageCopy, Outcome, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::eviction::Capacity;
-use super::{delivery_tracking, entries, eviction, notices, read_marks, redaction};
+use super::{delivery_tracking, entries, eviction, history, notices, read_marks, redaction};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
@@ -37,7 +37,7 @@ pub(crate) fn accept(
     redaction::redact(ctx, user_id, &mut user, &envelope)?;
     media::record_sent(ctx, user_id, &envelope)?;
     let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
-    if ttl_ms > 0 && user.devices.len() > 1 {
+    if ttl_ms > 0 && is_needed(ctx, &user, &envelope) {
         append(ctx, user_id, &mut user, envelope, ttl_ms)?;
     }
     ctx.txn.put_user(user_id, user);
@@ -46,7 +46,7 @@ pub(crate) fn accept(
 
 /// Sets a read mark and notifies the user's other devices if it advanced.
 pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
-    if !read.has_other_devices {
+    if !read.has_other_devices && ctx.limits.history_ms == 0 {
         return read_marks::mark_read(ctx, read);
     }
     let old_seq = read_marks::current_mark(ctx, read)?;
@@ -73,14 +73,24 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
         to: read.from.clone(),
         ..notices::envelope(ctx, notice)
     };
-    if user.devices.len() > 1 && eviction::is_half_free(ctx, &user, entries::entry_bytes(&envelope))
+    if is_needed(ctx, &user, &envelope)
+        && eviction::is_half_free(ctx, &user, entries::entry_bytes(&envelope))
     {
-        let ttl_ms = notices::TTL_MS;
+        let ttl_ms = notices::TTL_MS.max(ctx.limits.history_ms);
         let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
         delivery_tracking::mark_newest_delivered(&mut user, seq);
+        history::move_delivered(ctx, &read.user, &mut user)?;
         ctx.txn.put_user(&read.user, user);
     }
     Ok(())
+}
+
+/// Whether another device, or the history, needs a copy. A copy behind an undelivered message
+/// counts against the queue's limits, so the history gets it only while the queue is nearly empty.
+fn is_needed(ctx: &ApplyContext<'_, '_>, user: &User, copy: &Envelope) -> bool {
+    user.devices.len() > 1
+        || ctx.limits.history_ms > 0
+            && eviction::is_uncontended(ctx, user, entries::entry_bytes(copy))
 }
 
 /// Appends the copy to the queue if it fits. The caller stores `user`.
@@ -105,6 +115,7 @@ fn append(
             )?;
             // The sending device already has the message.
             delivery_tracking::mark_newest_delivered(user, seq);
+            history::move_delivered(ctx, user_id, user)?;
         }
         Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,
     }

@@ -370,7 +370,7 @@ pub fn filter_ephemeral(
     request.wants_presence &= is_own || contact.is_subscriber;
     if let Some(ephemeral) = &mut request.event {
         ephemeral.event = ephemeral.event.take().filter(|event| match event {
-            ephemeral_event::Event::Typing(_) => true,
+            ephemeral_event::Event::Typing(_) | ephemeral_event::Event::GroupTyping(_) => true,
             ephemeral_event::Event::Presence(_) | ephemeral_event::Event::Pubsub(_) => {
                 is_own || contact.is_subscribed
             }

@@ -4,7 +4,7 @@
 //! as deleted, even if their rows still exist.
 
 use roost_base::ids::DeviceId;
-use roost_proto::storage::{Entry, ReceiptRow};
+use roost_proto::storage::{Device, Entry, ReceiptRow};
 use roost_proto::v1::{Range, Receipt, Receipts};
 
 use super::Reader;
@@ -31,6 +31,10 @@ pub struct Slice {
     max_gap_seq: u64,
     /// Like `max_gap_seq`, but ignores entries that expired after a short time to live.
     max_missed_seq: u64,
+    /// See `User.discarded_copies_seq`.
+    discarded_copies_seq: u64,
+    /// The user's devices.
+    devices: Vec<Device>,
     /// Start of the next read, or the end of the queue if no entries remain.
     pub next_seq: u64,
     /// Whether the read stopped at a limit, in which case more entries may follow.
@@ -83,6 +87,7 @@ impl Reader<'_> {
         let Some(user) = self.user(user_id)?.filter(|user| !user.removed) else {
             return Ok(slice);
         };
+        (slice.discarded_copies_seq, slice.devices) = (user.discarded_copies_seq, user.devices);
         slice.skip_to(user.trimmable_seq + 1);
         let mut bytes = 0;
         if slice.next_seq >= user.next_seq || entries_max == 0 {
@@ -169,14 +174,15 @@ impl Reader<'_> {
     /// Returns the time at which the oldest entry was accepted. To keep the cost low, this reads
     /// only the first entry of each of the [`OLDEST_QUEUES_MAX`] queues that expire first. The
     /// result is exact if all messages have the same TTL; otherwise it may miss an older message
-    /// with a longer TTL.
+    /// with a longer TTL. With server-side history, the queues that it reads are a random sample.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn oldest_accepted_ms(&self) -> Result<Option<u64>, Error> {
         let mut oldest: Option<u64> = None;
         for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
-            for (_, entry) in self.entries(user.as_str(), 1, 1, u64::MAX)?.entries {
+            let first = self.user(user.as_str())?.map_or(0, |row| row.history_seq) + 1;
+            for (_, entry) in self.entries(user.as_str(), first, 1, u64::MAX)?.entries {
                 let accepted_ms = entry.accepted_ms;
                 oldest = Some(oldest.map_or(accepted_ms, |oldest_ms| oldest_ms.min(accepted_ms)));
             }
@@ -186,21 +192,34 @@ impl Reader<'_> {
 }
 
 impl Slice {
+    /// Returns the seq up to which entries were delivered before this device was added, or 0 if it
+    /// does not receive history.
+    #[must_use]
+    pub fn history_seq(&self, device: DeviceId) -> u64 {
+        let row = self.devices.iter().find(|row| row.device == device.0);
+        row.map_or(0, |row| row.history_seq)
+    }
+
     /// Removes the copies of messages that this device sent and appends their seqs to `own_seqs`,
     /// whose existing seqs must all be lower. Skipped ranges above `max_gap_seq` are also moved
     /// to `own_seqs`, because they are copies that were deleted once the other devices had
-    /// acknowledged them.
+    /// acknowledged them. So are discarded copies and gaps in the history, which the device was
+    /// never meant to receive.
     pub fn remove_own_copies(&mut self, device: DeviceId, own_seqs: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
-            let is_own = envelope
-                .is_some_and(|message| !message.to.is_empty() && message.device == device.0);
+            let is_own = envelope.is_some_and(|message| {
+                !message.to.is_empty()
+                    && (message.device == device.0 || *seq <= self.discarded_copies_seq)
+            });
             if is_own {
                 delivery_tracking::push_seq(own_seqs, *seq);
             }
             !is_own
         });
-        let is_own = |range: &mut Range| range.first > self.max_gap_seq;
+        let history_seq = self.history_seq(device);
+        let is_own =
+            |range: &mut Range| range.first > self.max_gap_seq || range.last <= history_seq;
         own_seqs.extend(self.skipped.extract_if(.., is_own));
         own_seqs.sort_unstable_by_key(|range| range.first);
         own_seqs.dedup_by(|next, range| {

@@ -42,7 +42,7 @@ enum Half {
 
 /// The totals in `AppliedState` that are sums over user rows.
 #[derive(Clone, Copy, Debug, Default)]
-struct Totals([u64; 4]);
+struct Totals([u64; 5]);
 
 impl SplitCopy {
     /// Prepares the split of the state at `source` that creates `child`. The targets must be empty.
@@ -294,22 +294,24 @@ impl SplitCopy {
 }
 
 impl Totals {
-    fn fields(applied: &mut AppliedState) -> [&mut u64; 4] {
+    fn fields(applied: &mut AppliedState) -> [&mut u64; 5] {
         [
             &mut applied.accounts,
             &mut applied.queued_entries,
             &mut applied.queued_bytes,
             &mut applied.receipt_bytes,
+            &mut applied.history_bytes,
         ]
     }
 
-    fn of(user: &User) -> [u64; 4] {
+    fn of(user: &User) -> [u64; 5] {
         let is_account = !user.removed && !user.is_group;
         [
             is_account.into(),
             user.entries,
             user.bytes,
             user.receipt_bytes,
+            user.history_bytes,
         ]
     }
 

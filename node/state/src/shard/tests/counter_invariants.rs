@@ -21,6 +21,9 @@ struct Totals {
     accounts: u64,
     /// Entry count and bytes per user.
     queues: BTreeMap<String, (u64, u64)>,
+    /// The same for entries that are kept as history.
+    histories: BTreeMap<String, (u64, u64)>,
+    history_media_bytes: BTreeMap<String, u64>,
     /// Entry count and bytes per user and holder, for entries that count toward a share.
     shares: BTreeMap<(String, UserHash), (u64, u64)>,
     read_marks: BTreeMap<String, u64>,
@@ -62,6 +65,8 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 actual.accounts += u64::from(!user.removed && !user.is_group);
                 let queue = (user.entries, user.bytes);
                 recorded.queues.insert(user_id.into(), queue);
+                let history = (user.history_entries, user.history_bytes);
+                recorded.histories.insert(user_id.into(), history);
                 recorded.read_marks.insert(user_id.into(), user.read_marks);
                 recorded.blocked.insert(user_id.into(), user.blocked_count);
             }
@@ -80,13 +85,22 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 let bytes = row.published_bytes;
                 recorded.published_bytes.insert(user_id.into(), bytes);
                 recorded.media_bytes.insert(user_id.into(), row.media_bytes);
+                recorded
+                    .history_media_bytes
+                    .insert(user_id.into(), row.history_media_bytes);
             }
-            Key::Entry(_, user_id, _) => {
+            Key::Entry(_, user_id, seq) => {
                 let entry = decode!(Entry);
                 let bytes = entries::entry_bytes(entry.envelope.as_ref().unwrap());
-                let queue = actual.queues.entry(user_id.into()).or_default();
+                let is_history = seq <= shard.user(user_id).history_seq;
+                let totals = if is_history {
+                    &mut actual.histories
+                } else {
+                    &mut actual.queues
+                };
+                let queue = totals.entry(user_id.into()).or_default();
                 *queue = (queue.0 + 1, queue.1 + bytes);
-                if let Some(holder) = entries::holder(&entry) {
+                if let Some(holder) = entries::holder(&entry).filter(|_| !is_history) {
                     let share = actual.shares.entry((user_id.into(), holder)).or_default();
                     *share = (share.0 + 1, share.1 + bytes);
                 }
@@ -136,6 +150,12 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             Key::Media(_, user_id, _) => {
                 let bytes = media::charged_bytes(&decode!(Media));
                 *actual.media_bytes.entry(user_id.into()).or_default() += bytes;
+                if decode!(Media).is_history {
+                    *actual
+                        .history_media_bytes
+                        .entry(user_id.into())
+                        .or_default() += bytes;
+                }
             }
             Key::Outbox(_, destination, _) => *actual.outbox.entry(destination).or_default() += 1,
             Key::OutboxHead(_, destination) => {
@@ -158,15 +178,19 @@ pub(super) fn assert_counters_match_rows(shard: &Shard) {
     let queues = actual.queues.values();
     let sums = queues.fold((0, 0), |sum, queue| (sum.0 + queue.0, sum.1 + queue.1));
     assert_eq!(sums, (applied.queued_entries, applied.queued_bytes));
+    let history_bytes = actual.histories.values().map(|history| history.1);
+    assert_eq!(history_bytes.sum::<u64>(), applied.history_bytes);
 }
 
 impl Totals {
     fn without_zeros(mut self) -> Self {
         self.queues.retain(|_, queue| *queue != (0, 0));
+        self.histories.retain(|_, history| *history != (0, 0));
         for counts in [
             &mut self.read_marks,
             &mut self.published_bytes,
             &mut self.media_bytes,
+            &mut self.history_media_bytes,
         ] {
             counts.retain(|_, count| *count > 0);
         }

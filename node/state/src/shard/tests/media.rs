@@ -196,3 +196,28 @@ fn deleting_message_deletes_its_file() {
         assert_eq!(shard.reader().account("alice").unwrap().media_bytes, 0);
     }
 }
+
+#[test]
+fn history_files_make_room_for_uploads_and_expire_with_the_window() {
+    let mut shard = Shard::new();
+    shard.limits.history_ms = DAY_MS;
+    for id in ["old", "new"] {
+        shard.now_ms += 1_000;
+        let complete = change(id, Step::Complete(b"digest".as_slice().into()));
+        shard.apply(vec![
+            begin(id, 90_000),
+            complete,
+            change(id, Step::KeepAsHistory(true)),
+        ]);
+    }
+    let exist = |shard: &Shard| {
+        ["old", "new"].map(|id| shard.reader().media("alice", id).unwrap().is_some())
+    };
+    assert_eq!(shard.execute(begin("huge", 200_001)), Err(Code::QueueFull));
+    assert_eq!(exist(&shard), [true, true]);
+    assert_eq!(shard.execute(begin("next", 90_000)), Ok(false));
+    assert_eq!(exist(&shard), [false, true]);
+    shard.now_ms += DAY_MS;
+    run_jobs(&mut shard);
+    assert_eq!(exist(&shard), [false, false]);
+}

@@ -12,6 +12,7 @@ mod devices;
 mod erasure;
 mod eviction;
 mod groups;
+mod history;
 mod instruction_counts;
 mod media;
 mod properties;

@@ -280,3 +280,16 @@ fn undeliverable_push_expires() {
     );
     assert_eq!(shard.effects.push_candidates.len(), 1);
 }
+
+#[test]
+fn data_from_an_own_device_does_not_trigger_a_push() {
+    let mut shard = shard_with_push_token();
+    let data = SendItem {
+        kind: roost_proto::v1::Kind::Data.into(),
+        ..item(1)
+    };
+    for (from, candidates) in [("bob", 0), ("alice", 1)] {
+        shard.send_one(from, "bob", data.clone()).unwrap();
+        assert_eq!(shard.effects.push_candidates.len(), candidates);
+    }
+}

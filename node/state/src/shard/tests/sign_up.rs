@@ -488,3 +488,26 @@ fn sms_is_retried_until_pin_expires() {
     let (cleanup, _) = jobs(&shard)[0];
     assert_eq!(shard.execute(finish(cleanup, 0)), Err(Code::Invalid));
 }
+
+/// After a SIM swap, the new device must not learn what the account has sent or received.
+#[test]
+fn registration_discards_the_history() {
+    let mut shard = Shard::new();
+    shard.limits.history_ms = DAY_MS;
+    shard.add(PHONE, "phone");
+    shard.add(PHONE, "tablet");
+    shard.send_one("bob", PHONE, item(1)).unwrap();
+    shard.ack(PHONE, 1, 1).unwrap();
+    shard.send_one("bob", PHONE, item(2)).unwrap();
+    // The copy of this message is queued behind an undelivered message.
+    shard.send_one(PHONE, "bob", item(1)).unwrap();
+    shard.ack("bob", 1, 1).unwrap();
+    shard.drain_outbox();
+    request_pin(&mut shard, 1, 1).unwrap();
+    register(&mut shard, with_correct_pin(1, 1)).unwrap();
+    assert_eq!(super::history::received_ids(&shard, PHONE), ["m2"]);
+    shard.add(PHONE, "laptop");
+    assert_eq!(super::history::received_ids(&shard, PHONE), ["m2"]);
+    let user = shard.user(PHONE);
+    assert_eq!((user.history_entries, user.receipt_bytes), (0, 0));
+}
