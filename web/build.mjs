@@ -5,14 +5,14 @@ import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join, resolve } from 'node:path'
-import { gzipSync } from 'node:zlib'
+import { brotliCompressSync, gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
 import { buildElement } from './build_element.mjs'
 
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 /** Chunks that are not precached, because few visits need them. */
-const ON_DEMAND = /^(history|qr_code)-/
+const ON_DEMAND = /^(history|qr_code|recorder|player|media_info|emoji_grid)-/
 
 const [, , outdir = 'node_modules/.chat'] = process.argv
 const binDirectory = join(import.meta.dirname, 'node_modules/.bin')
@@ -100,12 +100,17 @@ const packOutput = execFileSync(
 // under that name never changes: a cluster upgrade either keeps the file or removes it.
 cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-client.tgz'))
 
-let firstLoadBytes = 0
+const firstLoadBytes = { br: 0, gz: 0 }
 for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz'))) {
-  const compressed = gzipSync(readFileSync(join(outdir, file)), { level: 9 })
-  writeFileSync(join(outdir, `${file}.gz`), compressed)
-  if (precached.includes(file) || file === 'worker.js') firstLoadBytes += compressed.length
+  const content = readFileSync(join(outdir, file))
+  const variants = { br: brotliCompressSync(content), gz: gzipSync(content, { level: 9 }) }
+  for (const [extension, bytes] of Object.entries(variants)) {
+    writeFileSync(join(outdir, `${file}.${extension}`), bytes)
+    if (precached.includes(file) || file === 'worker.js') firstLoadBytes[extension] += bytes.length
+  }
 }
-console.log(`${outdir}: ${Math.round(firstLoadBytes / 1000)} KB compressed on first load`)
-if (firstLoadBytes > FIRST_LOAD_BYTES_MAX)
+const [brotliKb, gzipKb] = Object.values(firstLoadBytes).map((bytes) => Math.round(bytes / 1000))
+console.log(`${outdir}: ${brotliKb} KB compressed on first load (${gzipKb} KB without Brotli)`)
+// The app requires HTTPS, over which all supported browsers accept Brotli.
+if (firstLoadBytes.br > FIRST_LOAD_BYTES_MAX)
   throw new Error(`the first load must not exceed ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

@@ -208,7 +208,7 @@ fn routes(web: WebState) -> Router {
         .route("/.well-known/host-meta.json", get(host_meta_json));
     let routes = match services.context.config.web.directory() {
         Some(files) => {
-            let files = ServeDir::new(files).precompressed_gzip();
+            let files = ServeDir::new(files).precompressed_br().precompressed_gzip();
             routes.fallback_service(middleware::from_fn(set_cache_control).layer(files))
         }
         None => routes.route("/", get(web_app_missing)),
