@@ -32,6 +32,7 @@ const browser = await puppeteer.launch({
     '--blink-settings=primaryHoverType=2,availableHoverTypes=2,' +
       'primaryPointerType=4,availablePointerTypes=4',
     '--lang=en',
+    '--use-fake-device-for-media-stream',
     '--disable-gpu',
     '--disable-quic',
     '--no-first-run',
@@ -82,8 +83,7 @@ export async function signUpAnnAndBob() {
   const ann = await TestUser.launch('Ann', annPhone, url)
   const bob = await TestUser.launch('Bob', bobPhone, url, PHONE)
   await ann.signUp()
-  await bob.signUp()
-  await bob.setName('Bob')
+  await bob.signUp('Bob')
   return [ann, bob]
 }
 
@@ -161,13 +161,18 @@ export class TestUser {
     await this.until((text) => document.body.innerText.includes(text), text)
   }
 
-  async signUp() {
+  /** Signs up, and skips entering a name unless one is given. */
+  async signUp(name) {
     await this.press('No, this is my first device Sign up with your phone number.')
     await this.fill('Phone number', this.phone)
     await this.press('Send PIN')
     await this.waitForText('Enter the PIN')
     await this.fill('PIN', await readResponse(`${this.phone} `))
     await this.press('Continue')
+    await this.waitForText('What is your name?')
+    if (name) await this.fill('Your name', name)
+    if (name && process.env.SCREENSHOT_DIR) await this.review('name')
+    await this.press(name ? 'Continue' : 'Skip')
     await this.waitForText('No chats yet')
   }
 

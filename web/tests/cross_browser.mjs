@@ -132,6 +132,7 @@ async function signUp() {
   await press('Send PIN')
   await fill('.pin input', await nextPin())
   await press('Continue')
+  await press('Skip')
   await waitForText('No chats yet')
 }
 

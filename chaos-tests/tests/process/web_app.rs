@@ -61,12 +61,14 @@ fn photo_path() -> PathBuf {
 /// Runs a script from `web/tests` against a cluster that serves the web app. The script's arguments
 /// are the node's URL, two phone numbers and `extra_arg`.
 async fn run_script(script: &str, files: &Path, extra_arg: &Path) -> Result<()> {
-    run_script_with_base_path("", script, files, extra_arg).await
+    run_script_with("", "", script, files, extra_arg).await
 }
 
-/// Like [`run_script`], with `base_path` in each node's public URL.
-async fn run_script_with_base_path(
+/// Like [`run_script`], with `base_path` in each node's public URL, and additional `settings` in
+/// TOML.
+async fn run_script_with(
     base_path: &str,
+    settings: &str,
     script: &str,
     files: &Path,
     extra_arg: &Path,
@@ -74,7 +76,7 @@ async fn run_script_with_base_path(
     let modules = javascript_modules().await?;
     let directory = tempfile::tempdir()?;
     let mut sms_sink = SmsSink::start(directory.path()).await?;
-    let web = format!("[web]\nstatic_dir = {files:?}");
+    let web = format!("[web]\nstatic_dir = {files:?}\n{settings}");
     let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| {
         config.sms_sink(&sms_sink).toml(web)
     })?;
@@ -172,6 +174,39 @@ async fn history_moves_to_a_new_browser() -> Result<()> {
     run_script("history.mjs", &web_app_dir()?, &photo_path()).await
 }
 
+/// With server-side history, a new browser shows the user's chats without help from another device,
+/// unless it registers the phone number again.
+#[tokio::test]
+async fn new_browser_gets_history_from_the_server() -> Result<()> {
+    let settings = "[queue]\nhistory_ms = 604800000";
+    run_script_with(
+        "",
+        settings,
+        "server_history.mjs",
+        &web_app_dir()?,
+        &photo_path(),
+    )
+    .await
+}
+
+/// Users record voice messages, and play audio and video in the chat.
+#[tokio::test]
+async fn voice_and_video_play_in_place() -> Result<()> {
+    run_script("voice_and_video.mjs", &web_app_dir()?, Path::new("")).await
+}
+
+/// Contact names sync between devices, and groups have mentions and typing indicators.
+#[tokio::test]
+async fn contacts_and_mentions_work_in_a_browser() -> Result<()> {
+    run_script("contacts.mjs", &web_app_dir()?, Path::new("")).await
+}
+
+/// Users format, search, select and delete messages, and mute and clear chats.
+#[tokio::test]
+async fn chat_tools_work_in_a_browser() -> Result<()> {
+    run_script("chat_tools.mjs", &web_app_dir()?, Path::new("")).await
+}
+
 /// The core of the web app works in each browser engine, even with a hostile sender.
 #[tokio::test]
 async fn web_app_works_in_chromium() -> Result<()> {
@@ -205,8 +240,9 @@ async fn web_examples_run() -> Result<()> {
 /// served under a base path.
 #[tokio::test]
 async fn closed_web_app_shows_notifications() -> Result<()> {
-    run_script_with_base_path(
+    run_script_with(
         "/team/chat",
+        "",
         "push_notifications.mjs",
         &web_app_dir()?,
         Path::new(""),

@@ -4,14 +4,15 @@ import { lazy, type ReactNode, Suspense, useEffect, useState, useSyncExternalSto
 import { ChatList } from './chat_list/chat_list'
 import { Brand } from './components/icon'
 import { onDemand } from './components/on_demand'
+import { PrivacyNotice } from './components/privacy_notice'
 import { Conversation } from './conversation/conversation'
 import { useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
-import { Onboarding } from './onboarding/onboarding'
+import { NameStep, Onboarding } from './onboarding/onboarding'
 import { ChatInfo } from './panels/chat_info'
 import { ForwardPanel } from './panels/forward'
 import { GroupReceipts, JoinGroup } from './panels/group'
-import { NewChat, NewGroup } from './panels/new_chat'
+import { NewChat, NewContact, NewGroup } from './panels/new_chat'
 import { BlockedUsers, Devices, LinkDevice, RegistrationLock, Settings } from './panels/settings'
 import { DeleteAccount } from './panels/sign_out'
 import { usePresence } from './presence'
@@ -23,6 +24,7 @@ const TransferCard = onDemand(async () => (await import('./history')).TransferCa
 const PANELS = {
   history: onDemand(async () => (await import('./history')).HistoryPanel),
   new: NewChat,
+  contact: NewContact,
   group: NewGroup,
   settings: Settings,
   devices: Devices,
@@ -40,7 +42,9 @@ export function App(): ReactNode {
   )
   useConnection()
   const isSigningIn = useRoute().type === 'signIn' && roost.isRemoved
-  return account && !isSigningIn ? <MainLayout /> : <Onboarding />
+  const [needsName, setNeedsName] = useState(false)
+  if (!account || isSigningIn) return <Onboarding onMethod={setNeedsName} />
+  return needsName ? <NameStep onDone={() => setNeedsName(false)} /> : <MainLayout />
 }
 
 export function MainLayout(): ReactNode {
@@ -86,7 +90,9 @@ export function MainLayout(): ReactNode {
               <span className="brand">
                 <Brand />
               </span>
-              <p>{strings.notEncrypted}</p>
+              <p>
+                <PrivacyNotice />
+              </p>
             </div>
           </div>
         )}
@@ -101,7 +107,7 @@ export function MainLayout(): ReactNode {
 
 /** Returns the panel that replaces the chat list, if any. */
 function sidebarPanel(route: Route): ReactNode {
-  if (route.type === 'forward') return <ForwardPanel chat={route.chat} sortKey={route.sortKey} />
+  if (route.type === 'forward') return <ForwardPanel chat={route.chat} sortKeys={route.sortKeys} />
   if (route.type === 'join')
     return <JoinGroup group={route.group} code={route.code} name={route.name} />
   const PanelComponent = route.type === 'panel' ? PANELS[route.panel] : undefined

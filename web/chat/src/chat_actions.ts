@@ -57,3 +57,25 @@ export async function declineRequest(roost: Roost, chat: string): Promise<void> 
   await roost.markRead(chat)
   await roost.updateChat(chat, { isArchived: true })
 }
+
+export type ProfileChanges =
+  { name: string } | { avatar: Uint8Array<ArrayBuffer>; avatarType: string }
+
+/** Changes the user's name or avatar. */
+export async function updateOwnProfile(roost: Roost, changes: ProfileChanges): Promise<void> {
+  const me = roost.account?.user ?? ''
+  // `setProfile` replaces the whole profile, so read the current one first. If the read fails,
+  // abort the update.
+  const { name, avatar, avatarType, contactsOnly, isUnlisted } = await roost.accounts.getProfile({
+    user: me,
+  })
+  await roost.accounts.setProfile({
+    name,
+    avatar,
+    avatarType,
+    contactsOnly,
+    isUnlisted,
+    ...changes,
+  })
+  roost.refreshProfile(me)
+}

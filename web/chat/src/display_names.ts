@@ -21,6 +21,7 @@ export const isDirectChat = (id: string): boolean => !isGroup(id) && id !== SYST
 export function displayName(id: string, profile: CachedProfile | undefined): string {
   if (id === SYSTEM_CHAT) return 'Roost'
   if (isGroup(id)) return profile?.name || strings.unnamedGroup
+  if (profile?.contactName) return profile.contactName
   if (!profile?.name) return userLabel(id)
   // The bidi isolate keeps a right-to-left name from moving ahead of the number.
   return canShowNameAlone(id, profile)
@@ -33,7 +34,8 @@ export function displayName(id: string, profile: CachedProfile | undefined): str
  * full name.
  */
 export function shortName(id: string, profile: CachedProfile | undefined): string {
-  if (!isDirectChat(id) || isServiceAccount(id)) return displayName(id, profile)
+  if (!isDirectChat(id) || isServiceAccount(id) || profile?.contactName)
+    return displayName(id, profile)
   if (!profile?.name || !canShowNameAlone(id, profile)) return userLabel(id)
   // Skip titles such as "Dr.".
   return profile.name.split(/\s+/).find((part) => /^\p{L}.*[^.]$/u.test(part)) ?? profile.name
@@ -102,7 +104,7 @@ export function browserName(): string {
 }
 
 /** Whether a chat's name or phone number matches a search query. */
-export function matchesQuery(chat: ChatView, query: string): boolean {
+export function matchesQuery(chat: Pick<ChatView, 'id' | 'profile'>, query: string): boolean {
   const digits = query.replace(/\D/g, '').replace(/^0+/, '')
   const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
   return (

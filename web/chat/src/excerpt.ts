@@ -3,7 +3,7 @@
  * users is truncated by default.
  */
 
-import { type Content, getText } from 'roost-client'
+import { type Content, getText, mediaKind } from 'roost-client'
 import { strings } from './i18n'
 
 /** Maximum length of a one-line preview, in UTF-16 code units. */
@@ -17,5 +17,8 @@ export function excerpt(text: string, lengthMax = PREVIEW_LENGTH_MAX): string {
 }
 
 /** Returns a one-line preview of a message. */
-export const previewText = (content: Content): string =>
-  excerpt(getText(content)) || (content.type === 'file' ? strings.photo : '')
+export function previewText(content: Content): string {
+  const text = excerpt(getText(content))
+  if (text || content.type !== 'file') return text
+  return mediaKind(content.file) === 'voice' ? strings.voiceMessage : strings.photo
+}

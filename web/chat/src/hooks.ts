@@ -86,13 +86,16 @@ export function useChat(id: string): ChatView | undefined {
   return useQuery(id, (roost) => roost.getChat(id), affectsChat(id))
 }
 
-export function useMessage(chat: string, sortKey: number): MessageView | undefined {
-  const message = useQuery(
-    `${chat} ${sortKey}`,
-    async (roost) => (await roost.getMessagesFrom(chat, sortKey, 1))[0],
-    affectsChat(chat),
-  )
-  return message?.sortKey === sortKey ? message : undefined
+export const useMessage = (chat: string, sortKey: number): MessageView | undefined =>
+  useMessagesByKey(chat, [sortKey])?.[0]
+
+/** Returns those of the given messages that exist. */
+export function useMessagesByKey(chat: string, sortKeys: number[]): MessageView[] | undefined {
+  const fetchValue = async (roost: Roost): Promise<MessageView[]> => {
+    const pages = await Promise.all(sortKeys.map((key) => roost.getMessagesFrom(chat, key, 1)))
+    return pages.flatMap((page, index) => page.filter(({ sortKey }) => sortKey === sortKeys[index]))
+  }
+  return useQuery(`${chat} ${sortKeys}`, fetchValue, affectsChat(chat))
 }
 
 /**

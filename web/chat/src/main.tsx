@@ -7,6 +7,7 @@ import { ErrorBoundary } from './components/error_boundary'
 import { RoostContext } from './hooks'
 import { setDocumentLanguage, strings } from './i18n'
 import { notifyWhileHidden } from './notifications'
+import { playSoundOnMessages } from './sound'
 
 const root = document.getElementById('root')
 if (!root) throw new Error('index.html has no #root')
@@ -23,6 +24,7 @@ const roost = await open({ name: storageName('roost'), seedNode: baseUrl() }).ca
   },
 )
 notifyWhileHidden(roost)
+playSoundOnMessages(roost)
 createRoot(root).render(
   <RoostContext value={roost}>
     <ErrorBoundary>

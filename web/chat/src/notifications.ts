@@ -35,7 +35,7 @@ export async function notify(
   chat: ChatView,
 ): Promise<void> {
   const { id, profile, lastMessage, isMuted } = chat
-  if (!lastMessage || lastMessage.isOwn || isMuted) return
+  if (!lastMessage || lastMessage.isOwn || lastMessage.isImported || isMuted) return
   const body = previewText(lastMessage.content)
   const data: NotificationData = { chat: id, sortKey: lastMessage.sortKey, text: body }
   if (!body) return

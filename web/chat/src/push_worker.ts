@@ -56,6 +56,7 @@ async function handlePush(): Promise<void> {
       await worker.registration.showNotification('Roost', {
         body: strings.newMessages,
         tag: 'new',
+        silent: true,
         icon: 'icon.svg',
       })
   } finally {

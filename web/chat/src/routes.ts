@@ -13,11 +13,13 @@ export type Route =
   | { type: 'info'; chat: string }
   | { type: 'panel'; panel: PanelName }
   | { type: 'signIn' }
-  | { type: 'forward' | 'receipts' | 'image'; chat: string; sortKey: number }
+  | { type: 'forward'; chat: string; sortKeys: number[] }
+  | { type: 'receipts' | 'image'; chat: string; sortKey: number }
   | { type: 'join'; group: string; code: string; name: string }
 
 const PANEL_NAMES = [
   'new',
+  'contact',
   'group',
   'settings',
   'devices',
@@ -35,8 +37,8 @@ export const chatPath = (chat: string, focusSortKey?: number): string =>
 export const searchResultPath = (chat: string, sortKey: number, match: [number, number]): string =>
   `${chatPath(chat, sortKey)}/${match.join('-')}`
 export const chatInfoPath = (chat: string): string => `#info/${encodeURIComponent(chat)}`
-export const forwardPath = (chat: string, sortKey: number): string =>
-  `#forward/${encodeURIComponent(chat)}/${sortKey}`
+export const forwardPath = (chat: string, sortKeys: number[]): string =>
+  `#forward/${encodeURIComponent(chat)}/${sortKeys.join()}`
 export const receiptsPath = (chat: string, sortKey: number): string =>
   `#receipts/${encodeURIComponent(chat)}/${sortKey}`
 export const imagePath = (chat: string, sortKey: number): string =>
@@ -63,6 +65,12 @@ let elementHash = '#'
 const listeners = new Set<() => void>()
 
 export const currentPath = (): string => (IS_EMBEDDED ? elementHash : location.hash)
+
+/** Returns the id of the open chat, if any. */
+export function currentChat(): string | undefined {
+  const route = parseRoute(currentPath())
+  return 'chat' in route ? route.chat : undefined
+}
 
 export function navigate(path: string): void {
   if (IS_EMBEDDED) {
@@ -148,11 +156,9 @@ function parseRoute(hash: string): Route {
     return { type: 'chat', chat: first, focusSortKey: Number(second) || undefined, match }
   }
   if (name === 'info' && isChat) return { type: 'info', chat: first }
-  if (
-    (name === 'forward' || name === 'receipts' || name === 'image') &&
-    isChat &&
-    /^\d+$/.test(second)
-  )
+  if (name === 'forward' && isChat && /^\d+(,\d+)*$/.test(second))
+    return { type: name, chat: first, sortKeys: second.split(',').map(Number) }
+  if ((name === 'receipts' || name === 'image') && isChat && /^\d+$/.test(second))
     return { type: name, chat: first, sortKey: Number(second) }
   if (name === 'join' && isChat && isGroup(first))
     return { type: 'join', group: first, code: second, name: third.slice(0, 128) }

@@ -9,10 +9,10 @@
 import { type AccountsClient, createAccountsClient, ServerError } from './accounts.js'
 import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
-import { getText, isImage } from './core/body.js'
+import { getText, isImage, mediaKind } from './core/body.js'
 import type { HistoryTransfer } from './core/history_state.js'
 import { addSignInNotice, storeContact } from './core/inbox.js'
-import { deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
+import { clearChatStep, deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
 import {
   abandonInFlight,
   type Draft,
@@ -61,7 +61,12 @@ export interface ChatView extends Chat {
 
 /** A stored message. For a reply, includes the current content of the quoted message. */
 export interface MessageView extends Message {
-  reply?: Message['reply'] & { text: string; thumbnail?: Uint8Array; isDeleted?: boolean }
+  reply?: Message['reply'] & {
+    text: string
+    thumbnail?: Uint8Array
+    isDeleted?: boolean
+    isVoice?: boolean
+  }
 }
 
 /** A file to send. Its MIME type is `content.type`. */
@@ -372,6 +377,42 @@ export class Roost {
     })
   }
 
+  /**
+   * Adds a user to the contact list under a name that only this user's devices see. With an empty
+   * name, the user's own name is displayed again.
+   *
+   * @throws {@link ServerError} if the name exceeds 128 bytes or no node is reachable.
+   */
+  async setContactName(user: string, name: string): Promise<void> {
+    const { contacts } = await this.accounts.listContacts({})
+    const groups = contacts.find((contact) => contact.user === user)?.groups
+    await this.accounts.setContact({ user, name, groups })
+    await this.#update([user], (tx) =>
+      updateProfile(tx, user, { contactName: name, isContact: true }),
+    )
+  }
+
+  /** Returns the users in the contact list, and those that this user has chatted with. */
+  async getContacts(): Promise<CachedProfile[]> {
+    const profiles = await this.#options.store.read((tx) => tx.scan('profiles'))
+    const contacts = profiles.filter(({ isContact }) => isContact)
+    for (const contact of contacts) this.#profiles.fetchIfStale(contact.id, contact)
+    return contacts
+  }
+
+  /** Returns what this device knows about a user or group, without asking the server. */
+  getCachedProfile(id: string): Promise<CachedProfile | undefined> {
+    return this.#options.store.read((tx) => tx.get('profiles', id))
+  }
+
+  /**
+   * Returns how long the server retains delivered messages, in milliseconds. Returns 0 if it deletes
+   * them on delivery, or if this device has never connected.
+   */
+  async getServerHistoryMs(): Promise<number> {
+    return (await this.#options.store.read((tx) => getMetadata(tx, 'serverHistoryMs'))) ?? 0
+  }
+
   /** Returns all chats: pinned ones first, then by most recent activity. */
   async getChats(): Promise<ChatView[]> {
     const chats = await this.#options.store.read(async (tx) =>
@@ -421,8 +462,15 @@ export class Roost {
   /**
    * Returns the `max` most recent messages that contain every word of `query`, ignoring case and
    * accents. Stops early if `signal` is aborted.
+   *
+   * @param chat Searches only this chat.
    */
-  async search(query: string, max: number, signal?: AbortSignal): Promise<MessageView[]> {
+  async search(
+    query: string,
+    max: number,
+    signal?: AbortSignal,
+    chat?: string,
+  ): Promise<MessageView[]> {
     // Strip long runs of combining marks first, because normalizing them takes quadratic time.
     const fold = (text: string): string =>
       text
@@ -433,8 +481,8 @@ export class Roost {
     const terms = fold(query).split(/\s+/)
     const matches = (text: string): boolean => terms.every((word) => text.includes(word))
     let results: Message[] = []
-    for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
-      const range = { first, limit: SEARCH_PAGE_SIZE }
+    for (let first: [string, number] | undefined = [chat ?? '', 0]; first && !signal?.aborted; ) {
+      const range = { first, last: chat ? [chat, Infinity] : undefined, limit: SEARCH_PAGE_SIZE }
       const page: Message[] = await this.#options.store.read((tx) => tx.scan('messages', range))
       results.push(...page.filter(({ content }) => matches(fold(getText(content)))))
       results = results.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
@@ -528,7 +576,8 @@ export class Roost {
   }
 
   /**
-   * Queues the file of a message for download. Images are downloaded automatically.
+   * Queues the file of a message for download. Images and voice messages are downloaded
+   * automatically.
    *
    * @throws Error if the device is not signed in.
    */
@@ -546,6 +595,21 @@ export class Roost {
    */
   async deleteLocally({ chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>): Promise<void> {
     await this.#updateAndSend(chat, (tx) => deleteMessage(tx, chat, sortKey))
+  }
+
+  /**
+   * Deletes all messages of a chat on this device, including unsent ones. Messages that arrive in
+   * the meantime are kept.
+   *
+   * @param as Stored in {@link Chat.emptiedAs}. `deleted` also removes the draft and the pin.
+   * @throws Error if the device is not signed in.
+   */
+  async clearChat(chat: string, as: Chat['emptiedAs'] = 'cleared'): Promise<void> {
+    const upTo = (await this.#options.store.read((tx) => tx.get('chats', chat)))?.lastSortKey ?? 0
+    for (let isDone = false; !isDone; )
+      await this.#updateAndSend(chat, async (tx) => {
+        isDone = await clearChatStep(tx, chat, upTo, as)
+      })
   }
 
   /**
@@ -921,11 +985,19 @@ async function withQuote(
   const quoted = await findQuoted(tx, message, reply)
   const { content, author = reply.author, sortKey = reply.sortKey } = quoted ?? {}
   const isDeleted = sortKey !== undefined && (!content || content.type === 'deleted')
+  const isVoice = content?.type === 'file' && mediaKind(content.file) === 'voice'
   const thumbnail =
     content?.type === 'file' && isImage(content.file) ? content.file.thumbnail : undefined
   return {
     ...message,
-    reply: { author, sortKey, text: content ? getText(content) : '', thumbnail, isDeleted },
+    reply: {
+      author,
+      sortKey,
+      text: content ? getText(content) : '',
+      thumbnail,
+      isDeleted,
+      ...(isVoice && { isVoice }),
+    },
   }
 }
 

@@ -182,6 +182,13 @@ export class Connection {
     const { broadcast } = this.#options
     if (event.case === 'typing')
       broadcast({ type: 'typing', chat: from, by: from, isTyping: event.value })
+    if (event.case === 'groupTyping')
+      broadcast({
+        type: 'typing',
+        chat: event.value.group,
+        by: from,
+        isTyping: event.value.isTyping,
+      })
     if (event.case === 'pubsub' && event.value.topic === PROFILE_TOPIC)
       broadcast({ type: 'profile', user: from })
     if (event.case === 'presence')

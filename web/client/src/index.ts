@@ -6,7 +6,8 @@ import { openIndexedDb } from './indexeddb.js'
 import { tabLeaderElection } from './tab_leader.js'
 
 export * from './client.js'
-export { getText, isImage } from './core/body.js'
+export { getText, isImage, mediaKind, WAVEFORM_LENGTH_MAX } from './core/body.js'
+export { isEmoji } from './core/messages.js'
 export { DeviceRemovedError, type Draft, NotSentYetError } from './core/outbox.js'
 export {
   type Account,

@@ -7,13 +7,8 @@ import { create } from '@bufbuild/protobuf'
 import { type AccountsClient, ServerError } from './accounts.js'
 import { safeThumbnail } from './core/image_headers.js'
 import { storeContact } from './core/inbox.js'
-import {
-  type CachedProfile,
-  isGroup,
-  isServiceAccount,
-  SYSTEM_CHAT,
-  type WriteTransaction,
-} from './core/store.js'
+import { markAmbiguousNames } from './core/names.js'
+import { type CachedProfile, isGroup, SYSTEM_CHAT, type WriteTransaction } from './core/store.js'
 import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
 import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
@@ -134,31 +129,5 @@ export class ProfileFetcher {
         ? await this.options.accounts.getGroup({ group: id }).catch(() => undefined)
         : undefined
     return { id, name: group?.name ?? name, avatar: safeThumbnail(avatar), fetchedAtMs: Date.now() }
-  }
-}
-
-/**
- * Sets `isNameAmbiguous` on every profile whose name is also used by another contact or service
- * account.
- */
-export async function markAmbiguousNames(tx: WriteTransaction): Promise<void> {
-  const normalizedName = ({ id, name }: CachedProfile): string =>
-    (name || (isServiceAccount(id) ? id : ''))
-      .normalize('NFKD')
-      .toLowerCase()
-      .replace(/[^\p{L}\p{N}]/gu, '')
-  const profiles = (await tx.scan('profiles')).filter(
-    (profile) => !isGroup(profile.id) && normalizedName(profile),
-  )
-  // A stranger must not be able to make a contact's name ambiguous.
-  const isTrusted = ({ id, isContact, isSubscribed }: CachedProfile): boolean =>
-    isServiceAccount(id) || Boolean(isContact || isSubscribed)
-  const counts = new Map<string, number>()
-  for (const key of profiles.filter(isTrusted).map(normalizedName))
-    counts.set(key, (counts.get(key) ?? 0) + 1)
-  for (const profile of profiles) {
-    const isNameAmbiguous = (counts.get(normalizedName(profile)) ?? 0) > Number(isTrusted(profile))
-    if (isNameAmbiguous !== Boolean(profile.isNameAmbiguous))
-      tx.put('profiles', { ...profile, isNameAmbiguous })
   }
 }

@@ -220,3 +220,30 @@ test('a reply to an impossible ref does not block the transfer', async () => {
   await deliver({ ...entry(2n).envelope, relatesTo })
   assert.equal((await transfer('qr'))[0].state, 'done')
 })
+
+test('a full store fails the transfer on both devices', async (test) => {
+  const { receiver, transfer } = await setUp()
+  const write = receiver.store.write.bind(receiver.store)
+  const writeUnlessMessages: typeof write = (fn) =>
+    write(async (tx) => {
+      const result = await fn(tx)
+      if ((await tx.scan('messages')).length > 0) throw new DOMException('', 'QuotaExceededError')
+      return result
+    })
+  test.mock.method(receiver.store, 'write', writeUnlessMessages)
+  const [sent, received] = await transfer('qr')
+  assert.deepEqual([sent.state, received.state, received.isStoreFull], ['failed', 'failed', true])
+})
+
+test('server-side history is marked as imported, and its signals are ignored', async () => {
+  const { store, account, rows } = await newDevice(2)
+  const signal = { id: 'history-1', kind: Kind.DATA, from: account.user, device: 1 }
+  const entries = [entry(1n), { seq: 2n, envelope: signal }, entry(3n)]
+  const frame = create(EntriesSchema, { incarnation: 1n, entries, historySeq: 2n })
+  await store.write((tx) => applyEntries(tx, account, frame, Date.now()))
+  assert.deepEqual(
+    (await rows('messages')).map(({ isImported }) => isImported),
+    [true, undefined],
+  )
+  assert.deepEqual(await rows('historySignals'), [])
+})

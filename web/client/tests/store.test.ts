@@ -5,9 +5,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { after, test } from 'node:test'
 import 'fake-indexeddb/auto'
+import { markAmbiguousNames } from '../src/core/names.js'
 import type { Message, Store } from '../src/core/store.js'
 import { openIndexedDb } from '../src/indexeddb.js'
-import { markAmbiguousNames } from '../src/profiles.js'
 import { openSqlite } from '../src/sqlite.js'
 
 const directory = await mkdtemp(join(tmpdir(), 'roost-store-'))

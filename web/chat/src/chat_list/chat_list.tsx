@@ -1,20 +1,27 @@
 /** The chat list, with search. */
 
 import { type ReactNode, useState } from 'react'
-import { type ChatView, getText, isGroup, isImage, type MessageView } from 'roost-client'
+import { type ChatView, getText, isGroup, isImage, type MessageView, mediaKind } from 'roost-client'
 import { baseUrl } from '../base_url'
 import { arrowKeyNavigation } from '../components/arrow_keys'
 import { Avatar } from '../components/avatar'
 import { Banners } from '../components/banners'
+import { ContextMenu } from '../components/context_menu'
+import { useGestures } from '../components/gestures'
 import { Brand, Icon, IconButton } from '../components/icon'
 import { StatusTick } from '../components/status_tick'
+import { FormattedText } from '../conversation/formatted_text'
 import { isSystemEvent, useSystemEventText } from '../conversation/system_events'
 import { displayName, matchesQuery, shortName } from '../display_names'
 import { elementStrings } from '../element/strings'
 import { excerpt, previewText } from '../excerpt'
-import { useChat, useChats, useQuery } from '../hooks'
+import { useChat, useChats, useQuery, useRoost } from '../hooks'
 import { formatListTime, strings } from '../i18n'
 import { chatPath, navigate, panelPath, searchResultPath } from '../routes'
+import { useChatOptions } from './chat_options'
+
+export const isListed = ({ id, lastSortKey, draft, emptiedAs }: ChatView): boolean =>
+  lastSortKey !== undefined || Boolean(draft) || (emptiedAs ? emptiedAs === 'cleared' : isGroup(id))
 
 export function ChatList(props: {
   current?: string
@@ -24,8 +31,7 @@ export function ChatList(props: {
   const { current, isArchive, typing } = props
   const [query, setQuery] = useState('')
   const chats = useChats()
-  const visibleChats =
-    chats?.filter((chat) => chat.lastSortKey !== undefined || chat.draft || isGroup(chat.id)) ?? []
+  const visibleChats = chats?.filter(isListed) ?? []
   const archivedChats = visibleChats.filter((chat) => chat.isArchived)
   const archivedUnread = archivedChats.reduce((sum, { unread }) => sum + unread, 0)
   const listedChats = isArchive ? archivedChats : visibleChats.filter((chat) => !chat.isArchived)
@@ -106,8 +112,18 @@ function ChatListItem({
   typing?: string
 }): ReactNode {
   const { id, profile, unread, isPinned, isMuted, lastMessage, timestampMs } = chat
+  const roost = useRoost()
+  const [isMenuOpen, setMenuOpen] = useState(false)
+  const gestures = useGestures(() => setMenuOpen(true))
+  const { options, dialog } = useChatOptions(chat)
+  const markRead = {
+    icon: 'select',
+    name: strings.markRead,
+    onPress: () => void roost.markRead(id),
+  }
+  const menuLabel = strings.chatMenu(displayName(id, profile))
   return (
-    <li>
+    <li className="chat-row" {...gestures}>
       <a
         className={unread > 0 ? 'chat-item unread' : 'chat-item'}
         href={chatPath(id)}
@@ -123,7 +139,9 @@ function ChatListItem({
         <span className="preview">
           <span className="truncate" dir="auto">
             {typing ? (
-              <span className="highlight">{strings.isTyping}</span>
+              <span className="highlight">
+                <TypingLabel chat={id} user={typing} />
+              </span>
             ) : chat.draft ? (
               <>
                 <span className="highlight">{strings.draft}</span> {excerpt(chat.draft)}
@@ -143,8 +161,22 @@ function ChatListItem({
         </span>
         {unread > 0 && <UnreadBadge count={unread} isMuted={isMuted} />}
       </a>
+      <IconButton icon="more" label={menuLabel} isPointerOnly onPress={() => setMenuOpen(true)} />
+      {isMenuOpen && (
+        <ContextMenu
+          label={menuLabel}
+          items={unread > 0 ? [markRead, ...options] : options}
+          onClose={() => setMenuOpen(false)}
+        />
+      )}
+      {dialog}
     </li>
   )
+}
+
+export function TypingLabel({ chat, user }: { chat: string; user: string }): ReactNode {
+  const name = shortName(user, useChat(user)?.profile)
+  return isGroup(chat) ? strings.memberIsTyping(name) : strings.isTyping
 }
 
 export function UnreadBadge({ count, isMuted }: { count: number; isMuted?: boolean }): ReactNode {
@@ -155,6 +187,8 @@ export function UnreadBadge({ count, isMuted }: { count: number; isMuted?: boole
     </span>
   )
 }
+
+const FILE_ICONS = { voice: 'mic', audio: 'sound', video: 'play', other: 'file' }
 
 /** One-line preview of the last message. */
 function MessagePreview({ message }: { message: MessageView }): ReactNode {
@@ -179,10 +213,12 @@ function MessagePreview({ message }: { message: MessageView }): ReactNode {
       {isGroup(chat) && !isOwn && <Author id={author} />}
       {content.type === 'file' && (
         <span className="preview-icon">
-          <Icon name={isImage(content.file) ? 'photo' : 'file'} />
+          <Icon
+            name={isImage(content.file) ? 'photo' : FILE_ICONS[mediaKind(content.file) ?? 'other']}
+          />
         </span>
       )}
-      {previewText(content)}
+      <FormattedText text={previewText(content)} isPreview />
     </>
   )
 }
@@ -265,7 +301,7 @@ function MessageResult({ message, query }: { message: MessageView; query: string
  * Returns the start and end offsets of the query in `text`, falling back to any one word of the
  * query. The range is empty if the text matches only when accents are ignored.
  */
-function findMatch(text: string, query: string): [number, number] {
+export function findMatch(text: string, query: string): [number, number] {
   const lowercase = text.toLocaleLowerCase()
   for (const term of [query, ...query.split(/\s+/)]) {
     const start = lowercase.indexOf(term.toLocaleLowerCase())

@@ -29,7 +29,9 @@ export function Avatar({
   const avatarUrl = useThumbnailUrl(profile?.avatar)
   const isGroupChat = isGroup(id)
   const className = `avatar ${isGroupChat ? 'group' : ''} ${small ? 'small' : ''}`
-  const initials = getInitials(profile?.name || (isServiceAccount(id) ? id : ''))
+  const initials = getInitials(
+    profile?.contactName || profile?.name || (isServiceAccount(id) ? id : ''),
+  )
   const icon = id === SYSTEM_CHAT ? 'info' : isGroupChat ? 'people' : 'person'
   return (
     <span className={className} style={{ '--hue': hueFor(id) } as object}>

@@ -2,10 +2,13 @@
 
 import { type ReactNode, useEffect, useState } from 'react'
 import { useUpdate } from '../app_update'
+import { storageName } from '../base_url'
 import { useConnection, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
+import { enableNotifications } from '../notifications'
 import { navigate, SIGN_IN_PATH } from '../routes'
-import { Icon } from './icon'
+import { withStorage } from '../web_storage'
+import { Icon, IconButton } from './icon'
 
 /** Delay before the offline banner appears. Failover to another node finishes within this time. */
 const OFFLINE_BANNER_DELAY_MS = 2_000
@@ -35,6 +38,39 @@ export function Banners(): ReactNode {
         )
       )
   }
+}
+
+/** Time until a declined offer to turn on notifications is repeated. */
+const OFFER_INTERVAL_MS = 30 * 86_400_000
+
+/**
+ * Offers to turn on notifications. A browser asks only once, so its prompt is shown only after the
+ * user has agreed here.
+ */
+export function NotificationOffer(): ReactNode {
+  const roost = useRoost()
+  const key = storageName('roost-notifications-offered')
+  const [offeredAtMs, setOfferedAtMs] = useState(() =>
+    Number(withStorage('localStorage', (storage) => storage.getItem(key)) ?? 0),
+  )
+  const canAsk = globalThis.Notification?.permission === 'default' && 'serviceWorker' in navigator
+  if (!canAsk || Date.now() - offeredAtMs < OFFER_INTERVAL_MS) return null
+  const dismiss = (): void => {
+    withStorage('localStorage', (storage) => storage.setItem(key, `${Date.now()}`))
+    setOfferedAtMs(Date.now())
+  }
+  // If subscribing to push fails, it is retried on the next page load.
+  const accept = (): void => void enableNotifications(roost).catch(console.warn).then(dismiss)
+  return (
+    <div className="offer">
+      <Icon name="bell" />
+      <span>{strings.notificationOffer}</span>
+      <button type="button" className="link-button" onClick={accept}>
+        {strings.acceptOffer}
+      </button>
+      <IconButton icon="close" label={strings.notNow} onPress={dismiss} />
+    </div>
+  )
 }
 
 function OfflineBanner(): ReactNode {

@@ -6,8 +6,11 @@ import { strings } from '../i18n'
  * Like `lazy`, for code that is not precached. Loading it fails while offline, and after the
  * cluster has been upgraded to another build. That must not take down the rest of the app.
  */
-export function onDemand<Props extends object>(load: () => Promise<ComponentType<Props>>) {
-  return lazy<ComponentType<Props>>(async () => ({ default: await load().catch(() => LoadFailed) }))
+export function onDemand<Props extends object>(
+  load: () => Promise<ComponentType<Props>>,
+  Fallback: ComponentType<Props> = LoadFailed,
+) {
+  return lazy<ComponentType<Props>>(async () => ({ default: await load().catch(() => Fallback) }))
 }
 
 function LoadFailed(): ReactNode {

@@ -114,9 +114,11 @@ export function NameForm(props: {
   label: string
   name: string
   isBusy: boolean
+  /** Whether the name may be empty. */
+  isOptional?: boolean
   onSave: (name: string) => void
 }): ReactNode {
-  const { label, name, isBusy, onSave } = props
+  const { label, name, isBusy, isOptional, onSave } = props
   const [editedName, setEditedName] = useState<string>()
   const trimmedName = (editedName ?? name).trim()
   const save = (event: FormEvent): void => {
@@ -134,7 +136,7 @@ export function NameForm(props: {
       <button
         type="submit"
         className="button"
-        disabled={isBusy || !trimmedName || trimmedName === name}
+        disabled={isBusy || !(trimmedName || isOptional) || trimmedName === name}
       >
         {strings.save}
       </button>

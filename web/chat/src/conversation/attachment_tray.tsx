@@ -4,11 +4,18 @@
  */
 
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
-import { isImage, mayContainLocation, type PreparedImage, prepareImage } from 'roost-client'
+import {
+  isImage,
+  mayContainLocation,
+  mediaKind,
+  type PreparedImage,
+  prepareImage,
+} from 'roost-client'
 import { Icon, IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { useRoost } from '../hooks'
 import { formatBytes, strings } from '../i18n'
+import type { MediaInfo } from '../media/media_info'
 import { fileTypeLabel } from './file_message'
 
 /** A selected file and a promise for its prepared content. */
@@ -42,10 +49,20 @@ function prepareAttachment(file: File): PendingAttachment {
   const image = file.type.startsWith('image/')
     ? prepareImage(file).catch(() => undefined)
     : Promise.resolve(undefined)
-  const ready = image.then((image) =>
-    image ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal } : plainFile,
+  const ready = image.then(async (image) =>
+    image
+      ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal }
+      : { ...plainFile, ...(await describeMedia(file)) },
   )
   return { key: nextKey++, name: file.name, bytes: file.size, ready }
+}
+
+/** Reads the length and poster of audio or video. Without them, the file can still be sent. */
+export async function describeMedia(file: Blob): Promise<MediaInfo> {
+  if (!mediaKind({ mimeType: file.type })) return {}
+  return import('../media/media_info')
+    .then(({ readMediaInfo }) => readMediaInfo(file))
+    .catch(() => ({}))
 }
 
 export interface Attachments {

@@ -1,36 +1,30 @@
 /** A message bubble. */
 
-import {
-  type KeyboardEvent,
-  type ReactNode,
-  type TouchEvent,
-  use,
-  useEffect,
-  useRef,
-  useState,
-} from 'react'
-import { GroupRole, isImage, type MessageView } from 'roost-client'
+import { type KeyboardEvent, type ReactNode, use, useEffect, useState } from 'react'
+import { isImage, type MessageView } from 'roost-client'
 import { hueFor } from '../components/avatar'
+import { useGestures } from '../components/gestures'
 import { Icon, IconButton } from '../components/icon'
-import { ConfirmDialog } from '../components/panel'
 import { StatusTick } from '../components/status_tick'
 import { useThumbnailUrl } from '../components/thumbnail_url'
-import { excerpt } from '../excerpt'
-import { useDisplayName, useMembers, useRoost } from '../hooks'
+import { excerpt, previewText } from '../excerpt'
+import { useDisplayName, useRoost } from '../hooks'
 import { formatListTime, formatTime, strings } from '../i18n'
 import { errorCodeMessage, uploadErrorMessage } from '../i18n/error_messages'
 import { navigate, navigateToMessage, receiptsPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
+import { EmojiDialog } from './emoji_picker'
 import { FileBody } from './file_message'
+import { FormattedText, isOnlyEmoji } from './formatted_text'
 import { MessageMenu } from './message_menu'
 import { MessageText } from './message_text'
+import { DeleteDialog, SelectionContext } from './selection'
 
 /**
  * Delay before an unsent message is drawn as an outline. Without the delay, every message would
  * flash as an outline before the server accepts it.
  */
 const PENDING_STYLE_DELAY_MS = 1_000
-const LONG_PRESS_MS = 450
 
 export function Bubble(props: {
   message: MessageView
@@ -46,8 +40,13 @@ export function Bubble(props: {
   const { content, status, reactions, reply } = message
   const [isMenuOpen, setMenuOpen] = useState(false)
   const [isDeleting, setDeleting] = useState(false)
-  const longPressTimer = useRef<ReturnType<typeof setTimeout>>(undefined)
-  const canSend = use(CanSendContext)
+  const [isReacting, setReacting] = useState(false)
+  const roost = useRoost()
+  const selection = use(SelectionContext)
+  const isSelecting = selection.sortKeys.length > 0
+  const canReply = use(CanSendContext) && message.messageRef !== undefined
+  const startReply = (): void => onComposerMode({ type: 'reply', message })
+  const gestures = useGestures(() => setMenuOpen(true), canReply ? startReply : undefined)
   const isDeleted = content.type === 'deleted' || content.type === 'redacted'
   const isPending = useIsPending(message)
   // A progress ring replaces the tick during an upload.
@@ -60,6 +59,7 @@ export function Bubble(props: {
     isEmpty && 'empty',
     isPhoto && 'photo',
     isPhoto && !content.text && 'no-caption',
+    content.type === 'text' && !reply && isOnlyEmoji(content.text) && 'large-emoji',
   ]
   const handlers = {
     onKeyDown: (event: KeyboardEvent) => {
@@ -67,24 +67,26 @@ export function Bubble(props: {
       event.preventDefault()
       setMenuOpen(true)
     },
-    onTouchStart: (event: TouchEvent) => {
-      if (!isInDialog(event))
-        longPressTimer.current = setTimeout(() => setMenuOpen(true), LONG_PRESS_MS)
-    },
-    onTouchMove: () => clearTimeout(longPressTimer.current),
-    onTouchEnd: (event: TouchEvent) => {
-      clearTimeout(longPressTimer.current)
-      // Lifting the finger that opened the menu must not close it.
-      if (isMenuOpen && !isInDialog(event) && event.cancelable) event.preventDefault()
-    },
+    ...gestures,
   }
   return (
     <li
       data-sort-key={message.sortKey}
       tabIndex={-1}
       aria-current={isHighlighted || undefined}
-      {...(isDeleted ? {} : handlers)}
+      {...(isDeleted || isSelecting ? {} : handlers)}
     >
+      {isSelecting && (
+        <label className="select-message">
+          <input
+            className="check"
+            type="checkbox"
+            aria-label={`${strings.select}: ${previewText(content)}`}
+            checked={selection.sortKeys.includes(message.sortKey)}
+            onChange={() => selection.toggle(message.sortKey)}
+          />
+        </label>
+      )}
       <div className={classNames.filter(Boolean).join(' ')}>
         {showAuthor && <AuthorName id={message.author} />}
         {reply && <Quote chat={message.chat} reply={reply} />}
@@ -99,7 +101,7 @@ export function Bubble(props: {
           <Reactions message={message} reactions={reactions} />
         )}
       </div>
-      {!isDeleted && (
+      {!isDeleted && !isSelecting && (
         <span className="message-actions">
           <IconButton
             icon="smile"
@@ -107,13 +109,13 @@ export function Bubble(props: {
             isPointerOnly
             onPress={() => setMenuOpen(true)}
           />
-          {canSend && message.messageRef && (
+          {canReply && (
             <IconButton
               icon="reply"
               label={strings.reply}
               flipInRtl
               isPointerOnly
-              onPress={() => onComposerMode({ type: 'reply', message })}
+              onPress={startReply}
             />
           )}
           <IconButton
@@ -129,19 +131,30 @@ export function Bubble(props: {
         <MessageMenu
           message={message}
           onComposerMode={onComposerMode}
+          onMoreReactions={() => setReacting(true)}
           onDelete={() => setDeleting(true)}
           onClose={() => setMenuOpen(false)}
         />
       )}
+      {isReacting && (
+        <EmojiDialog
+          onSelect={(emoji) =>
+            void roost.send(message.chat, { type: 'reaction', emoji, target: message })
+          }
+          onClose={() => setReacting(false)}
+        />
+      )}
       {(isMenuOpen || isDeleting) && (
-        <DeleteDialog message={message} isOpen={isDeleting} onClose={() => setDeleting(false)} />
+        <DeleteDialog
+          chat={message.chat}
+          messages={[message]}
+          isOpen={isDeleting}
+          onClose={() => setDeleting(false)}
+        />
       )}
     </li>
   )
 }
-
-const isInDialog = ({ target }: TouchEvent): boolean =>
-  (target as Element).closest('dialog') !== null
 
 function useIsPending({ status, timestampMs }: MessageView): boolean {
   const isQueued = status?.type === 'queued'
@@ -194,8 +207,14 @@ function Quote({
       <span className="truncate" dir="auto">
         {reply.isDeleted ? (
           <i>{strings.deleted}</i>
+        ) : reply.text ? (
+          <FormattedText text={excerpt(reply.text)} isPreview />
+        ) : reply.sortKey === undefined ? (
+          <i>{strings.notOnDevice}</i>
+        ) : reply.isVoice ? (
+          strings.voiceMessage
         ) : (
-          excerpt(reply.text) || (thumbnail ? strings.photo : <i>{strings.notOnDevice}</i>)
+          strings.photo
         )}
       </span>
       {thumbnail && <img src={thumbnail} alt="" />}
@@ -347,47 +366,5 @@ function DeliveryError({
         </button>
       </span>
     </p>
-  )
-}
-
-/**
- * The delete dialog. It is mounted as soon as the menu opens, to prefetch the user's role.
- * Otherwise a button that depends on the role could appear just as the user taps.
- */
-function DeleteDialog({
-  message,
-  isOpen,
-  onClose,
-}: {
-  message: MessageView
-  isOpen: boolean
-  onClose: () => void
-}): ReactNode {
-  const roost = useRoost()
-  const isAdmin = useMembers(message.chat)?.some(
-    ({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER,
-  )
-  const canSend = use(CanSendContext)
-  if (!isOpen) return null
-  const deleteLocally = {
-    text: strings.deleteLocally,
-    isDestructive: true,
-    onPress: () => void roost.deleteLocally(message),
-  }
-  const deleteForEveryone = {
-    text: strings.deleteForEveryone,
-    isDestructive: true,
-    onPress: () => void roost.send(message.chat, { type: 'deletion', target: message }),
-  }
-  return (
-    <ConfirmDialog
-      title={strings.deleteQuestion}
-      actions={
-        (message.isOwn || isAdmin) && message.messageRef && canSend
-          ? [deleteForEveryone, deleteLocally]
-          : [deleteLocally]
-      }
-      onClose={onClose}
-    />
   )
 }

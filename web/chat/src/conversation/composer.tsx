@@ -1,34 +1,52 @@
 /** The message composer. Drafts are stored, so they survive a reload. */
 
 import {
-  type ClipboardEvent,
   type FormEvent,
   type KeyboardEvent,
   type ReactNode,
+  type RefObject,
+  Suspense,
   useEffect,
   useLayoutEffect,
   useRef,
   useState,
 } from 'react'
 import { flushSync } from 'react-dom'
-import { type ChatView, getText, isStoreFull, type Roost } from 'roost-client'
+import { type Attachment, type ChatView, getText, isStoreFull, type Roost } from 'roost-client'
 import { IconButton } from '../components/icon'
+import { onDemand } from '../components/on_demand'
 import { ErrorMessage } from '../components/panel'
 import { previewText } from '../excerpt'
 import { useDisplayName, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
+import type { RecorderProps } from '../media/recorder'
 import { type Attachments, AttachmentTray, type PendingAttachment } from './attachment_tray'
 import type { ComposerMode } from './composer_mode'
 import { loadEditDraft, saveEditDraft, useDraft } from './draft'
 import { EmojiButton } from './emoji_picker'
+import { FormattedText } from './formatted_text'
+import { useMentions } from './mentions'
 
 /** Idle time after the last keystroke before the typing indicator stops. */
 const TYPING_IDLE_MS = 5_000
+const DOUBLE_CLICK_MS = 400
+
+const Recorder = onDemand(
+  async () => (await import('../media/recorder')).Recorder,
+  RecorderUnavailable,
+)
+
+function RecorderUnavailable({ onClose }: RecorderProps): ReactNode {
+  useEffect(() => onClose(strings.loadFailed), [onClose])
+  return null
+}
 
 /** The text and files that the user submitted together. */
 interface Submission {
   text: string
+  /** The text to send, with user ids in its mentions. */
+  body: string
   files: PendingAttachment[]
   mode?: ComposerMode
 }
@@ -53,6 +71,9 @@ export function Composer(props: {
       : draft,
   )
   const [error, setError] = useState('')
+  const [caret, setCaret] = useState(0)
+  const [isRecording, setRecording] = useState(false)
+  const submittedAtMs = useRef(0)
   const textarea = useRef<HTMLTextAreaElement>(null)
   // Submissions that are still being stored. Text is removed from the input only after it is
   // stored, so it cannot be lost. The user can keep typing and sending in the meantime.
@@ -83,6 +104,7 @@ export function Composer(props: {
     inFlight.current.reduce((rest, submission) => stripPrefix(rest, submission.text), text)
   const handleChange = (text: string): void => {
     setText(text)
+    setCaret(textarea.current?.selectionStart ?? 0)
     if (mode?.type === 'edit')
       saveEditDraft(roost, chat.id, { sortKey: mode.message.sortKey, text })
     else saveDraft(unsubmittedText(text))
@@ -100,9 +122,15 @@ export function Composer(props: {
   const submit = (event?: FormEvent): void => {
     event?.preventDefault()
     const isFirst = inFlight.current.length === 0
-    const submission = { text: unsubmittedText(text), files, mode: isFirst ? mode : undefined }
+    const submission = {
+      text: unsubmittedText(text),
+      body: mentions.encode(unsubmittedText(text)),
+      files,
+      mode: isFirst ? mode : undefined,
+    }
     if (!submission.text.trim() && files.length === 0) return
     inFlight.current.push(submission)
+    submittedAtMs.current = Date.now()
     attachments.setSending(files, true)
     saveDraft(undefined)
     notifyTyping(false)
@@ -119,6 +147,7 @@ export function Composer(props: {
       })
   }
   const handleKeyDown = (event: KeyboardEvent): void => {
+    if (mentions.handleKey(event)) return
     if (event.key === 'Escape') onDone()
     // On touch devices, Enter inserts a line break.
     if (
@@ -131,27 +160,41 @@ export function Composer(props: {
       submit()
     }
   }
-  const handlePaste = (event: ClipboardEvent): void => {
-    const { files, types } = event.clipboardData
-    // Prefer text over files, because office applications also put an image of the copied text on
-    // the clipboard.
-    if (files.length === 0 || types.includes('text/plain')) return
-    event.preventDefault()
-    attachments.add(files)
+  useTypeAnywhere(textarea, attachments.add)
+  /** Inserts text at the caret, replacing the selection and the given length before it. */
+  const insert = (insertion: string, replacedLength = 0): void => {
+    const field = textarea.current
+    if (!field) return
+    field.setRangeText(insertion, field.selectionStart - replacedLength, field.selectionEnd, 'end')
+    field.focus()
+    handleChange(field.value)
   }
-  /** Inserts an emoji at the caret. */
-  const insertEmoji = (emoji: string): void => {
-    const { selectionStart = text.length, selectionEnd = text.length } = textarea.current ?? {}
-    handleChange(text.slice(0, selectionStart) + emoji + text.slice(selectionEnd))
-    const caret = selectionStart + emoji.length
-    requestAnimationFrame(() => {
-      textarea.current?.focus()
-      textarea.current?.setSelectionRange(caret, caret)
-    })
+  const mentions = useMentions(chat.id, text, caret, insert)
+  const startRecording = (): void => {
+    // The button replaces Send, so a double click on Send must not turn on the microphone.
+    if (Date.now() - submittedAtMs.current < DOUBLE_CLICK_MS) return
+    setError('')
+    setRecording(true)
   }
+  const sendRecording = (recording: Attachment): Promise<void> =>
+    roost
+      .send(chat.id, { ...recording, replyTo: mode?.type === 'reply' ? mode.message : undefined })
+      .then(onDone)
+  const stopRecording = (error = ''): void => {
+    setError(error)
+    setRecording(false)
+  }
+  if (isRecording)
+    return (
+      <Suspense fallback={<div className="composer recorder" />}>
+        <Recorder onSend={sendRecording} onClose={stopRecording} />
+      </Suspense>
+    )
+  const canRecord = !canSubmit && mode?.type !== 'edit' && 'MediaRecorder' in globalThis
   const label = hasFiles ? strings.caption : strings.messagePlaceholder(name)
   return (
     <form className="composer" onSubmit={submit}>
+      {mentions.suggestions}
       <div className="field">
         {mode?.type !== 'edit' && (
           <FilePickerButton icon="plus" label={strings.attach} onSelect={attachments.add} />
@@ -169,10 +212,10 @@ export function Composer(props: {
             value={text}
             onChange={(event) => handleChange(event.target.value)}
             onKeyDown={handleKeyDown}
-            onPaste={handlePaste}
+            onSelect={({ currentTarget }) => setCaret(currentTarget.selectionStart)}
           />
         </div>
-        {hasFinePointer && <EmojiButton onSelect={insertEmoji} />}
+        {hasFinePointer && <EmojiButton onSelect={insert} />}
         {!hasFinePointer && !canSubmit && (
           <FilePickerButton
             icon="camera"
@@ -182,13 +225,17 @@ export function Composer(props: {
           />
         )}
       </div>
-      <IconButton
-        icon="send"
-        type="submit"
-        variant={canSubmit ? 'primary' : ''}
-        label={mode?.type === 'edit' ? strings.saveEdit : strings.send}
-        isDisabled={!canSubmit}
-      />
+      {canRecord ? (
+        <IconButton key="record" icon="mic" label={strings.record} onPress={startRecording} />
+      ) : (
+        <IconButton
+          icon="send"
+          type="submit"
+          variant={canSubmit ? 'primary' : ''}
+          label={mode?.type === 'edit' ? strings.saveEdit : strings.send}
+          isDisabled={!canSubmit}
+        />
+      )}
     </form>
   )
 }
@@ -200,7 +247,7 @@ const stripPrefix = (text: string, prefix: string): string =>
 async function sendSubmission(
   roost: Roost,
   chat: string,
-  { text, files, mode }: Submission,
+  { body: text, files, mode }: Submission,
   onStored: (files: PendingAttachment[]) => void,
 ): Promise<void> {
   if (mode?.type === 'edit')
@@ -235,6 +282,46 @@ function useTypingNotifier(chat: string): (isTyping: boolean) => void {
     notifiedAtMs.current = isTyping ? Date.now() : 0
     roost.sendTyping(chat, isTyping)
   }
+}
+
+/** Directs typing and pasting to the composer, unless another field or a dialog has the focus. */
+function useTypeAnywhere(
+  textarea: RefObject<HTMLTextAreaElement | null>,
+  onFiles: (files: Iterable<File>) => void,
+): void {
+  useEffect(() => {
+    const field = textarea.current
+    if (!field) return
+    // The embedded element's root does not get the host page's events.
+    const root = field.getRootNode() as Document
+    const isOwnEvent = ({ target }: Event): boolean =>
+      target === field ||
+      (field.offsetParent !== null &&
+        !root.querySelector('dialog[open]') &&
+        !(target as Element).closest?.('input:not([type=range]), select, textarea'))
+    const handleKeyDown = (event: globalThis.KeyboardEvent): void => {
+      // Space presses the focused button or scrolls.
+      const isInput =
+        event.ctrlKey || event.metaKey ? event.key === 'v' : /^(\S|Dead)$/u.test(event.key)
+      if (isInput && isOwnEvent(event)) field.focus()
+    }
+    const handlePaste = (event: ClipboardEvent): void => {
+      if (!event.clipboardData || !isOwnEvent(event)) return
+      field.focus()
+      const { files, types } = event.clipboardData
+      // Prefer text over files, because office applications also put an image of the copied text
+      // on the clipboard.
+      if (files.length === 0 || types.includes('text/plain')) return
+      event.preventDefault()
+      onFiles(files)
+    }
+    root.addEventListener('keydown', handleKeyDown)
+    root.addEventListener('paste', handlePaste)
+    return () => {
+      root.removeEventListener('keydown', handleKeyDown)
+      root.removeEventListener('paste', handlePaste)
+    }
+  })
 }
 
 /** A button that opens the file picker or the camera. */
@@ -276,7 +363,7 @@ function ComposerContext({
       <span className="quote">
         <b dir="auto">{title}</b>
         <span className="truncate" dir="auto">
-          {previewText(mode.message.content)}
+          <FormattedText text={previewText(mode.message.content)} isPreview />
         </span>
       </span>
       <IconButton icon="close" label={strings.cancel} onPress={onCancel} />

@@ -11,8 +11,9 @@ import {
   SYSTEM_CHAT,
 } from 'roost-client'
 import { declineRequest, setBlocked } from '../chat_actions'
+import { TypingLabel } from '../chat_list/chat_list'
 import { Avatar } from '../components/avatar'
-import { Banners } from '../components/banners'
+import { Banners, NotificationOffer } from '../components/banners'
 import { BackButton, Icon, IconButton } from '../components/icon'
 import { ErrorMessage, useAsyncAction } from '../components/panel'
 import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
@@ -21,9 +22,11 @@ import { strings } from '../i18n'
 import { usePresenceLabel } from '../presence'
 import { chatInfoPath, navigate, navigateBack } from '../routes'
 import { type Attachments, useAttachments } from './attachment_tray'
+import { ChatSearch } from './chat_search'
 import { Composer } from './composer'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { loadEditDraft, saveEditDraft } from './draft'
+import { SelectionBar, SelectionContext, useSelection } from './selection'
 import { Timeline } from './timeline'
 
 /** Interval at which the open chat's name and avatar are refetched. */
@@ -81,50 +84,31 @@ export function Conversation({
     !view.isMessageRequest &&
     !view.profile?.isBlocked &&
     chat !== SYSTEM_CHAT
+  const selection = useSelection()
   const drop = useFileDrop(attachments, canSend)
   return (
     <section className="conversation" aria-label={name} {...drop.handlers}>
-      <header className="top-bar">
-        <BackButton to="#" variant="back" label={strings.backToChats} />
-        <div className="identity">
-          <Avatar id={chat} profile={view?.profile} />
-          <div>
-            <h1>
-              <button
-                type="button"
-                className="truncate"
-                dir="auto"
-                onClick={() => navigate(chatInfoPath(chat))}
-              >
-                {name}
-              </button>
-            </h1>
-            <small className={typing ? 'truncate highlight' : 'truncate'}>
-              {view && <Subtitle chat={view} isTyping={typing !== undefined} />}
-            </small>
-          </div>
-        </div>
-        <span className="header-actions">
-          <IconButton
-            icon="more"
-            label={isGroup(chat) ? strings.groupInfo : strings.chatInfo}
-            onPress={() => navigate(chatInfoPath(chat))}
-          />
-        </span>
-      </header>
-      <Banners />
-      {view && firstUnread && (
-        <CanSendContext value={canSend}>
-          <Timeline
-            chat={view}
-            name={briefName}
-            firstUnread={firstUnread}
-            isTyping={typing !== undefined}
-            focusSortKey={focusSortKey}
-            onComposerMode={setMode}
-          />
-        </CanSendContext>
-      )}
+      <CanSendContext value={canSend}>
+        <SelectionContext value={selection}>
+          {selection.sortKeys.length > 0 ? (
+            <SelectionBar chat={chat} />
+          ) : (
+            <Header chat={chat} view={view} typing={typing} />
+          )}
+          <Banners />
+          {!IS_EMBEDDED && canSend && view.hasSentMessage && <NotificationOffer />}
+          {view && firstUnread && (
+            <Timeline
+              chat={view}
+              name={briefName}
+              firstUnread={firstUnread}
+              isTyping={typing !== undefined}
+              focusSortKey={focusSortKey}
+              onComposerMode={setMode}
+            />
+          )}
+        </SelectionContext>
+      </CanSendContext>
       {view?.hasLeft ? (
         <p className="hint">{strings.leftGroup}</p>
       ) : isSessionEnded ? (
@@ -155,6 +139,50 @@ export function Conversation({
         </p>
       )}
     </section>
+  )
+}
+
+function Header({
+  chat,
+  view,
+  typing,
+}: {
+  chat: string
+  view?: ChatView
+  typing?: string
+}): ReactNode {
+  const [isSearching, setSearching] = useState(false)
+  if (isSearching) return <ChatSearch chat={chat} onClose={() => setSearching(false)} />
+  return (
+    <header className="top-bar">
+      <BackButton to="#" variant="back" label={strings.backToChats} />
+      <div className="identity">
+        <Avatar id={chat} profile={view?.profile} />
+        <div>
+          <h1>
+            <button
+              type="button"
+              className="truncate"
+              dir="auto"
+              onClick={() => navigate(chatInfoPath(chat))}
+            >
+              {displayName(chat, view?.profile)}
+            </button>
+          </h1>
+          <small className={typing ? 'truncate highlight' : 'truncate'}>
+            {view && <Subtitle chat={view} typing={typing} />}
+          </small>
+        </div>
+      </div>
+      <span className="header-actions">
+        <IconButton icon="search" label={strings.searchChat} onPress={() => setSearching(true)} />
+        <IconButton
+          icon="more"
+          label={isGroup(chat) ? strings.groupInfo : strings.chatInfo}
+          onPress={() => navigate(chatInfoPath(chat))}
+        />
+      </span>
+    </header>
   )
 }
 
@@ -227,21 +255,22 @@ function useFileDrop(
 /** The header's subtitle: presence, phone number or group members. */
 function Subtitle({
   chat: { id, profile },
-  isTyping,
+  typing,
 }: {
   chat: ChatView
-  isTyping: boolean
+  typing?: string
 }): ReactNode {
   const me = useRoost().account?.user
   const members = useMembers(id) ?? []
   const presenceLabel = usePresenceLabel(id, Boolean(profile?.isSubscribed && !profile.isBlocked))
   if (profile?.isBlocked) return strings.blocked
-  if (isTyping) return strings.isTyping
+  if (typing) return <TypingLabel chat={id} user={typing} />
   if (id === SYSTEM_CHAT) return strings.aboutAccount
   if (isServiceAccount(id)) return isOfficial(id, profile) && strings.officialAccount
   if (!isGroup(id))
     return isTrusted(id, profile)
-      ? presenceLabel || (profile?.name && <bdi>{formatPhoneNumber(id)}</bdi>)
+      ? presenceLabel ||
+          ((profile?.contactName || profile?.name) && <bdi>{formatPhoneNumber(id)}</bdi>)
       : strings.notInContacts
   if (members.length > MEMBER_NAMES_MAX) return strings.memberCount(members.length)
   const otherMembers = members

@@ -4,10 +4,13 @@ import { useEffect, useState } from 'react'
 import type { MessageView } from 'roost-client'
 import { useRoost } from '../hooks'
 
-/** Returns an object URL for a message's file, if it is on this device. */
-export function useFileUrl({ chat, sortKey, content }: MessageView): string | undefined {
+/** Returns an object URL for a message's file, if it is needed and on this device. */
+export function useFileUrl(
+  { chat, sortKey, content }: MessageView,
+  isNeeded = true,
+): string | undefined {
   const roost = useRoost()
-  const isDownloaded = content.type === 'file' && content.file.isDownloaded
+  const isDownloaded = isNeeded && content.type === 'file' && content.file.isDownloaded
   const [url, setUrl] = useState<string>()
   useEffect(() => {
     if (!isDownloaded) return

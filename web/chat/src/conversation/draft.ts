@@ -7,6 +7,7 @@
 import { useCallback, useEffect, useRef, useState } from 'react'
 import type { ChatView, Roost } from 'roost-client'
 import { useRoost } from '../hooks'
+import { withStorage } from '../web_storage'
 
 /** Delay after the last keystroke before a draft is stored. */
 const DEBOUNCE_MS = 500
@@ -102,15 +103,3 @@ export function clearPendingDrafts(user: string | undefined): void {
 }
 
 const keyPrefix = (user: string | undefined): string => `roost-draft ${user} `
-
-/** Calls `fn` and ignores errors, because Web Storage throws when it is full or disabled. */
-function withStorage<Result>(
-  name: 'localStorage' | 'sessionStorage',
-  fn: (storage: Storage) => Result,
-): Result | undefined {
-  try {
-    return fn(window[name])
-  } catch {
-    return undefined
-  }
-}

@@ -1,15 +1,14 @@
-/** Emoji picker for desktop. On-screen keyboards have their own. */
+/** Emoji pickers for the composer and for reactions. */
 
-import { type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
+import { type KeyboardEvent, type ReactNode, Suspense, useEffect, useRef, useState } from 'react'
+import { isEmoji } from 'roost-client'
 import { IconButton } from '../components/icon'
+import { onDemand } from '../components/on_demand'
 import { strings } from '../i18n'
 
-const EMOJI = [
-  '😀 😃 😄 😁 😅 😂 🤣 😊 🙂 😉 😍 🥰 😘 😋 😜 🤪 🤔 🤗 😎 🥳 😏 😌 😴 😐 🙄 😬 😮 😲 😳 🥺 😢 😭 😤 😡 🤯 😱 🥶 🤒 🤧 😇',
-  '👍 👎 👌 ✌️ 🤞 🤙 👋 👏 🙌 🙏 💪 🤝 👀 ❤️ 🧡 💛 💚 💙 💜 🖤 💔 💯 ✨ 🔥 🎉 🎂 🎁 🎈',
-  '☀️ ⛅ 🌧️ ❄️ 🌈 🌸 🌻 🌲 🐶 🐱 🐦 🐟 🦋 🍎 🍓 🍞 🧀 🍕 🍝 🍰 ☕ 🍵 🍺 🍷 🚲 🚗 🚆 ✈️ ⛵ 🏠 ⛰️ 🏖️ ⚽ 🎵 📷 📱 💡 ⏰ ✅ ❌ ❓ ❗',
-].map((group) => group.split(' '))
+const EmojiGrid = onDemand(async () => (await import('./emoji_grid')).EmojiGrid)
 
+/** The composer's picker, for desktops. On-screen keyboards have their own. */
 export function EmojiButton({ onSelect }: { onSelect: (emoji: string) => void }): ReactNode {
   const [isOpen, setOpen] = useState(false)
   const container = useRef<HTMLSpanElement>(null)
@@ -31,17 +30,48 @@ export function EmojiButton({ onSelect }: { onSelect: (emoji: string) => void })
       {isOpen && (
         // biome-ignore lint/a11y/useSemanticElements: a fieldset is meant for form fields
         <div role="group" aria-label={strings.emoji}>
-          {EMOJI.map((group) => (
-            <p key={group[0]}>
-              {group.map((emoji) => (
-                <button key={emoji} type="button" onClick={() => onSelect(emoji)}>
-                  {emoji}
-                </button>
-              ))}
-            </p>
-          ))}
+          <Suspense>
+            <EmojiGrid onSelect={onSelect} />
+          </Suspense>
         </div>
       )}
     </span>
+  )
+}
+
+/** Picks a reaction. The input accepts emoji that the grid lacks, such as those with skin tones. */
+export function EmojiDialog(props: {
+  onSelect: (emoji: string) => void
+  onClose: () => void
+}): ReactNode {
+  const dialog = useRef<HTMLDialogElement>(null)
+  useEffect(() => dialog.current?.showModal(), [])
+  const close = (): void => dialog.current?.close()
+  const select = (emoji: string): void => {
+    if (!emoji || !isEmoji(emoji)) return
+    close()
+    props.onSelect(emoji)
+  }
+  return (
+    <dialog
+      ref={dialog}
+      className="modal emoji-dialog"
+      aria-label={strings.react}
+      onClose={props.onClose}
+    >
+      <header>
+        <IconButton icon="close" label={strings.close} onPress={close} />
+        <label className="search">
+          <input
+            aria-label={strings.typeEmoji}
+            placeholder={strings.typeEmoji}
+            onChange={({ target }) => select(target.value.trim())}
+          />
+        </label>
+      </header>
+      <Suspense>
+        <EmojiGrid onSelect={select} />
+      </Suspense>
+    </dialog>
   )
 }

@@ -1,8 +1,9 @@
 /** Image and file messages in each state: transferring, downloaded or expired. */
 
-import { type ReactNode, useEffect, useState } from 'react'
-import { type FileInfo, isImage, type MessageView } from 'roost-client'
+import { type ReactNode, Suspense, useEffect, useState } from 'react'
+import { type FileInfo, isImage, type MessageView, mediaKind } from 'roost-client'
 import { Icon } from '../components/icon'
+import { onDemand } from '../components/on_demand'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { excerpt } from '../excerpt'
 import { useRoost } from '../hooks'
@@ -11,28 +12,7 @@ import { imagePath, navigate } from '../routes'
 import { saveBlob, useFileUrl } from './downloaded_files'
 import { imageBoxStyle } from './image_box'
 import { MessageText } from './message_text'
-
-/** Returns the progress of a running transfer, from 0 to 1. */
-function useProgress({ chat, sortKey }: MessageView): number | undefined {
-  const roost = useRoost()
-  const [progress, setProgress] = useState<number>()
-  useEffect(
-    () =>
-      roost.subscribe(
-        (event) =>
-          event.type === 'progress' &&
-          event.chat === chat &&
-          event.sortKey === sortKey &&
-          setProgress(event.fraction),
-      ),
-    [roost, chat, sortKey],
-  )
-  return progress
-}
-
-/** Whether a file is still being uploaded. */
-const isUploadPending = ({ status }: MessageView, { id }: FileInfo): boolean =>
-  !id && status?.type === 'queued'
+import { isUploadPending, ProgressRing, useProgress } from './transfer_progress'
 
 /**
  * The body of a file message. `isPending` is true if the message should be shown as not yet
@@ -45,7 +25,11 @@ export function FileBody(props: {
 }): ReactNode {
   const { content } = props.message
   if (content.type !== 'file') return null
-  const Body = isImage(content.file) ? ImageBody : DocumentBody
+  const Body = isImage(content.file)
+    ? ImageBody
+    : mediaKind(content.file) && !content.file.isExpired
+      ? MediaBody
+      : DocumentBody
   return <Body {...props} file={content.file} text={content.text} />
 }
 
@@ -56,6 +40,40 @@ interface BodyProps {
   isPending: boolean
   /** The timestamp and tick. */
   children: ReactNode
+}
+
+const Player = onDemand(
+  async () => (await import('../media/player')).Player,
+  ({ fallback }) => fallback,
+)
+
+function MediaBody(props: BodyProps): ReactNode {
+  const { message, file, text, children } = props
+  const placeholder =
+    mediaKind(file) === 'video' ? (
+      <div className="image-frame video" style={imageBoxStyle(file)} />
+    ) : (
+      <div className="file audio" />
+    )
+  const meta = !text && children
+  const fallback = (
+    <DocumentBody {...props} text="">
+      {meta}
+    </DocumentBody>
+  )
+  return (
+    <>
+      <Suspense fallback={placeholder}>
+        <Player message={message} file={file} meta={meta} fallback={fallback} />
+      </Suspense>
+      {text && (
+        <p dir="auto">
+          <MessageText text={text} />
+          {children}
+        </p>
+      )}
+    </>
+  )
 }
 
 function ImageBody({ message, file, text, isPending, children }: BodyProps): ReactNode {
@@ -200,40 +218,6 @@ function DocumentBody({ message, file, text, children }: BodyProps): ReactNode {
         </p>
       )}
     </>
-  )
-}
-
-function ProgressRing({
-  progress,
-  label,
-  onPress,
-}: {
-  progress: number
-  label?: string
-  onPress?: () => void
-}): ReactNode {
-  const style = { '--progress': Math.max(0.04, progress) } as object
-  if (!label)
-    return (
-      <span
-        className="progress-ring"
-        role="progressbar"
-        aria-label={strings.file}
-        aria-valuenow={Math.round(progress * 100)}
-        style={style}
-      />
-    )
-  return (
-    <button
-      type="button"
-      className="progress-ring"
-      style={style}
-      aria-label={label}
-      title={strings.cancel}
-      onClick={onPress}
-    >
-      <Icon name="close" />
-    </button>
   )
 }
 

@@ -110,7 +110,7 @@ function CurrentImage({
   const url = useFileUrl(message)
   const thumbnail = useThumbnailUrl(getThumbnail(message))
   const { content, author, timestampMs, chat, sortKey } = message
-  const forward = (): void => replaceRoute(forwardPath(chat, sortKey))
+  const forward = (): void => replaceRoute(forwardPath(chat, [sortKey]))
   // The elements are reused from one image to the next, which preserves keyboard focus.
   const figure = useRef<HTMLElement>(null)
   // biome-ignore lint/correctness/useExhaustiveDependencies: resets the scroll for each image

@@ -1,60 +1,51 @@
-/**
- * The context menu of a message. The message stays in place while the rest of the page is dimmed.
- */
+/** The context menu of a message. */
 
-import { type ReactNode, use, useLayoutEffect, useRef } from 'react'
-import { isGroup, type MessageView } from 'roost-client'
-import { arrowKeyNavigation } from '../components/arrow_keys'
-import { Icon } from '../components/icon'
+import { type ReactNode, use } from 'react'
+import { isGroup, type MessageView, mediaKind } from 'roost-client'
+import { ContextMenu, type MenuItem } from '../components/context_menu'
+import { IconButton } from '../components/icon'
 import { useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { forwardPath, navigate, receiptsPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
+import { saveBlob } from './downloaded_files'
+import { canForward, SelectionContext } from './selection'
 
 const QUICK_REACTIONS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
-/** Gap between the menu and both the message and the window edges. */
-const GAP_PX = 8
 
 export function MessageMenu(props: {
   message: MessageView
   onComposerMode: (mode: ComposerMode) => void
+  onMoreReactions: () => void
   onDelete: () => void
   onClose: () => void
 }): ReactNode {
-  const { message, onComposerMode, onDelete, onClose } = props
+  const { message, onComposerMode, onMoreReactions, onDelete, onClose } = props
   const roost = useRoost()
-  const dialog = useRef<HTMLDialogElement>(null)
-  useLayoutEffect(() => {
-    if (dialog.current) showNextToBubble(dialog.current)
-  }, [])
+  const { toggle } = use(SelectionContext)
   const { chat, sortKey, content, isOwn, reactions } = message
-  const messageRef = use(CanSendContext) ? message.messageRef : undefined
+  const canRefer = use(CanSendContext) && message.messageRef !== undefined
   const text = 'text' in content ? content.text : ''
-  const canForward =
-    !roost.isRemoved &&
-    (content.type === 'text' || (content.type === 'file' && content.file.isDownloaded))
   const ownReaction = reactions?.[roost.account?.user ?? '']
-  const closeAnd = (action: () => void) => (): void => {
-    dialog.current?.close()
-    action()
-  }
-  const menuItem = (
-    icon: string,
-    name: string,
-    action: () => void,
-    isDestructive = false,
-  ): ReactNode => (
-    <li>
-      <button
-        type="button"
-        className={isDestructive ? 'row danger' : 'row'}
-        onClick={closeAnd(action)}
-      >
-        <Icon name={icon} />
-        <span>{name}</span>
-      </button>
-    </li>
-  )
+  const items: MenuItem[] = []
+  const add = (icon: string, name: string, onPress: () => void) =>
+    items.push({ icon, name, onPress })
+  if (canRefer) add('reply', strings.reply, () => onComposerMode({ type: 'reply', message }))
+  if (!roost.isRemoved && canForward(message))
+    add('share', strings.forward, () => navigate(forwardPath(chat, [sortKey])))
+  if (text) add('copy', strings.copy, () => void navigator.clipboard.writeText(text))
+  if (content.type === 'file' && content.file.isDownloaded && mediaKind(content.file))
+    add(
+      'download',
+      strings.save,
+      () => void roost.getFile(message).then((blob) => blob && saveBlob(blob, content.file.name)),
+    )
+  if (canRefer && isOwn && content.type === 'text')
+    add('pencil', strings.edit, () => onComposerMode({ type: 'edit', message }))
+  if (canRefer && isOwn && isGroup(chat))
+    add('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))
+  add('select', strings.select, () => toggle(sortKey))
+  items.push({ icon: 'trash', name: strings.delete, isDestructive: true, onPress: onDelete })
   const react = (emoji: string): void =>
     void roost.send(chat, {
       type: 'reaction',
@@ -62,15 +53,8 @@ export function MessageMenu(props: {
       target: message,
     })
   return (
-    <dialog
-      ref={dialog}
-      className="context-menu"
-      aria-label={strings.message}
-      onClose={onClose}
-      onKeyDown={arrowKeyNavigation('button')}
-      onClick={({ target, currentTarget }) => target === currentTarget && currentTarget.close()}
-    >
-      {messageRef && (
+    <ContextMenu label={strings.message} items={items} onClose={onClose}>
+      {canRefer && (
         <div className="quick-reactions">
           {QUICK_REACTIONS.map((emoji) => (
             <button
@@ -78,55 +62,14 @@ export function MessageMenu(props: {
               type="button"
               className="icon-button"
               aria-pressed={emoji === ownReaction}
-              onClick={closeAnd(() => react(emoji))}
+              onClick={() => react(emoji)}
             >
               {emoji}
             </button>
           ))}
+          <IconButton icon="plus" label={strings.moreReactions} onPress={onMoreReactions} />
         </div>
       )}
-      <ul className="menu">
-        {messageRef &&
-          menuItem('reply', strings.reply, () => onComposerMode({ type: 'reply', message }))}
-        {canForward &&
-          menuItem('share', strings.forward, () => navigate(forwardPath(chat, sortKey)))}
-        {text && menuItem('copy', strings.copy, () => void navigator.clipboard.writeText(text))}
-        {messageRef &&
-          isOwn &&
-          content.type === 'text' &&
-          menuItem('pencil', strings.edit, () => onComposerMode({ type: 'edit', message }))}
-        {messageRef &&
-          isOwn &&
-          isGroup(chat) &&
-          menuItem('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))}
-        {menuItem('trash', strings.delete, onDelete, true)}
-      </ul>
-    </dialog>
+    </ContextMenu>
   )
-}
-
-/** Opens the menu below or above its bubble, and passes the bubble's position to CSS. */
-function showNextToBubble(dialog: HTMLDialogElement): void {
-  const bubble = dialog.parentElement?.querySelector('.bubble')
-  if (!bubble) return
-  dialog.showModal()
-  const { top, bottom, left, right, width, height } = bubble.getBoundingClientRect()
-  const { offsetWidth, offsetHeight } = dialog
-  const y =
-    bottom + offsetHeight + 2 * GAP_PX < innerHeight ? bottom + GAP_PX : top - offsetHeight - GAP_PX
-  const isLeftAligned = (bubble.closest('.outgoing') === null) === (document.dir !== 'rtl')
-  const x = isLeftAligned ? left : right - offsetWidth
-  const clamp = (position: number, max: number): number =>
-    Math.max(GAP_PX, Math.min(position, max - GAP_PX))
-  const geometry = {
-    x: clamp(x, innerWidth - offsetWidth),
-    y: clamp(y, innerHeight - offsetHeight),
-    top,
-    left,
-    width,
-    height,
-  }
-  for (const [name, pixels] of Object.entries(geometry))
-    dialog.style.setProperty(`--${name}`, `${pixels}px`)
-  dialog.style.setProperty('--corners', getComputedStyle(bubble).borderRadius)
 }

@@ -3,20 +3,18 @@ import { flushSync } from 'react-dom'
 import { excerpt } from '../excerpt'
 import { strings } from '../i18n'
 import { useRoute } from '../routes'
+import { FormattedText, MARKUP } from './formatted_text'
 
 /**
  * Initially displayed length of a message, in UTF-16 code units. Each "Read more" quadruples it.
  */
 const INITIAL_LENGTH = 1_500
 
-/** Matches a URL. Excludes invisible characters, which could reorder or hide part of a link. */
-const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
-
 /** Matches a long run of combining marks, which takes the browser quadratic time to lay out. */
 const STACKED_MARKS = /\p{M}{8}/u
 
 /**
- * Renders message text with clickable links. `isExpanded` shows the full text, unless it contains a
+ * Renders message text with its formatting. `isExpanded` shows the full text, unless it contains a
  * long run of combining marks.
  */
 export function MessageText({
@@ -28,12 +26,14 @@ export function MessageText({
 }): ReactNode {
   const [length, setLength] = useState(INITIAL_LENGTH)
   if (isExpanded && !STACKED_MARKS.test(text)) return <TextWithMatch text={text} />
-  if (text.length <= length) return linkify(text)
+  if (text.length <= length) return format(text)
   // Do not make a truncated URL clickable, because it would point to the wrong address.
-  const [start = '', truncatedLink = ''] = excerpt(text, length).split(/(https?:\/\/\S*)$/)
+  const [start = '', truncatedLink = ''] = excerpt(text, length).split(
+    /((?:https?:\/\/|www\.)\S*)$/i,
+  )
   return (
     <>
-      {linkify(start)}
+      {format(start)}
       {truncatedLink}{' '}
       <button
         type="button"
@@ -51,19 +51,18 @@ export function MessageText({
 /** Renders the text and highlights the search match that the current route specifies. */
 function TextWithMatch({ text }: { text: string }): ReactNode {
   const route = useRoute()
-  if (route.type !== 'chat' || !route.match) return linkify(text)
+  if (route.type !== 'chat' || !route.match) return format(text)
   let [start, end] = route.match
-  // Highlight a link as a whole, because each part of a split link would point to the wrong
-  // address.
-  for (const { 0: link, index } of text.matchAll(new RegExp(LINK, 'gu'))) {
-    if (index < end && start < index + link.length)
-      [start, end] = [Math.min(start, index), Math.max(end, index + link.length)]
+  // Highlight markup as a whole. Each part of a split link would point to the wrong address.
+  for (const { 0: span, index } of text.matchAll(MARKUP)) {
+    if (index < end && start < index + span.length)
+      [start, end] = [Math.min(start, index), Math.max(end, index + span.length)]
   }
   return (
     <>
-      {linkify(text.slice(0, start))}
-      <mark>{linkify(text.slice(start, end))}</mark>
-      {linkify(text.slice(end))}
+      {format(text.slice(0, start))}
+      <mark>{format(text.slice(start, end))}</mark>
+      {format(text.slice(end))}
     </>
   )
 }
@@ -78,40 +77,4 @@ function preserveScrollTop(element: HTMLElement | null, grow: () => void): void 
   element?.closest('.scroller')?.scrollBy(0, element.getBoundingClientRect().top - previousTop)
 }
 
-function linkify(text: string): ReactNode {
-  return text.split(LINK).flatMap((part, index) => {
-    if (index % 2 === 0) return [part]
-    const link = trimTrailingPunctuation(part)
-    const anchor = (
-      // biome-ignore lint/suspicious/noArrayIndexKey: a link can occur twice, and links never reorder
-      <a key={index} href={link} dir="ltr" target="_blank" rel="noreferrer noopener">
-        {linkLabel(link)}
-      </a>
-    )
-    return [anchor, part.slice(link.length)]
-  })
-}
-
-/**
- * Returns the display text of a link. It shows the host that the browser will actually contact: in
- * Punycode, and without a username, which could pose as a host.
- */
-function linkLabel(link: string): string {
-  const [, authority = '', rest = ''] = /^https?:[/\\]+([^/\\?#]*)(.*)$/su.exec(link) ?? []
-  return (URL.canParse(link) && authority ? new URL(link).host : authority) + rest
-}
-
-/**
- * Strips trailing sentence punctuation. A closing parenthesis is kept if the link contains the
- * opening one.
- */
-function trimTrailingPunctuation(link: string): string {
-  let unmatchedParens = link.split(')').length - link.split('(').length
-  let end = link.length
-  while (
-    ".,;:!?'".includes(link.charAt(end - 1)) ||
-    (link[end - 1] === ')' && unmatchedParens-- > 0)
-  )
-    end -= 1
-  return link.slice(0, end)
-}
+const format = (text: string): ReactNode => <FormattedText text={text} />

@@ -9,6 +9,7 @@ import { UnreadBadge } from '../chat_list/chat_list'
 import { arrowKeyNavigation } from '../components/arrow_keys'
 import { Avatar } from '../components/avatar'
 import { BirdLogo, IconButton } from '../components/icon'
+import { PrivacyNotice } from '../components/privacy_notice'
 import { previewText } from '../excerpt'
 import { useChat, useDisplayName } from '../hooks'
 import { formatDay, startOfDay, strings } from '../i18n'
@@ -82,7 +83,7 @@ export function Timeline(props: {
         )}
         {messages && !hasOlder && !(IS_EMBEDDED && chat.id === SYSTEM_CHAT) && (
           <p className="hint">
-            {chat.id === SYSTEM_CHAT ? strings.systemChatHint : strings.notEncrypted}
+            {chat.id === SYSTEM_CHAT ? strings.systemChatHint : <PrivacyNotice />}
           </p>
         )}
         {messages &&

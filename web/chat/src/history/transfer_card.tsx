@@ -100,7 +100,11 @@ function describe(transfer: HistoryTransfer): Step {
       const failure = isOverLimit ? strings.transferOverLimit : strings.transferFailedHint
       return {
         title: state === 'failed' ? strings.transferFailed : strings.transferStopped,
-        text: state === 'failed' ? failure : strings.transferStoppedHint,
+        text: transfer.isStoreFull
+          ? strings.storageFullHint
+          : state === 'failed'
+            ? failure
+            : strings.transferStoppedHint,
         dismiss: strings.close,
         primary: isSender
           ? undefined

@@ -313,6 +313,64 @@ export const en = {
   chatHistory: 'Chat history',
   loadFailed: 'This part of the app could not be loaded. Check your connection.',
 
+  // Contacts
+  nameQuestion: 'What is your name?',
+  skip: 'Skip',
+  newContact: 'New contact',
+  contacts: 'Contacts',
+  contactName: 'Contact name',
+  contactNameHint: 'Only you see this name, on all your devices.',
+  mention: 'Mention a member',
+  memberIsTyping: (name: string) => `${name} is typing…`,
+  serverHistory: (duration: string) =>
+    `This server keeps messages for ${duration}, so that new devices can show them.`,
+
+  // Audio and video
+  voiceMessage: 'Voice message',
+  record: 'Record a voice message',
+  recording: 'Recording',
+  discardRecording: 'Discard the recording',
+  microphoneBlocked: 'Allow the microphone in the browser’s settings for this site.',
+  noMicrophone: 'No microphone is available.',
+  play: 'Play',
+  pause: 'Pause',
+  position: 'Position',
+  speed: 'Playback speed',
+  cannotPlay: 'This browser cannot play the file.',
+  sound: 'Message sound',
+  notificationOffer: 'Get notified of replies',
+  acceptOffer: 'Turn on',
+  notNow: 'Not now',
+
+  // Managing chats and messages
+  chatMenu: (name: string) => `Options for ${name}`,
+  markRead: 'Mark as read',
+  clearChat: 'Clear chat',
+  deleteChat: 'Delete chat',
+  clearChatQuestion: (name: string) => `Clear the chat with ${name}?`,
+  deleteChatQuestion: (name: string) => `Delete the chat with ${name}?`,
+  clearChatHint:
+    'Its messages and files are deleted on this device only. Unsent messages will not be sent.',
+  searchChat: 'Search this chat',
+  olderResult: 'Older result',
+  newerResult: 'Newer result',
+  select: 'Select',
+  selectedCount: (count: number) => `${count} selected`,
+  deleteSeveralQuestion: (count: number) => `Delete ${count} messages?`,
+  moreReactions: 'More reactions',
+  typeEmoji: 'Type or paste any emoji',
+  emojiGroups: {
+    '😀': 'Smileys',
+    '👋': 'People',
+    '🐵': 'Nature',
+    '🍇': 'Food',
+    '🌍': 'Places',
+    '🎃': 'Activities',
+    '👓': 'Objects',
+    '🏧': 'Symbols',
+    '🏁': 'Flags',
+  },
+
   // Errors by protocol code. Messages that start in lowercase are appended to "Not sent: ".
   errors: {
     NOT_FOUND: 'this number is not registered',

@@ -27,7 +27,6 @@ const en = {
   },
   getChats: 'Bring your chats along',
   getChatsHint: 'Open the chat list on your other device and approve the transfer there.',
-  skip: 'Skip',
   sendChatsQuestion: (name: string) => `Send your chats to “${name}”?`,
   sendChatsHint:
     'It will get all messages and files in this browser. If it is not your device, remove it in Settings.',
@@ -80,7 +79,6 @@ const de: typeof en = {
   },
   getChats: 'Nimm deine Chats mit',
   getChatsHint: 'Öffne die Chatliste auf deinem anderen Gerät und bestätige dort die Übertragung.',
-  skip: 'Überspringen',
   sendChatsQuestion: (name: string) => `Deine Chats an „${name}“ senden?`,
   sendChatsHint:
     'Es erhält alle Nachrichten und Dateien aus diesem Browser. Wenn es nicht dein Gerät ist, entferne es in den Einstellungen.',

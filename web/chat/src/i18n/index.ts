@@ -114,3 +114,17 @@ export function formatRelativeTime(ms: number): string {
         : (['hour', 3_600_000] as const)
   return new Intl.RelativeTimeFormat(language).format(Math.ceil(ms / unitMs), unit)
 }
+
+/** Formats a playing time, such as "1:05". */
+export function formatDuration(ms: number): string {
+  const seconds = Math.round(ms / 1000)
+  return `${Math.floor(seconds / 60)}:${String(seconds % 60).padStart(2, '0')}`
+}
+
+/** Formats a period in hours or days, rounded up. */
+export function formatPeriod(ms: number): string {
+  const [unit, unitMs] = ms < 86_400_000 ? ['hour', 3_600_000] : ['day', 86_400_000]
+  return new Intl.NumberFormat(language, { style: 'unit', unit, unitDisplay: 'long' }).format(
+    Math.ceil(ms / unitMs),
+  )
+}

@@ -2,11 +2,11 @@
 
 import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
 import { Code, type PinRequest, ServerError } from 'roost-client'
-import { syncGroups } from '../chat_actions'
+import { syncGroups, updateOwnProfile } from '../chat_actions'
 import { Brand, Icon } from '../components/icon'
 import { ErrorMessage, Field, useAsyncAction } from '../components/panel'
 import { browserName, formatPhoneNumber } from '../display_names'
-import { useRoost } from '../hooks'
+import { useChat, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { SignOutDialog } from '../panels/sign_out'
@@ -19,9 +19,64 @@ type Step =
   | { type: 'pin'; request: PinRequest; hasLock: boolean }
   | { type: 'link' }
 
-export function Onboarding(): ReactNode {
+/** `onMethod` reports whether the user is signing up with a PIN rather than linking a device. */
+export function Onboarding({ onMethod }: { onMethod: (isSignUp: boolean) => void }): ReactNode {
   const [step, setStep] = useStep()
   const user = useRoost().account?.user
+  const [isReturning] = useState(user !== undefined)
+  const isSignUp = step.type === 'pin' && !isReturning
+  useEffect(() => onMethod(isSignUp), [onMethod, isSignUp])
+  return (
+    <Layout>
+      {step.type === 'first' &&
+        (user ? (
+          <SignInAgainStep user={user} onSelect={setStep} />
+        ) : (
+          <WelcomeStep onSelect={setStep} />
+        ))}
+      {step.type === 'number' && <PhoneNumberStep onNext={setStep} />}
+      {step.type === 'pin' && <PinStep step={step} onNext={setStep} />}
+      {step.type === 'link' && <LinkDeviceStep onNext={setStep} />}
+    </Layout>
+  )
+}
+
+/** The last step of signing up. The account already exists, so the step can be skipped. */
+export function NameStep({ onDone }: { onDone: () => void }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  const currentName = useChat(roost.account?.user ?? '')?.profile?.name ?? ''
+  const [name = currentName, setName] = useState<string>()
+  const submit = (event: FormEvent): void => {
+    event.preventDefault()
+    action.run(() => updateOwnProfile(roost, { name: name.trim() }).then(onDone))
+  }
+  const input = { autoFocus: true, autoComplete: 'name', maxLength: 60, dir: 'auto' }
+  return (
+    <Layout>
+      <h1>{strings.nameQuestion}</h1>
+      <p className="lead">{strings.yourNameHint}</p>
+      <form className="fields" onSubmit={submit}>
+        <Field label={strings.yourName} value={name} onChange={setName} input={input} />
+        <ErrorMessage text={action.error} />
+        <button
+          type="submit"
+          className="button primary wide"
+          disabled={action.isBusy || !name.trim()}
+        >
+          {strings.continue}
+        </button>
+      </form>
+      <p className="footnote">
+        <button type="button" className="link-button" onClick={onDone}>
+          {strings.skip}
+        </button>
+      </p>
+    </Layout>
+  )
+}
+
+function Layout({ children }: { children: ReactNode }): ReactNode {
   return (
     <div className="onboarding">
       <header className="hero">
@@ -29,19 +84,11 @@ export function Onboarding(): ReactNode {
         <p>{strings.tagline}</p>
       </header>
       <main className="steps">
-        <section className="step" key={step.type}>
+        <section className="step">
           <span className="brand">
             <Brand />
           </span>
-          {step.type === 'first' &&
-            (user ? (
-              <SignInAgainStep user={user} onSelect={setStep} />
-            ) : (
-              <WelcomeStep onSelect={setStep} />
-            ))}
-          {step.type === 'number' && <PhoneNumberStep onNext={setStep} />}
-          {step.type === 'pin' && <PinStep step={step} onNext={setStep} />}
-          {step.type === 'link' && <LinkDeviceStep onNext={setStep} />}
+          {children}
         </section>
       </main>
     </div>

@@ -3,9 +3,10 @@
 import type { ReactNode } from 'react'
 import { type ChatView, isGroup } from 'roost-client'
 import { setBlocked } from '../chat_actions'
+import { useChatOptions } from '../chat_list/chat_options'
 import { Avatar } from '../components/avatar'
 import { Icon } from '../components/icon'
-import { ErrorMessage, Panel, Row, useAsyncAction } from '../components/panel'
+import { ErrorMessage, NameForm, Panel, Row, useAsyncAction } from '../components/panel'
 import {
   displayName,
   fullUserLabel,
@@ -51,8 +52,16 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
         </p>
         {!isTrusted(id, profile) && <p>{strings.notInContacts}</p>}
       </div>
-      <ChatSettings chat={chat} />
+      <NameForm
+        label={strings.contactName}
+        name={profile?.contactName ?? ''}
+        isOptional
+        isBusy={action.isBusy}
+        onSave={(name) => action.run(() => roost.setContactName(id, name))}
+      />
+      <p className="footnote">{strings.contactNameHint}</p>
       <ErrorMessage text={action.error} />
+      <ChatSettings chat={chat} />
       {profile?.isSubscriber !== undefined && (
         <ul className="rows">
           <li>
@@ -89,27 +98,16 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
   )
 }
 
-/** Per-device chat settings: pin, mute and archive. */
 function ChatSettings({ chat }: { chat: ChatView }): ReactNode {
-  const roost = useRoost()
-  const { id, isPinned, isMuted, isArchived } = chat
+  const { options, dialog } = useChatOptions(chat)
   return (
-    <ul className="rows">
-      <Row
-        icon="pin"
-        name={isPinned ? strings.unpin : strings.pinChat}
-        onPress={() => void roost.updateChat(id, { isPinned: !isPinned })}
-      />
-      <Row
-        icon={isMuted ? 'bell' : 'mute'}
-        name={isMuted ? strings.unmute : strings.mute}
-        onPress={() => void roost.updateChat(id, { isMuted: !isMuted })}
-      />
-      <Row
-        icon="archive"
-        name={isArchived ? strings.unarchive : strings.archive}
-        onPress={() => void roost.updateChat(id, { isArchived: !isArchived })}
-      />
-    </ul>
+    <>
+      <ul className="rows">
+        {options.map((option) => (
+          <Row key={option.icon} {...option} />
+        ))}
+      </ul>
+      {dialog}
+    </>
   )
 }

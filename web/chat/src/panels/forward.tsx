@@ -1,4 +1,4 @@
-/** Panel for forwarding a message to other chats. */
+/** Panel for forwarding messages to other chats. */
 
 import { type ReactNode, useState } from 'react'
 import {
@@ -9,18 +9,21 @@ import {
   type Roost,
   SYSTEM_CHAT,
 } from 'roost-client'
+import { isListed } from '../chat_list/chat_list'
 import { hueFor } from '../components/avatar'
 import { IconButton } from '../components/icon'
 import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
+import { describeMedia } from '../conversation/attachment_tray'
+import { canForward } from '../conversation/selection'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
-import { useChats, useDisplayName, useMessage, useQuery, useRoost } from '../hooks'
+import { useChats, useDisplayName, useMessagesByKey, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack, replaceRoute } from '../routes'
 import { ChatPicker } from './new_chat'
 
-export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number }): ReactNode {
+export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: number[] }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
   const [selected, setSelected] = useState<string[]>([])
@@ -33,25 +36,20 @@ export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number 
     () => false,
   )
   const chats =
-    allChats?.filter(
-      ({ id, hasLeft, isMessageRequest, onlyAdminsPost, profile, lastSortKey }) =>
-        id !== SYSTEM_CHAT &&
-        !hasLeft &&
-        !isMessageRequest &&
-        (!onlyAdminsPost || adminGroups?.includes(id)) &&
-        !profile?.isBlocked &&
-        lastSortKey !== undefined,
-    ) ?? []
-  const message = useMessage(chat, sortKey)
-  const author = useDisplayName(message?.author ?? chat)
-  const thumbnail = useThumbnailUrl(
-    message?.content.type === 'file' ? message.content.file.thumbnail : undefined,
-  )
-  const canForward = message?.content.type === 'text' || message?.content.type === 'file'
+    allChats
+      ?.filter(isListed)
+      .filter(
+        ({ id, hasLeft, isMessageRequest, onlyAdminsPost, profile }) =>
+          id !== SYSTEM_CHAT &&
+          !hasLeft &&
+          !isMessageRequest &&
+          (!onlyAdminsPost || adminGroups?.includes(id)) &&
+          !profile?.isBlocked,
+      ) ?? []
+  const messages = useMessagesByKey(chat, sortKeys) ?? []
   const submit = (): void =>
     action.run(async () => {
-      if (!message) return
-      for (const id of selected) await forward(roost, message, id)
+      for (const id of selected) for (const message of messages) await forward(roost, message, id)
       if (selected.length === 1) replaceRoute(chatPath(selected[0] ?? chat))
       else navigateBack(chatPath(chat))
     })
@@ -65,28 +63,40 @@ export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number 
         icon="send"
         variant="primary"
         label={strings.send}
-        isDisabled={!canForward || action.isBusy || selected.length === 0}
+        isDisabled={!messages.some(canForward) || action.isBusy || selected.length === 0}
         onPress={submit}
       />
     </>
   )
   return (
     <Panel title={strings.forwardTo} backTo={chatPath(chat)} footer={footer}>
-      {message && (
-        <span
-          className={thumbnail ? 'quote has-thumbnail' : 'quote'}
-          style={{ '--hue': hueFor(message.author) } as object}
-        >
-          <b dir="auto">{message.isOwn ? strings.you : author}</b>
-          <span className="truncate" dir="auto">
-            {canForward ? previewText(message.content) : <i>{strings.deleted}</i>}
-          </span>
-          {thumbnail && <img src={thumbnail} alt="" />}
-        </span>
-      )}
+      <div>
+        {messages.map((message) => (
+          <Preview key={message.sortKey} message={message} />
+        ))}
+      </div>
       <ErrorMessage text={action.error} />
       <ChatPicker chats={chats} selected={selected} onChange={setSelected} />
     </Panel>
+  )
+}
+
+function Preview({ message }: { message: MessageView }): ReactNode {
+  const author = useDisplayName(message.author)
+  const thumbnail = useThumbnailUrl(
+    message.content.type === 'file' ? message.content.file.thumbnail : undefined,
+  )
+  return (
+    <span
+      className={thumbnail ? 'quote has-thumbnail' : 'quote'}
+      style={{ '--hue': hueFor(message.author) } as object}
+    >
+      <b dir="auto">{message.isOwn ? strings.you : author}</b>
+      <span className="truncate" dir="auto">
+        {'text' in message.content ? previewText(message.content) : <i>{strings.deleted}</i>}
+      </span>
+      {thumbnail && <img src={thumbnail} alt="" />}
+    </span>
   )
 }
 
@@ -106,11 +116,13 @@ async function forward(roost: Roost, message: MessageView, to: string): Promise<
   if (content.type === 'text') return roost.send(to, content.text)
   const file = await roost.getFile(message)
   if (content.type !== 'file' || !file) return
-  const { width, height } = content.file
+  const { width, height, durationMs, waveform } = content.file
   // For an image, replace the file name, which the user has never seen, and regenerate the
   // thumbnail, because the sender's thumbnail may not match the image.
   const name = isImage(content.file) ? file.type.replace('/', '.') : content.file.name
-  const thumbnail = isImage(content.file) ? (await prepareImage(file))?.thumbnail : undefined
+  const thumbnail = isImage(content.file)
+    ? (await prepareImage(file))?.thumbnail
+    : (await describeMedia(file)).thumbnail
   return roost.send(to, {
     type: 'file',
     content: file,
@@ -118,6 +130,8 @@ async function forward(roost: Roost, message: MessageView, to: string): Promise<
     thumbnail,
     width,
     height,
+    durationMs,
+    waveform,
     text: content.text,
   })
 }

@@ -1,4 +1,4 @@
-/** Panels for starting a chat by name or number and for creating a group. */
+/** Panels for starting a chat by name or number, adding a contact and creating a group. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
 import { type ChatView, Code } from 'roost-client'
@@ -13,7 +13,7 @@ import {
   matchesQuery,
 } from '../display_names'
 import { elementStrings } from '../element/strings'
-import { useChats, useRoost } from '../hooks'
+import { useChats, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, panelPath, replaceRoute } from '../routes'
 
@@ -33,19 +33,36 @@ function isExistingUser({ id, lastMessage }: ChatView): boolean {
   )
 }
 
-export function NewChat(): ReactNode {
+type Person = Pick<ChatView, 'id' | 'profile'>
+
+/** Returns the contacts and the users with a chat, sorted by name. */
+function usePeople(): Person[] {
+  const chats = useChats() ?? []
+  const contacts = useQuery('contacts', (roost) => roost.getContacts()) ?? []
+  const people = new Map<string, Person>(
+    contacts.map((profile) => [profile.id, { id: profile.id, profile }]),
+  )
+  for (const chat of chats) {
+    if (!isExistingUser(chat)) people.delete(chat.id)
+    else if (chat.lastMessage || chat.draft) people.set(chat.id, chat)
+  }
+  const name = ({ id, profile }: Person): string => displayName(id, profile)
+  return [...people.values()].sort((a, b) => name(a).localeCompare(name(b)))
+}
+
+/** Looks up `phone` once the user has stopped typing, if it is a phone number. */
+function usePhoneLookup(phone: string): {
+  isPhoneNumber: boolean
+  user?: string
+  isUnregistered: boolean
+  error: string
+} {
   const roost = useRoost()
-  const [query, setQuery] = useState('')
   const [lookup, setLookup] = useState<{ phone: string; user?: string }>()
   const action = useAsyncAction()
-  const chats = useChats() ?? []
-  const matchingChats = chats.filter(
-    (chat) => isExistingUser(chat) && matchesQuery(chat, query.trim()),
-  )
-  const phone = query.trim()
   const isPhoneNumber =
     !IS_EMBEDDED &&
-    /^[\s\d+()/.-]+$/.test(query) &&
+    /^[\s\d+()/.-]+$/.test(phone) &&
     phone.replace(/\D/g, '').length >= LOOKUP_DIGITS_MIN
   // biome-ignore lint/correctness/useExhaustiveDependencies: `action` changes on every render
   useEffect(() => {
@@ -59,6 +76,19 @@ export function NewChat(): ReactNode {
     return () => clearTimeout(timer)
   }, [roost, isPhoneNumber, phone])
   const user = lookup?.phone === phone ? lookup.user : undefined
+  return {
+    isPhoneNumber,
+    user,
+    isUnregistered: lookup?.phone === phone && !user,
+    error: action.error,
+  }
+}
+
+export function NewChat(): ReactNode {
+  const [query, setQuery] = useState('')
+  const phone = query.trim()
+  const { isPhoneNumber, user, isUnregistered, error } = usePhoneLookup(phone)
+  const matchingChats = usePeople().filter((person) => matchesQuery(person, phone))
   const users =
     user && !matchingChats.some((chat) => chat.id === user)
       ? [user, ...matchingChats.map(({ id }) => id)]
@@ -74,16 +104,21 @@ export function NewChat(): ReactNode {
         onChange={setQuery}
         input={{ autoFocus: true, autoComplete: 'off', onKeyDown }}
       />
-      <ErrorMessage text={action.error} />
+      <ErrorMessage text={error} />
       {phone && !isPhoneNumber && users.length === 0 && <p className="hint">{strings.noResults}</p>}
       {!phone && (
         <ul className="rows">
           <Row icon="people" name={strings.newGroup} href={panelPath('group')} />
+          {!IS_EMBEDDED && (
+            <Row icon="person" name={strings.newContact} href={panelPath('contact')} />
+          )}
         </ul>
       )}
       {users.length > 0 && (
         <section>
-          <h2 className="section-title">{IS_EMBEDDED ? strings.people : strings.onRoost}</h2>
+          <h2 className="section-title">
+            {IS_EMBEDDED ? strings.people : phone ? strings.onRoost : strings.contacts}
+          </h2>
           <ul className="rows">
             {users.map((id) => (
               <UserRow
@@ -91,7 +126,10 @@ export function NewChat(): ReactNode {
                 id={id}
                 subtitle={
                   matchingChats.some(
-                    (chat) => chat.id === id && chat.profile?.name && isTrusted(id, chat.profile),
+                    (chat) =>
+                      chat.id === id &&
+                      (chat.profile?.contactName || chat.profile?.name) &&
+                      isTrusted(id, chat.profile),
                   )
                     ? formatPhoneNumber(id)
                     : undefined
@@ -102,7 +140,7 @@ export function NewChat(): ReactNode {
           </ul>
         </section>
       )}
-      {lookup?.phone === phone && !user && matchingChats.length === 0 && (
+      {isUnregistered && matchingChats.length === 0 && (
         <div className="empty-state">
           <Avatar id={phone} />
           <h2>{strings.notRegistered}</h2>
@@ -121,17 +159,83 @@ export function UserPicker(props: {
   onChange: (selected: string[]) => void
 }): ReactNode {
   const { selected, exclude = [], onChange } = props
-  const chats = useChats() ?? []
+  const [query, setQuery] = useState('')
+  const { isPhoneNumber, user, isUnregistered, error } = usePhoneLookup(query.trim())
   const me = useRoost().account?.user
-  const users = chats.filter(
-    (chat) => isExistingUser(chat) && chat.id !== me && !exclude.includes(chat.id),
+  const people = usePeople()
+  const isStranger = (id: string): boolean => !people.some((person) => person.id === id)
+  const candidates = [
+    ...[...new Set(user ? [user, ...selected] : selected)].filter(isStranger).map((id) => ({ id })),
+    ...people.filter((person) => person.id === user || matchesQuery(person, query.trim())),
+  ].filter(({ id }) => id !== me && !exclude.includes(id))
+  const isSettled = query.trim() !== '' && (!isPhoneNumber || user !== undefined)
+  const select = (users: string[]): void => {
+    setQuery('')
+    onChange(users)
+  }
+  return (
+    <>
+      <Field
+        label={IS_EMBEDDED ? elementStrings.name : strings.nameOrNumber}
+        value={query}
+        onChange={setQuery}
+        input={{ autoComplete: 'off' }}
+      />
+      <ErrorMessage text={error} />
+      {isUnregistered && <p className="hint">{strings.notRegistered}</p>}
+      {isSettled && candidates.length === 0 && <p className="hint">{strings.noResults}</p>}
+      <ChatPicker chats={candidates} selected={selected} onChange={select} />
+    </>
   )
-  return <ChatPicker chats={users} selected={selected} onChange={onChange} />
+}
+
+export function NewContact(): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  const [name, setName] = useState('')
+  const [phone, setPhone] = useState('')
+  const [unregisteredPhone, setUnregisteredPhone] = useState<string>()
+  const submit = (event: FormEvent): void => {
+    event.preventDefault()
+    action.run(async () => {
+      const [contact] = await roost.findContacts([phone.trim()])
+      if (!contact) return setUnregisteredPhone(phone)
+      await roost.setContactName(contact.user, name.trim())
+      replaceRoute(chatPath(contact.user))
+    })
+  }
+  return (
+    <Panel title={strings.newContact} backTo={panelPath('new')}>
+      <form className="fields" onSubmit={submit}>
+        <Field
+          label={strings.contactName}
+          value={name}
+          onChange={setName}
+          input={{ autoFocus: true, autoComplete: 'off', maxLength: 60, dir: 'auto' }}
+        />
+        <p className="footnote">{strings.contactNameHint}</p>
+        <Field
+          label={strings.phoneNumber}
+          value={phone}
+          onChange={setPhone}
+          input={{ type: 'tel', dir: 'ltr', autoComplete: 'off' }}
+        />
+        <ErrorMessage text={unregisteredPhone === phone ? strings.notRegistered : action.error} />
+        <button
+          type="submit"
+          className="button primary wide"
+          disabled={action.isBusy || !name.trim() || !phone.trim()}
+        >
+          {strings.save}
+        </button>
+      </form>
+    </Panel>
+  )
 }
 
 /** A list of chats with checkboxes. */
 export function ChatPicker(props: {
-  chats: ChatView[]
+  chats: Person[]
   selected: string[]
   onChange: (selected: string[]) => void
 }): ReactNode {

@@ -2,7 +2,7 @@
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
 import { SYSTEM_CHAT } from 'roost-client'
-import { setBlocked } from '../chat_actions'
+import { type ProfileChanges, setBlocked, updateOwnProfile } from '../chat_actions'
 import { Avatar } from '../components/avatar'
 import { Icon } from '../components/icon'
 import {
@@ -27,6 +27,7 @@ import {
   hasPushSubscription,
 } from '../notifications'
 import { currentPath, deviceLinkUrl, navigateBack, type PanelName, panelPath } from '../routes'
+import { isSoundEnabled, setSoundEnabled } from '../sound'
 import { SignOutDialog } from './sign_out'
 
 export function Settings(): ReactNode {
@@ -41,24 +42,8 @@ export function Settings(): ReactNode {
   )
   const cachedProfile = useChat(me)?.profile
   const { name = '', avatar } = profile ?? cachedProfile ?? {}
-  const saveProfile = (
-    changes: { name: string } | { avatar: Uint8Array<ArrayBuffer>; avatarType: string },
-  ): void =>
-    action.run(async () => {
-      // `setProfile` replaces the whole profile, so read the current one first. If the read fails,
-      // abort the update.
-      const { name, avatar, avatarType, contactsOnly, isUnlisted } =
-        await roost.accounts.getProfile({ user: me })
-      await roost.accounts.setProfile({
-        name,
-        avatar,
-        avatarType,
-        contactsOnly,
-        isUnlisted,
-        ...changes,
-      })
-      roost.refreshProfile(me)
-    })
+  const saveProfile = (changes: ProfileChanges): void =>
+    action.run(() => updateOwnProfile(roost, changes))
   const panelRow = (icon: string, name: string, panel: PanelName): ReactNode => (
     <Row icon={icon} name={name} href={panelPath(panel)} />
   )
@@ -88,6 +73,7 @@ export function Settings(): ReactNode {
         {panelRow('archive', strings.chatHistory, 'history')}
         {!IS_EMBEDDED && panelRow('lock', strings.registrationLock, 'lock')}
         {!IS_EMBEDDED && <Notifications />}
+        {!IS_EMBEDDED && <Sound />}
         {panelRow('block', strings.blockedUsers, 'blocked')}
       </ul>
       {!IS_EMBEDDED && (
@@ -104,6 +90,16 @@ export function Settings(): ReactNode {
       {isSigningOut && <SignOutDialog onClose={() => setSigningOut(false)} />}
     </Panel>
   )
+}
+
+function Sound(): ReactNode {
+  const [isOn, setOn] = useState(isSoundEnabled)
+  const toggle = (): void => {
+    setSoundEnabled(!isOn)
+    setOn(!isOn)
+  }
+  const trailing = <span className="trailing">{isOn ? strings.on : strings.off}</span>
+  return <Row icon="sound" name={strings.sound} trailing={trailing} onPress={toggle} />
 }
 
 function Notifications(): ReactNode {

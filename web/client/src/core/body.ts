@@ -33,6 +33,8 @@ const SIDE_MAX = 65_535
  * middle.
  */
 const NAME_LENGTH_MAX = 255
+/** Maximum number of amplitudes in the waveform of a voice message. */
+export const WAVEFORM_LENGTH_MAX = 64
 
 /** Converts an outbox row to the message that the session sends. */
 export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): OutgoingMessage {
@@ -88,6 +90,8 @@ export function toFileMessage(content: Extract<Content, { type: 'file' }>): File
     thumbnail,
     ...validDimensions(width, height),
     caption: content.text,
+    durationMs: (content.file.durationMs ?? 0) >>> 0,
+    waveform: content.file.waveform,
   }
   return create(FileSchema, file)
 }
@@ -99,17 +103,29 @@ export function fromFileMessage(file: File, owner: string): Content {
 
 /**
  * Returns the text of a message, or the caption or name of its file. Returns an empty string for an
- * image without a caption and for content that is neither text nor a file.
+ * image or voice message without a caption, and for content that is neither text nor a file.
  */
 export function getText(content: Content): string {
   if (content.type === 'text') return content.text
   if (content.type !== 'file') return ''
-  return content.text || (isImage(content.file) ? '' : content.file.name)
+  const isUnnamed = isImage(content.file) || mediaKind(content.file) === 'voice'
+  return content.text || (isUnnamed ? '' : content.file.name)
 }
 
 /** Whether a file is displayed as an image: JPEG, PNG, GIF or WebP. */
 export const isImage = ({ mimeType }: { mimeType: string }): boolean =>
   IMAGE_TYPES.includes(mimeType)
+
+/** Returns how a file is played, or `undefined` if it is neither audio nor video. */
+export function mediaKind({
+  mimeType,
+  waveform,
+}: Pick<FileInfo, 'mimeType' | 'waveform'>): 'voice' | 'audio' | 'video' | undefined {
+  // A browser would open `video/mp4,text/html` or `audio/x+xml` as a document.
+  const type = /^(audio|video)\/[\w.-]+(; ?codecs=[\w.]+)?$/.exec(mimeType)?.[1]
+  if (type === 'audio') return waveform ? 'voice' : 'audio'
+  return type ? 'video' : undefined
+}
 
 /**
  * Decodes a protobuf message, or returns `undefined` if it is malformed. Throwing would abort the
@@ -134,7 +150,7 @@ const copyBytes = (bytes: Uint8Array): Uint8Array | undefined =>
   bytes.length > 0 ? new Uint8Array(bytes) : undefined
 
 function toFileInfo(
-  { id, name, type, size, digest, thumbnail, width, height }: File,
+  { id, name, type, size, digest, thumbnail, width, height, durationMs, waveform }: File,
   owner: string,
 ): FileInfo {
   const sizeBytes = Math.min(Number(size), Number.MAX_SAFE_INTEGER)
@@ -146,6 +162,8 @@ function toFileInfo(
     sizeBytes,
     digest: copyBytes(digest),
     thumbnail: safeThumbnail(thumbnail),
+    ...(durationMs > 0 && { durationMs }),
+    ...(waveform.length > 0 && { waveform: copyBytes(waveform.subarray(0, WAVEFORM_LENGTH_MAX)) }),
     ...validDimensions(width, height),
   }
   // In a URL, these ids would resolve to a different path.

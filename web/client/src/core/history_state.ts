@@ -32,6 +32,8 @@ export interface HistoryTransfer {
   progress: number
   /** The protocol `Code` with which the server rejected an upload or download, if it did. */
   errorCode?: number
+  /** Whether the transfer failed because this device's storage is full. */
+  isStoreFull?: boolean
 }
 
 /** A transfer with its keys and the position from which it resumes. */

@@ -11,6 +11,7 @@ import {
   type Envelope,
   type GroupNotice,
   Kind,
+  type Notice,
   NoticeSchema,
   type ReadNotice,
   Relation,
@@ -27,6 +28,7 @@ import {
   newestFirst,
   nextSortKey,
 } from './messages.js'
+import { markAmbiguousNames } from './names.js'
 import { resolveStatus } from './receipts.js'
 import { type Cursor, covers, fromWire } from './session.js'
 import {
@@ -68,6 +70,8 @@ const JUMPS_MAX = 16
  * A new message triggers a refetch of its author's profile if the cached one is older than this.
  */
 const AUTHOR_PROFILE_AGE_MAX_MS = 60_000
+/** The notices that concern a chat rather than the account. */
+const CHAT_NOTICES: Notice['notice']['case'][] = ['groupChanged', 'undelivered', 'read']
 
 export interface AppliedEntries {
   cursor: Cursor
@@ -106,6 +110,7 @@ export async function applyEntries(
         { incarnation, seq: lastSeq },
         nowMs,
         staleReadMarks,
+        seq <= frame.historySeq,
       ).apply())
     if (chat) chats.push(chat)
   }
@@ -189,6 +194,8 @@ class EntryHandler {
     private readonly queuePosition: Cursor,
     private readonly nowMs: number,
     private readonly staleReadMarks: Set<string>,
+    /** Whether other devices had received the entry before this device was added. */
+    private readonly isHistory: boolean,
   ) {
     this.#isOwn = envelope.from === account.user
     // The sender controls the timestamp, so do not allow it to be in the future.
@@ -200,7 +207,7 @@ class EntryHandler {
     // A message to oneself is also delivered to the device that sent it.
     if (this.#isOwn && device === this.account.device) return undefined
     if (kind === Kind.NOTICE) return this.#handleNotice()
-    if (isHistorySignal(this.envelope, this.account.user))
+    if (!this.isHistory && isHistorySignal(this.envelope, this.account.user))
       return this.#storeHistorySignal(device, new Uint8Array(this.envelope.body))
     const chat = group || to || from
     return chat ? this.#handleMessage(chat) : undefined
@@ -254,8 +261,9 @@ class EntryHandler {
       author: envelope.from,
       messageRef,
     })
-    // An archive can overtake the copy of a message that another device has just sent.
-    if (stored?.isImported && stored.id === envelope.id) {
+    // An archive can overtake the copy of a message that another device has just sent. The
+    // server's history includes what was sent from this store before it signed in again.
+    if (stored?.id === envelope.id && (stored.isImported || this.#isOwn)) {
       tx.put('dedup', { ...dedupKey, sortKey: stored.sortKey })
       return id
     }
@@ -265,6 +273,7 @@ class EntryHandler {
       messageRef,
       queuePosition,
     }
+    if (this.isHistory) message.isImported = true
     tx.put('dedup', { ...dedupKey, sortKey: message.sortKey })
     if (relatesTo?.relation === Relation.REPLY) {
       const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
@@ -372,9 +381,15 @@ class EntryHandler {
 
   async #handleNotice(): Promise<string | undefined> {
     const notice = tryDecode(NoticeSchema, this.envelope.body)?.notice
+    // The device has fetched the account's current state when it signed in.
+    if (this.isHistory && !CHAT_NOTICES.includes(notice?.case)) return undefined
     switch (notice?.case) {
-      case 'contactChanged':
-        return notice.value.contact && storeContact(this.tx, notice.value.contact)
+      case 'contactChanged': {
+        const { contact } = notice.value
+        const user = contact && (await storeContact(this.tx, contact))
+        if (contact?.name) await markAmbiguousNames(this.tx)
+        return user
+      }
       case 'groupChanged':
         return this.#handleGroupChange(notice.value)
       case 'undelivered':
@@ -409,7 +424,8 @@ class EntryHandler {
       tx.put('profiles', { ...(await tx.get('profiles', group)), id: group, name, fetchedAtMs: 0 })
     const isNewMember =
       added.includes(account.user) && (chat.lastSortKey === undefined || chat.hasLeft)
-    if (isNewMember && by !== account.user) {
+    const wasAccepted = this.isHistory && chat.isMessageRequest === false
+    if (isNewMember && by !== account.user && !wasAccepted) {
       // Declining an invitation archives the chat.
       if (chat.hasLeft) chat.isArchived = false
       if (await this.#isStranger(by)) Object.assign(chat, { isMessageRequest: true, addedBy: by })
@@ -573,8 +589,9 @@ async function handleReadOnOtherDevice(
     if (unread === chat.unread || (queuePosition && covers(readPosition, queuePosition))) break
     if (queuePosition && !isOwn) unread += 1
   }
-  // Another device marks a group as read only after the user has accepted it.
-  if (isGroup(from)) chat.isMessageRequest &&= false
+  // Another device marks a chat as read only after the user has accepted it.
+  if (chat.isMessageRequest && !isGroup(from)) await updateProfile(tx, from, { isContact: true })
+  chat.isMessageRequest &&= false
   tx.put('chats', {
     ...chat,
     unread,

@@ -19,6 +19,8 @@ import {
 import { deleteFile } from './transfer_state.js'
 
 const PAGE_SIZE = 100
+/** Number of messages that one transaction deletes when a chat is cleared. */
+const CLEAR_STEP_SIZE = 500
 /**
  * Maximum length of a reaction, in UTF-16 code units; longer ones are ignored. The longest emoji
  * has 15 code units.
@@ -104,6 +106,31 @@ export async function deleteMessage(
   if (chat?.lastSortKey !== sortKey) return
   const { value: last } = await newestFirst(tx, chatId).next()
   tx.put('chats', { ...chat, lastSortKey: last?.sortKey })
+}
+
+/**
+ * Deletes a bounded number of a chat's messages, oldest first, up to the sort key `upTo`. Returns
+ * true once none of them remain.
+ */
+export async function clearChatStep(
+  tx: WriteTransaction,
+  id: string,
+  upTo: number,
+  emptiedAs: Chat['emptiedAs'],
+): Promise<boolean> {
+  const page = await tx.scan('messages', { first: [id], last: [id, upTo], limit: CLEAR_STEP_SIZE })
+  for (const { sortKey } of page) await deleteMessage(tx, id, sortKey)
+  const chat = await tx.get('chats', id)
+  if (!chat) return true
+  if (chat.lastSortKey === undefined) {
+    // Messages that were deleted unread must not be reported as read.
+    if (chat.unread > 0) Object.assign(chat, { unread: 0, readUpTo: chat.lastIncoming?.sortKey })
+    if (emptiedAs === 'deleted')
+      Object.assign(chat, { draft: undefined, isPinned: false, isArchived: false })
+    // An empty group would otherwise look like one that the user has never accepted.
+    tx.put('chats', { ...chat, emptiedAs, isMessageRequest: chat.isMessageRequest ?? false })
+  }
+  return page.length < CLEAR_STEP_SIZE
 }
 
 /** Indexes a stored message by its ref and applies any revisions that were waiting for it. */

@@ -11,6 +11,7 @@ import {
 } from './messages.js'
 import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
 import { fromWire, type OutgoingMessage } from './session.js'
+import type { FileInfo } from './store.js'
 import {
   type Account,
   type Content,
@@ -50,7 +51,7 @@ export class DeviceRemovedError extends Error {
 /**
  * A file to send. The content is a byte array because WebKit cannot store a `Blob` in private mode.
  */
-export interface FileDraft {
+export interface FileDraft extends Pick<FileInfo, 'durationMs' | 'waveform'> {
   type: 'file'
   bytes: Uint8Array
   /** MIME type, such as `image/jpeg`. */
@@ -292,7 +293,7 @@ function draftToContent(
   draft: Extract<Draft, { type: 'text' }> | FileDraft,
 ): Content {
   if (draft.type === 'text') return { type: 'text', text: draft.text }
-  const { bytes, mimeType, name, thumbnail, width, height, text = '' } = draft
+  const { bytes, mimeType, name, thumbnail, width, height, durationMs, waveform, text = '' } = draft
   return {
     type: 'file',
     text,
@@ -305,6 +306,8 @@ function draftToContent(
       thumbnail,
       width,
       height,
+      durationMs,
+      waveform,
       isDownloaded: true,
     },
   }

@@ -34,6 +34,10 @@ export async function applyWelcome(
 ): Promise<boolean> {
   // The server accepted this device, so any earlier removal was undone by a restore.
   tx.delete('metadata', 'isRemoved')
+  // An unnecessary write that succeeds would hide that the store is too full for messages.
+  const historyMs = Number(welcome.historyMs)
+  if (historyMs !== ((await getMetadata(tx, 'serverHistoryMs')) ?? 0))
+    setMetadata(tx, 'serverHistoryMs', historyMs)
   await pruneExpired(tx, welcome)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))

@@ -5,7 +5,7 @@
  * is complete. Later messages in the chat wait for it, so that both sides see the same order.
  */
 
-import { encodeBody, isImage } from './body.js'
+import { encodeBody, isImage, mediaKind } from './body.js'
 import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
 import type {
   Chat,
@@ -26,7 +26,7 @@ const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
 const UNREAD_BYTES_MAX = 64 << 20
 
 /**
- * Queues the image of a received message for download, unless it exceeds the size limits, is part
+ * Queues a received image or voice message for download, unless it exceeds the size limits, is part
  * of a message request, or comes from a blocked user.
  */
 export async function maybeAutoDownload(
@@ -38,7 +38,7 @@ export async function maybeAutoDownload(
     return
   const { file } = content
   const shouldDownload =
-    isImage(file) &&
+    (isImage(file) || mediaKind(file) === 'voice') &&
     !file.isDownloaded &&
     !file.isExpired &&
     file.sizeBytes <= AUTO_DOWNLOAD_BYTES_MAX

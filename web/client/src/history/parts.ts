@@ -1,6 +1,7 @@
 /** Advances history transfers by handling signals and moving parts. Runs in the leader tab. */
 
 import type { ExportPosition, HistoryTransferRow } from '../core/history_state.js'
+import { isStoreFull } from '../core/store.js'
 import { isPermanent, type MediaClient } from '../media_client.js'
 import { PART_BYTES_MAX, sealPart, unsealPart } from './archive_file.js'
 import { seal } from './crypto.js'
@@ -29,9 +30,13 @@ export async function step(context: HistoryContext, media: PartStorage): Promise
     try {
       if (await movePart(context, media, row)) return true
     } catch (error) {
-      if (!isPermanent(error, row.role === 'sender' ? 'upload' : 'download')) throw error
+      const isRejected = isPermanent(error, row.role === 'sender' ? 'upload' : 'download')
+      const cause = isRejected
+        ? { errorCode: error.code }
+        : isStoreFull(error) && { isStoreFull: true }
+      if (!cause) throw error
       await changeTransfer(context, row, async (transfer) => {
-        await transfer.set({ errorCode: error.code })
+        await transfer.set(cause)
         await transfer.abort('failed')
       })
       return true
