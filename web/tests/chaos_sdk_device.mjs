@@ -40,6 +40,7 @@ for await (const line of createInterface(process.stdin)) {
   console.log(
     JSON.stringify({
       messages,
+      has_history: (await roost.getServerHistoryMs()) > 0,
       has_loss_notice: notices.some(({ content }) => content.isRollback),
     }),
   )

@@ -56,13 +56,13 @@ impl StoreMirror {
 
     /// Records the changes in `snapshot`, which contains the messages from
     /// [`StoreMirror::first_mutable_sort_key`] onward.
-    pub(super) fn apply(&mut self, snapshot: StoreSnapshot) -> Result<()> {
+    pub(super) fn apply(&mut self, mut snapshot: StoreSnapshot) -> Result<()> {
         let mut existing = self.messages.split_off(self.finalized_count).into_iter();
-        for message in snapshot.messages {
+        for message in std::mem::take(&mut snapshot.messages) {
             match (existing.next(), message.status) {
                 (Some(previous), _) => self.compare(&previous, &message)?,
                 (None, Some(_)) => self.record_send(&message)?,
-                (None, None) => self.record_delivery(&message, snapshot.has_loss_notice)?,
+                (None, None) => self.record_delivery(&message, &snapshot)?,
             }
             self.messages.push(message);
         }
@@ -162,18 +162,25 @@ impl StoreMirror {
 
     /// Records a delivery. The store does not report which seqs were skipped. If it has a loss
     /// notice, only the large seq jump caused by a recovery is recorded as skipped; a smaller gap
-    /// is still a violation.
-    fn record_delivery(&mut self, message: &StoredMessage, has_loss_notice: bool) -> Result<()> {
+    /// is still a violation. With server-side history, smaller gaps hold the device's own copies.
+    /// The checker reports a message in such a gap as lost.
+    fn record_delivery(&mut self, message: &StoredMessage, snapshot: &StoreSnapshot) -> Result<()> {
         let (client, message_ref) = (
             self.client,
             message
                 .message_ref
                 .context("the message has no message ref")?,
         );
-        if let Some(previous) = self.last_received
-            && has_loss_notice
-            && message_ref.seq > previous.seq + RECOVERY_GAP_MIN
-        {
+        let previous = self.last_received.unwrap_or(MessageRef {
+            seq: 0,
+            ..message_ref
+        });
+        let is_expected_gap = match message_ref.seq.saturating_sub(previous.seq + 1) {
+            0 => false,
+            1..RECOVERY_GAP_MIN => snapshot.has_history,
+            _ => snapshot.has_loss_notice,
+        };
+        if is_expected_gap {
             let seq = previous.seq + 1;
             self.history.record(Event::Skipped {
                 client,

@@ -27,6 +27,8 @@ pub(super) struct StoreSnapshot {
     /// Whether the user was notified that the server may have lost messages, for example after a
     /// recovery.
     pub(super) has_loss_notice: bool,
+    /// Whether the server keeps history.
+    pub(super) has_history: bool,
 }
 
 /// A message in the SDK's store.
