@@ -175,7 +175,8 @@ impl Accounts {
     ) -> Result<CallResult<()>> {
         let call = async |mut client: Stub| {
             let name = name.to_owned();
-            let request = authenticated_request(RemoveDeviceRequest { name }, credentials)?;
+            let request =
+                authenticated_request(RemoveDeviceRequest { device: 0, name }, credentials)?;
             client.remove_device(request).await
         };
         let response = self.call_with_retry(call).await?;

@@ -281,6 +281,7 @@ impl AccountClient {
     /// [`Error::Rejected`] with `FORBIDDEN` if the caller is a password-authenticated device.
     pub async fn remove_device(&self, name: &str) -> Result<(), Error> {
         let request = RemoveDeviceRequest {
+            device: 0,
             name: name.to_owned(),
         };
         let call = async |mut client: Stub, request| client.remove_device(request).await;

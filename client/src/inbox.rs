@@ -116,7 +116,13 @@ impl Inbox {
             while let Some(range) = skipped.next_if(|range| range.first < entry.seq) {
                 self.push_skipped(incarnation, range, own_ranges.contains(&range));
             }
-            self.push_entry(incarnation, entry);
+            // An application would act on server-side history as if it were new.
+            if entry.seq <= frame.history_seq {
+                let (first, last) = (entry.seq, entry.seq);
+                self.push_skipped(incarnation, v1::Range { first, last }, true);
+            } else {
+                self.push_entry(incarnation, entry);
+            }
         }
         for range in skipped {
             self.push_skipped(incarnation, range, own_ranges.contains(&range));
@@ -275,6 +281,17 @@ mod tests {
                 .expect("the entries should fit in the window");
         }
         assert_eq!(drain(&mut inbox), "3 4");
+    }
+
+    #[test]
+    fn skips_server_side_history() {
+        let mut inbox = inbox(cursor_at(1, 2));
+        let frame = v1::Entries {
+            history_seq: 3,
+            ..frame(1, &[3, 4], &[])
+        };
+        assert_eq!(inbox.handle_entries(frame), Ok(()));
+        assert_eq!(drain(&mut inbox), "o3-3 4");
     }
 
     #[test]

@@ -157,8 +157,8 @@ pub enum Incoming {
         first: u64,
         /// Last seq of the range, inclusive.
         last: u64,
-        /// Whether the range is known to contain only messages sent by this device, in which case
-        /// nothing is missing.
+        /// Whether the range is known to contain only messages sent by this device or server-side
+        /// history, in which case nothing is missing.
         own: bool,
     },
     /// Entries that were neither delivered nor reported as skipped, because another session of this

@@ -153,6 +153,7 @@ impl Accounts {
         request: RemoveDeviceRequest,
     ) -> Result<(), Error> {
         let command = command::Command::RemoveDevice(RemoveDevice {
+            device: request.device,
             user: identity.user.to_string(),
             name: request.name,
             by_device: identity.device,

@@ -349,7 +349,7 @@ fn replay_command(
     let remove_webhook = || change_service(Change::Webhook(Webhook::default()));
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),
-        Action::RemoveDevice => Command::RemoveDevice(RemoveDevice { user, name, by_device: 0 }),
+        Action::RemoveDevice => Command::RemoveDevice(RemoveDevice { device: 0, user, name, by_device: 0 }),
         Action::RemoveAccount => Command::RemoveAccount(RemoveAccount {
             user,
             ..RemoveAccount::default()

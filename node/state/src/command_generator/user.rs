@@ -111,6 +111,7 @@ impl Generator<'_> {
 
     pub(super) fn remove_device(&mut self) -> RemoveDevice {
         RemoveDevice {
+            device: self.by_device(),
             user: self.account(),
             name: self.name(),
             by_device: self.by_device(),

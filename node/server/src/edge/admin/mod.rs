@@ -162,6 +162,7 @@ impl Admin for AdminService {
         let user = parse_user(&request.user)?;
         validate_device_name(&request.name).map_err(invalid_argument)?;
         let command = storage::RemoveDevice {
+            device: 0,
             user: request.user,
             name: request.name.clone(),
             by_device: 0,

@@ -22,7 +22,7 @@ use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::timers;
 use crate::shard::queue::notices::DeviceChange;
-use crate::shard::queue::{acks, delivery_tracking, history, notices, receipt_inbox};
+use crate::shard::queue::{acks, delivery_tracking, entries, history, notices, receipt_inbox};
 use crate::storage::Error;
 
 /// Name of the device through which a service account's tokens and webhook act.
@@ -86,7 +86,7 @@ pub(crate) fn add_to_account(
     }
     // XMPP clients and webhooks would take old messages for new ones.
     let is_service = UserId::is_service(&add.user) && add.name == SERVICE_DEVICE_NAME;
-    history::position_new_device(
+    position_in_history(
         ctx,
         &add.user,
         &user,
@@ -155,7 +155,11 @@ pub(crate) fn remove(
     };
     // Check this before `by_device`, because a device that has removed itself may retry the
     // command.
-    let Some(index) = user.devices.iter().position(|d| d.name == remove.name) else {
+    let is_target = |device: &Device| match remove.device {
+        0 => device.name == remove.name,
+        number => device.device == number,
+    };
+    let Some(index) = user.devices.iter().position(is_target) else {
         return Ok(done(false));
     };
     if let Err(rejection) = settings::check_can_manage(&user, remove.by_device) {
@@ -331,6 +335,43 @@ fn finish_removal(
     acks::remove_copies(ctx, user_id, &mut user, first_pending_seq)?;
     receipt_inbox::start_trim(ctx, user_id, &mut user)?;
     store(ctx, user_id, user)
+}
+
+/// Moves a new device's cursors to the start of the history. Unless
+/// `receives_history` is set, moves them past it instead.
+fn position_in_history(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &User,
+    device: &mut Device,
+    receives_history: bool,
+) -> Result<(), Error> {
+    let Some(window) = user.history_window else {
+        return Ok(());
+    };
+    let delivered_seq = user.delivered_seq.max(user.trimmable_seq);
+    device.cursor_seq = delivered_seq;
+    if !receives_history {
+        return Ok(());
+    }
+    // The last pass may be hours old, so search for the first entry that is in the window now.
+    // Acceptance times never decrease along the queue.
+    let mut low = window
+        .released_seq
+        .max(user.trimmable_seq)
+        .min(delivered_seq);
+    let mut high = delivered_seq;
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match entries::load_headers(ctx, user_id, middle + 1, high, 1)?.first() {
+            Some(entry) if history::is_outside_window(ctx, entry.accepted_ms) => low = entry.seq,
+            _ => high = middle,
+        }
+    }
+    device.cursor_seq = low;
+    device.history_seq = delivered_seq;
+    device.receipt_revision = window.released_revision.max(user.dropped_revision);
+    Ok(())
 }
 
 /// Creates a device with the next number. Its cursor starts before all queued entries.

@@ -15,7 +15,7 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::user_group_list;
-use crate::shard::queue::{acks, cleanup_schedule, delivery_tracking, history, receipt_inbox};
+use crate::shard::queue::{acks, cleanup_schedule, delivery_tracking, eviction, receipt_inbox};
 use crate::storage::Error;
 
 /// Returns the account that an administrator or a phone number's owner is adding a device to, or a
@@ -141,7 +141,7 @@ fn run_cleanup(
     acks::trim_entries(ctx, user_id, user)?;
     let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)?;
     delivery_tracking::report_delivered(ctx, user_id, user)?;
-    history::move_delivered(ctx, user_id, user)?;
+    eviction::move_to_history(ctx, user_id, user)?;
     Ok(if receipts_trimmed && acks::is_trimmed_and_reported(user) {
         CleanupStatus::Done
     } else if receipts_trimmed && *user == old_user {

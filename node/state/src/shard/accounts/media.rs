@@ -187,7 +187,7 @@ pub(crate) fn record_sent(
         return Ok(());
     };
     delete_sent_index(ctx, user, &stored_media);
-    let conversation = message_index::conversation_hash(ctx.secret, envelope);
+    let conversation = message_index::own_scope(ctx.secret, envelope);
     let media = Media {
         conversation_hash: Bytes::copy_from_slice(&conversation.0),
         sent_seq: envelope.message_ref.unwrap_or_default().seq,
@@ -207,7 +207,7 @@ pub(crate) fn delete_for_message(
     envelope: &Envelope,
     sent_ref: u64,
 ) -> Result<(), Error> {
-    let conversation = message_index::conversation_hash(ctx.secret, envelope);
+    let conversation = message_index::target_scope(ctx.secret, envelope);
     let sent_ref = Key::SentFile(ctx.prefix(), user, conversation, sent_ref);
     let Some(SentFile { id }) = ctx.txn.row(&sent_ref)? else {
         return Ok(());

@@ -12,7 +12,7 @@ use roost_base::failpoints::Failpoint;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
-use super::{cleanup_schedule, delivery_tracking, entries, history};
+use super::{cleanup_schedule, delivery_tracking, entries, eviction, history};
 use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
@@ -62,7 +62,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         if slowest_seq != Some(user.devices[index].cursor_seq) {
             remove_copies(ctx, &ack.user, &mut user, start + 1)?;
         }
-        history::move_delivered(ctx, &ack.user, &mut user)?;
+        eviction::move_to_history(ctx, &ack.user, &mut user)?;
         schedule_trim_if_needed(ctx, &ack.user, &mut user);
     }
     let cursor = Cursor {
@@ -85,7 +85,7 @@ pub(crate) fn trim_and_report(
     user: &mut User,
 ) -> Result<(), Error> {
     try_trim_and_report(ctx, user_id, user)?;
-    history::move_delivered(ctx, user_id, user)?;
+    eviction::move_to_history(ctx, user_id, user)?;
     schedule_trim_if_needed(ctx, user_id, user);
     Ok(())
 }

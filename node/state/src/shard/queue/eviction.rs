@@ -15,7 +15,7 @@ use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
 
-use super::{delivery_tracking, entries, history};
+use super::{delivery_tracking, entries};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
@@ -56,7 +56,7 @@ pub(crate) fn ensure_capacity(
             return Ok(Capacity::RetryLater);
         }
         let freed_count = if user.history_window.is_some() {
-            let count = history::move_delivered(ctx, user_id, user)?;
+            let count = move_to_history(ctx, user_id, user)?;
             (count > 0 || user.history_seq >= user.delivered_seq).then_some(count)
         } else {
             evict(ctx, user_id, user)?
@@ -132,12 +132,16 @@ fn exceeded_limit(
 
 /// Deletes one page of the oldest entries that any device has acked, and returns their count.
 /// Returns `None` if the receipts do not fit in the outbox.
-pub(crate) fn evict(
+fn evict(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
 ) -> Result<Option<usize>, Error> {
-    let page_size = (ctx.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
+    // A history can be full with a few large entries, and one page must not empty it.
+    let entry_count = user
+        .history_window
+        .map_or(ctx.limits.queue_entries_max, |_| user.history_entries);
+    let page_size = (entry_count / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
     let oldest = entries::load_headers(
         ctx,
         user_id,
@@ -160,4 +164,53 @@ pub(crate) fn evict(
         oldest.iter().filter(|entry| is_missed(entry.seq)).count() as u64;
     ctx.wake(user_id);
     Ok(Some(oldest.len()))
+}
+
+/// Moves a bounded number of delivered entries from the queue's quota to the history's quota, and
+/// evicts the oldest entries if that is exceeded. Returns the number of moved entries. The caller
+/// stores `user`.
+pub(crate) fn move_to_history(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<usize, Error> {
+    if user.history_window.is_none() || user.history_seq >= user.receipts_issued_seq {
+        return Ok(0);
+    }
+    let (first, last) = (
+        user.history_seq.max(user.trimmed_seq) + 1,
+        user.receipts_issued_seq,
+    );
+    let delivered = entries::load_headers(ctx, user_id, first, last, EVICT_STEP_ENTRIES_MAX)?;
+    entries::release_quota(ctx, user_id, user, &delivered)?;
+    for entry in &delivered {
+        user.history_entries += 1;
+        user.history_bytes += entry.bytes;
+        ctx.applied.history_bytes += entry.bytes;
+    }
+    user.history_seq = match delivered.last() {
+        Some(entry) if delivered.len() == EVICT_STEP_ENTRIES_MAX => entry.seq,
+        _ => last,
+    };
+    evict_excess_history(ctx, user_id, user)?;
+    Ok(delivered.len())
+}
+
+fn evict_excess_history(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+) -> Result<(), Error> {
+    let mut evicted_count = 0;
+    while (user.history_entries > ctx.limits.queue_entries_max
+        || user.history_bytes > ctx.limits.queue_bytes_max)
+        && user.trimmed_seq == user.trimmable_seq
+        && evicted_count < EVICT_STEP_ENTRIES_MAX
+    {
+        match evict(ctx, user_id, user)? {
+            Some(0) | None => break,
+            Some(count) => evicted_count += count,
+        }
+    }
+    Ok(())
 }

@@ -124,12 +124,34 @@ fn record_next_due(
         let due_ms = if entry.expires_ms <= ctx.now() {
             ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS)
         } else {
-            history::entry_due_ms(ctx, user_id, user, entry)
+            entry_due_ms(ctx, user_id, user, entry)
         };
         user.expiry_next_ms = match user.expiry_next_ms {
             0 => due_ms,
             next_ms => next_ms.min(due_ms),
         };
+    }
+}
+
+/// Returns the time at which the expiry pass must next read an entry that has not expired.
+fn entry_due_ms(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &User,
+    entry: &EntryHeader,
+) -> u64 {
+    // If the window is as long as the default time to live, all entries expire inside it. They
+    // share the regular passes instead of causing one each.
+    let is_long_lived = entry.expires_ms - entry.accepted_ms > ctx.limits.history_ms / 2;
+    let expiry_due_ms = if entry.seq <= user.history_seq && is_long_lived {
+        history::next_pass_ms(ctx, user_id, entry.expires_ms)
+    } else {
+        entry.expires_ms
+    };
+    if entry.seq > history::released_seq(user) {
+        expiry_due_ms.min(history::release_due_ms(ctx, user_id, entry.accepted_ms))
+    } else {
+        expiry_due_ms
     }
 }
 

@@ -15,14 +15,13 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// The message refs under which an entry is indexed.
+/// The message refs under which an entry is indexed, each as a scope and a seq.
 #[derive(Debug)]
 pub(crate) struct IndexRefs {
-    conversation: UserHash,
     /// The message's own ref, or `None` if that is the entry's seq.
-    own_ref: Option<u64>,
+    own_ref: Option<(UserHash, u64)>,
     /// The ref of the message that the entry edits.
-    edited_ref: Option<u64>,
+    edited_ref: Option<(UserHash, u64)>,
 }
 
 impl IndexRefs {
@@ -36,10 +35,13 @@ impl IndexRefs {
         let relates_to = envelope.relates_to.as_deref();
         let edit_target = relates_to.filter(|relates_to| relates_to.relation() == Relation::Edit);
         let refs = Self {
-            conversation: conversation_hash(secret, envelope),
-            own_ref: own_ref.map(|message_ref| message_ref.seq),
-            edited_ref: edit_target
-                .map(|relates_to| relates_to.message_ref.unwrap_or_default().seq),
+            own_ref: own_ref.map(|message_ref| (own_scope(secret, envelope), message_ref.seq)),
+            edited_ref: edit_target.map(|relates_to| {
+                (
+                    target_scope(secret, envelope),
+                    relates_to.message_ref.unwrap_or_default().seq,
+                )
+            }),
         };
         (refs.own_ref.is_some() || refs.edited_ref.is_some()).then_some(refs)
     }
@@ -50,13 +52,13 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, user_id: &str, seq: u64, en
     let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
         return;
     };
-    let (prefix, conversation) = (ctx.prefix(), refs.conversation);
+    let prefix = ctx.prefix();
     let row = Number { number: seq };
-    if let Some(message_ref) = refs.own_ref {
+    if let Some((conversation, message_ref)) = refs.own_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
         ctx.txn.put_row(&key, &row);
     }
-    if let Some(message_ref) = refs.edited_ref {
+    if let Some((conversation, message_ref)) = refs.edited_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
         ctx.txn.put_row(&key, &row);
     }
@@ -70,12 +72,12 @@ pub(crate) fn remove(
     seq: u64,
     refs: &IndexRefs,
 ) -> Result<(), Error> {
-    let (prefix, conversation) = (ctx.prefix(), refs.conversation);
-    if let Some(message_ref) = refs.own_ref {
+    let prefix = ctx.prefix();
+    if let Some((conversation, message_ref)) = refs.own_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
         ctx.txn.delete_row(&key);
     }
-    if let Some(message_ref) = refs.edited_ref {
+    if let Some((conversation, message_ref)) = refs.edited_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
         if ctx.txn.row(&key)? == Some(Number { number: seq }) {
             ctx.txn.delete_row(&key);
@@ -93,7 +95,7 @@ pub(crate) fn find(
     envelope: &Envelope,
     message_ref: u64,
 ) -> Result<Vec<u64>, Error> {
-    let conversation = conversation_hash(ctx.secret, envelope);
+    let conversation = target_scope(ctx.secret, envelope);
     let mut seqs = Vec::new();
     for is_edit in [false, true] {
         let key = Key::MessageIndex(ctx.prefix(), user_id, conversation, message_ref, is_edit);
@@ -116,4 +118,35 @@ pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> 
         hash.0.reverse();
     }
     hash
+}
+
+/// Returns the hash within which the seq of a message's ref is unique. Seqs restart when the
+/// recipient's account is recreated, so it covers the ref's incarnation.
+pub(crate) fn own_scope(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
+    scope(
+        secret,
+        envelope,
+        envelope.message_ref.unwrap_or_default().incarnation,
+    )
+}
+
+/// Returns the [`own_scope`] of the message that `envelope` edits or deletes. Only the author's
+/// copy of a direct message can refer to an earlier incarnation.
+pub(crate) fn target_scope(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
+    let is_direct_copy = !envelope.to.is_empty() && !UserId::is_group(&envelope.to);
+    match envelope
+        .relates_to
+        .as_ref()
+        .and_then(|target| target.message_ref)
+    {
+        Some(target) if is_direct_copy && target.incarnation != 0 => {
+            scope(secret, envelope, target.incarnation)
+        }
+        _ => own_scope(secret, envelope),
+    }
+}
+
+fn scope(secret: &ClusterSecret, envelope: &Envelope, incarnation: u64) -> UserHash {
+    let conversation = u128::from_be_bytes(conversation_hash(secret, envelope).0);
+    UserHash((conversation ^ u128::from(incarnation)).to_be_bytes())
 }

@@ -60,7 +60,10 @@ pub(crate) fn redact(
     let mut seqs = message_index::find(ctx, user_id, envelope, message_ref.seq)?;
     // For a group message, the group's shard has already authorized the sender.
     let is_direct = envelope.group.is_empty() && envelope.to.is_empty();
-    if is_direct && [0, user.incarnation].contains(&message_ref.incarnation) {
+    if is_direct {
+        if ![0, user.incarnation].contains(&message_ref.incarnation) {
+            return Ok(());
+        }
         seqs.push(message_ref.seq);
     }
     if !is_direct && relates_to.relation() == Relation::Deletion {

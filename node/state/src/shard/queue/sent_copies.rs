@@ -13,7 +13,7 @@ use roost_proto::storage::{MarkRead, MessageCopy, Outcome, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::eviction::Capacity;
-use super::{delivery_tracking, entries, eviction, history, notices, read_marks, redaction};
+use super::{delivery_tracking, entries, eviction, notices, read_marks, redaction};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
@@ -79,7 +79,7 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
         let ttl_ms = notices::TTL_MS.max(ctx.limits.history_ms);
         let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
         delivery_tracking::mark_newest_delivered(&mut user, seq);
-        history::move_delivered(ctx, &read.user, &mut user)?;
+        eviction::move_to_history(ctx, &read.user, &mut user)?;
         ctx.txn.put_user(&read.user, user);
     }
     Ok(())
@@ -88,9 +88,13 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
 /// Whether another device, or the history, needs a copy. A copy behind an undelivered message
 /// counts against the queue's limits, so the history gets it only while the queue is nearly empty.
 fn is_needed(ctx: &ApplyContext<'_, '_>, user: &User, copy: &Envelope) -> bool {
-    user.devices.len() > 1
-        || ctx.limits.history_ms > 0
-            && eviction::is_uncontended(ctx, user, entries::entry_bytes(copy))
+    // An edit replaces the text that it has just removed from the history.
+    let is_redaction = copy
+        .relates_to
+        .as_ref()
+        .is_some_and(|target| target.redacts());
+    let has_room = eviction::is_uncontended(ctx, user, entries::entry_bytes(copy));
+    user.devices.len() > 1 || ctx.limits.history_ms > 0 && (has_room || is_redaction)
 }
 
 /// Appends the copy to the queue if it fits. The caller stores `user`.
@@ -115,7 +119,7 @@ fn append(
             )?;
             // The sending device already has the message.
             delivery_tracking::mark_newest_delivered(user, seq);
-            history::move_delivered(ctx, user_id, user)?;
+            eviction::move_to_history(ctx, user_id, user)?;
         }
         Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,
     }

@@ -193,6 +193,7 @@ fn device_self_removal_is_idempotent() {
     shard.add("bob", "laptop");
     assert_eq!(shard.effects.reattach.len(), 1);
     let remove = Command::RemoveDevice(RemoveDevice {
+        device: 0,
         user: "bob".into(),
         name: "laptop".into(),
         by_device: 2,
@@ -359,4 +360,20 @@ fn removing_account_deletes_its_settings() {
     let kinds = rows.iter().map(|(key, _)| Key::decode(Column::State, key));
     let kinds: Vec<_> = kinds.map(|key| key.unwrap().kind_name()).collect();
     assert_eq!(kinds, ["applied state", "user", "former account"]);
+}
+
+/// The laptop must not survive, or get the phone removed, by swapping names with it.
+#[test]
+fn removal_by_number_ignores_the_name() {
+    let mut shard = Shard::new();
+    shard.add("bob", "laptop");
+    let remove = RemoveDevice {
+        user: "bob".into(),
+        name: "phone".into(),
+        device: 2,
+        by_device: 1,
+    };
+    shard.execute(Command::RemoveDevice(remove)).unwrap();
+    let devices = shard.user("bob").devices;
+    assert_eq!((devices.len(), devices[0].device), (1, 1));
 }

@@ -149,16 +149,7 @@ fn history_is_bounded_and_takes_no_room_from_waiting_messages() {
 fn deletion_for_everyone_removes_the_body_from_both_histories() {
     let mut shard = shard_with_history(1);
     assert!(has_body(&shard));
-    let relates_to = Reference {
-        relation: Relation::Deletion.into(),
-        author: "alice".into(),
-        message_ref: cursor_at(1),
-    };
-    let deletion = SendItem {
-        body: Default::default(),
-        relates_to: Some(Box::new(relates_to)),
-        ..item(2)
-    };
+    let deletion = revision_of_first_message(Relation::Deletion, 2);
     assert_eq!(
         shard.send_one("alice", "bob", deletion),
         Ok(Status::Accepted)
@@ -208,4 +199,59 @@ fn disabling_history_deletes_it_at_the_next_message() {
     clean_up(&mut shard);
     assert!(!has_body(&shard));
     assert_eq!(shard.user("bob").history_window, None);
+}
+
+fn revision_of_first_message(relation: Relation, position: u64) -> SendItem {
+    let relates_to = Reference {
+        relation: relation.into(),
+        author: "alice".into(),
+        message_ref: cursor_at(1),
+    };
+    SendItem {
+        body: Default::default(),
+        relates_to: Some(Box::new(relates_to)),
+        ..item(position)
+    }
+}
+
+#[test]
+fn deletion_does_not_hit_a_message_to_a_recreated_account() {
+    let mut shard = shard_with_history(1);
+    shard.apply(vec![remove_account("bob"), add("bob", "phone")]);
+    fill_queue(&mut shard, 2..=2);
+    shard
+        .send_one(
+            "alice",
+            "bob",
+            revision_of_first_message(Relation::Deletion, 3),
+        )
+        .unwrap();
+    shard.drain_outbox();
+    let copies = shard.reader().entries("alice", 1, 2, u64::MAX).unwrap();
+    let are_redacted = copies
+        .entries
+        .into_iter()
+        .map(|(_, entry)| entry.envelope.unwrap().is_redacted);
+    assert_eq!(are_redacted.collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
+fn edit_is_retained_behind_a_backlog() {
+    let mut shard = shard_with_history(1);
+    shard.limits.queue_entries_max = 8;
+    shard.send_one("bob", "alice", item(1)).unwrap();
+    shard
+        .send_one("alice", "bob", revision_of_first_message(Relation::Edit, 2))
+        .unwrap();
+    shard.drain_outbox();
+    assert_eq!(shard.seqs("alice"), [1, 2, 3]);
+}
+
+#[test]
+fn byte_limit_evicts_only_the_oldest_entries() {
+    let mut shard = shard_with_history(20);
+    shard.limits.queue_bytes_max = shard.user("bob").history_bytes;
+    fill_queue(&mut shard, 21..=21);
+    shard.ack("bob", 1, 21).unwrap();
+    assert_eq!(shard.user("bob").history_entries, 19);
 }
