@@ -67,7 +67,7 @@ async function gestures(ann, bob) {
   await ann.page.waitForSelector('.bubble .quote')
   await rightClick(ann, bubble('Second walk'))
   await ann.page.waitForSelector('dialog[open]')
-  await ann.screenshot('message-menu')
+  await ann.review('message-menu')
   await ann.press('More reactions')
   await ann.press('Nature')
   await ann.review('reactions')
@@ -123,7 +123,7 @@ async function soundAndMute(ann, bob) {
   await ann.until(() => window.notes > 0)
   await rightClick(ann, '.chat-item')
   await ann.page.waitForSelector('dialog[open]')
-  await ann.screenshot('row-menu')
+  await ann.review('row-menu')
   await ann.press('Mute')
   await ann.page.waitForSelector('.badge.muted')
   assert.equal(await countSounds(), 1)
@@ -152,6 +152,17 @@ async function clearAndDelete(ann, bob) {
   await ann.expectTranscript(['Hello again'])
 }
 
+async function acceptOffer(_, bob) {
+  // The browser's own prompt cannot be clicked.
+  await bob.page.evaluate(() => {
+    Notification.requestPermission = async () => 'granted'
+  })
+  await bob.press('Turn on')
+  await bob.until(async () =>
+    (await navigator.serviceWorker.getRegistration('push/'))?.scope.endsWith('/push/'),
+  )
+}
+
 await runTest(async () => {
   const users = await signUpAnnAndBob()
   for (const step of [
@@ -163,6 +174,7 @@ await runTest(async () => {
     selection,
     soundAndMute,
     clearAndDelete,
+    acceptOffer,
   ])
     await step(...users)
 })

@@ -45,6 +45,8 @@ await runTest(async () => {
   await ann.page.waitForSelector('.mentions')
   await ann.review('mentions')
   await ann.page.keyboard.press('Enter')
+  // The private name must not become part of the text.
+  await ann.until(() => document.querySelector('textarea').value === 'Bring maps, @Bob ')
   await ann.page.keyboard.type('please\n')
   await bob.waitForText('Bring maps, @You please')
   await ann.waitForStatus('Bring maps, @Uncle Robert please', 'Read')
@@ -52,4 +54,9 @@ await runTest(async () => {
   await ann.waitForText('Uncle Robert is typing…')
   await ann.review('group-typing')
   await bob.review('mentioned')
+
+  for (const label of ['Settings and account', 'Devices']) await ann.press(label)
+  await ann.page.locator('[aria-label=Devices] button.row').click()
+  await ann.press('Remove')
+  await laptop.waitForText('Sign in again')
 })

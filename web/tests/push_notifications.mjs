@@ -4,7 +4,7 @@
 // The push message is injected through DevTools instead of the browser vendor's push service.
 
 import assert from 'node:assert/strict'
-import { runTest, signUpAnnAndBob } from './app_driver.mjs'
+import { runTest, signUpAnnAndBob, TestUser } from './app_driver.mjs'
 
 const [, , url] = process.argv
 const { origin, pathname } = new URL(url)
@@ -63,4 +63,21 @@ await runTest(async () => {
   }
   await observer.waitForFunction(isNotified, { polling: 100 })
   assert.deepEqual(await listNotifications(observer), ['Bob: Then later'])
+
+  // For a muted chat, only the notification that browsers require is shown, without a sound.
+  const tab = await TestUser.launch('Ann', ann.phone, `${url}/`, undefined, context)
+  await tab.page.locator('.chat-item').click({ button: 'right' })
+  await tab.press('Mute')
+  await tab.page.waitForSelector('.badge.muted')
+  await tab.page.close()
+  await bob.sendText('Muted')
+  await bob.waitForStatus('Muted', 'Sent')
+  await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
+  await bob.waitForStatus('Muted', 'Delivered')
+  const isSilentlyNotified = async () => {
+    const registration = await navigator.serviceWorker.getRegistration('push/')
+    return (await registration.getNotifications()).some(({ silent }) => silent)
+  }
+  await observer.waitForFunction(isSilentlyNotified, { polling: 100 })
+  assert.doesNotMatch((await listNotifications(observer)).join(), /Muted/)
 })

@@ -147,24 +147,35 @@ export function useTyping(): ReadonlyMap<string, string> {
   const roost = useRoost()
   const [typing, setTyping] = useState(new Map<string, string>())
   useEffect(() => {
-    const timers = new Map<string, ReturnType<typeof setTimeout>>()
-    const stop = (chat: string): void =>
-      setTyping((previous) => new Map([...previous].filter(([id]) => id !== chat)))
+    const typists = new Map<string, { by: string; sinceMs: number; timer: number }>()
+    const publish = (): void => setTyping(new Map([...typists].map(([chat, { by }]) => [chat, by])))
+    const stop = (chat: string): void => {
+      clearTimeout(typists.get(chat)?.timer)
+      if (typists.delete(chat)) publish()
+    }
+    const stopIfSent = async (chat: string): Promise<void> => {
+      const [last] = await roost.getMessages(chat, 1)
+      const typist = typists.get(chat)
+      // Sort keys are based on the time in microseconds.
+      if (typist && last?.author === typist.by && last.sortKey >= typist.sinceMs * 1000) stop(chat)
+    }
     const unsubscribe = roost.subscribe((event) => {
-      if (event.type === 'changed') event.chats.forEach(stop)
+      if (event.type === 'changed')
+        event.chats.filter((chat) => typists.has(chat)).forEach(stopIfSent)
       if (event.type !== 'typing') return
       const { chat, by, isTyping } = event
-      clearTimeout(timers.get(chat))
-      if (!isTyping) return stop(chat)
-      setTyping((previous) => new Map(previous).set(chat, by))
-      timers.set(
-        chat,
-        setTimeout(() => stop(chat), TYPING_TIMEOUT_MS),
-      )
+      if (isTyping || typists.get(chat)?.by === by) stop(chat)
+      if (!isTyping) return
+      typists.set(chat, {
+        by,
+        sinceMs: Date.now(),
+        timer: setTimeout(() => stop(chat), TYPING_TIMEOUT_MS),
+      })
+      publish()
     })
     return () => {
       unsubscribe()
-      timers.forEach(clearTimeout)
+      for (const { timer } of typists.values()) clearTimeout(timer)
     }
   }, [roost])
   return typing

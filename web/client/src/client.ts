@@ -379,7 +379,7 @@ export class Roost {
 
   /**
    * Adds a user to the contact list under a name that only this user's devices see. With an empty
-   * name, the user's own name is displayed again.
+   * name, the user's own name is displayed again. Also accepts their message request.
    *
    * @throws {@link ServerError} if the name exceeds 128 bytes or no node is reachable.
    */
@@ -390,6 +390,8 @@ export class Roost {
     await this.#update([user], (tx) =>
       updateProfile(tx, user, { contactName: name, isContact: true }),
     )
+    if ((await this.getChat(user)).isMessageRequest)
+      await this.updateChat(user, { isMessageRequest: false })
   }
 
   /** Returns the users in the contact list, and those that this user has chatted with. */
@@ -406,8 +408,8 @@ export class Roost {
   }
 
   /**
-   * Returns how long the server retains delivered messages, in milliseconds. Returns 0 if it deletes
-   * them on delivery, or if this device has never connected.
+   * Returns how long the server retains delivered messages, in milliseconds. Returns 0 if it
+   * deletes them on delivery, or if this device has never connected.
    */
   async getServerHistoryMs(): Promise<number> {
     return (await this.#options.store.read((tx) => getMetadata(tx, 'serverHistoryMs'))) ?? 0

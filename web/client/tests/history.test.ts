@@ -247,3 +247,21 @@ test('server-side history is marked as imported, and its signals are ignored', a
   )
   assert.deepEqual(await rows('historySignals'), [])
 })
+
+test("a stranger's request is flagged, and is not shown on the new device", async () => {
+  const { sender, receiver, deliver, relay } = await setUp()
+  await receiver.history.request()
+  await relay()
+  const signals: MessageInitShape<typeof SignalSchema>[] = [
+    { transfer: (await receiver.transfer()).id, signal: { case: 'abort', value: {} } },
+    { transfer: 'other', signal: { case: 'request', value: { deviceName: '208-567' } } },
+  ]
+  for (const signal of signals) {
+    const body = toBinary(SignalSchema, create(SignalSchema, signal))
+    await deliver({ id: 'history-1', kind: Kind.DATA, from: account.user, device: 3, body })
+  }
+  await relay()
+  const { id, isContested } = await sender.transfer()
+  assert.deepEqual([id, isContested], ['other', true])
+  assert.equal((await receiver.rows('historyTransfers')).length, 1)
+})

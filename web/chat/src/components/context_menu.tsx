@@ -24,7 +24,12 @@ export function ContextMenu(props: {
   const { label, items, children, onClose } = props
   const dialog = useRef<HTMLDialogElement>(null)
   useLayoutEffect(() => {
-    if (dialog.current) showNextToAnchor(dialog.current)
+    const place = (): void => void (dialog.current && placeNextToAnchor(dialog.current))
+    dialog.current?.showModal()
+    place()
+    // Opening the menu closes the on-screen keyboard, which can resize the window.
+    addEventListener('resize', place)
+    return () => removeEventListener('resize', place)
   }, [])
   return (
     <dialog
@@ -54,11 +59,10 @@ export function ContextMenu(props: {
   )
 }
 
-/** Opens the menu below or above its anchor, and passes the anchor's position to CSS. */
-function showNextToAnchor(dialog: HTMLDialogElement): void {
+/** Places the menu below or above its anchor, and passes the anchor's position to CSS. */
+function placeNextToAnchor(dialog: HTMLDialogElement): void {
   const anchor = dialog.parentElement?.querySelector('.bubble, .chat-item')
   if (!anchor) return
-  dialog.showModal()
   const { top, bottom, left, right, width, height } = anchor.getBoundingClientRect()
   const { offsetWidth, offsetHeight } = dialog
   const y =

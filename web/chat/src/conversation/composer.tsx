@@ -17,7 +17,7 @@ import { IconButton } from '../components/icon'
 import { onDemand } from '../components/on_demand'
 import { ErrorMessage } from '../components/panel'
 import { previewText } from '../excerpt'
-import { useDisplayName, useRoost } from '../hooks'
+import { useConnection, useDisplayName, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import type { RecorderProps } from '../media/recorder'
@@ -32,13 +32,11 @@ import { useMentions } from './mentions'
 const TYPING_IDLE_MS = 5_000
 const DOUBLE_CLICK_MS = 400
 
-const Recorder = onDemand(
-  async () => (await import('../media/recorder')).Recorder,
-  RecorderUnavailable,
-)
+const loadRecorder = () => import('../media/recorder')
+const Recorder = onDemand(async () => (await loadRecorder()).Recorder, RecorderUnavailable)
 
 function RecorderUnavailable({ onClose }: RecorderProps): ReactNode {
-  useEffect(() => onClose(strings.loadFailed), [onClose])
+  useEffect(() => onClose(strings.reloadToRecord), [onClose])
   return null
 }
 
@@ -170,6 +168,11 @@ export function Composer(props: {
     handleChange(field.value)
   }
   const mentions = useMentions(chat.id, text, caret, insert)
+  // Fetch the recorder once a chat is open, so that it also works offline.
+  const isOnline = useConnection().type === 'online'
+  useEffect(() => {
+    if (isOnline) loadRecorder().catch(console.warn)
+  }, [isOnline])
   const startRecording = (): void => {
     // The button replaces Send, so a double click on Send must not turn on the microphone.
     if (Date.now() - submittedAtMs.current < DOUBLE_CLICK_MS) return

@@ -8,11 +8,13 @@ import { strings } from '../i18n'
 const GROUPS = Object.entries(strings.emojiGroups)
 const GROUP_STARTS = GROUPS.map(([first]) => allEmoji.indexOf(first))
 
-/** Whether this device's fonts draw an emoji as one glyph, which is as wide as any other emoji. */
+/** Whether this device's fonts draw an emoji as one glyph, rather than as its parts or a box. */
 const isSupported = (() => {
   const context = document.createElement('canvas').getContext('2d')
   const width = (text: string): number => context?.measureText(text).width ?? 0
-  return (emoji: string): boolean => Math.abs(width(emoji) - width('🍇')) < 2
+  const [emojiWidth, boxWidth] = [width('🍇'), width('\u{10fffd}')]
+  return (emoji: string): boolean =>
+    width(emoji) < 1.7 * emojiWidth && (width(emoji) !== boxWidth || boxWidth === emojiWidth)
 })()
 
 export function EmojiGrid({ onSelect }: { onSelect: (emoji: string) => void }): ReactNode {

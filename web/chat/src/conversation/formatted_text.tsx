@@ -59,7 +59,9 @@ function renderSpan(
   isPreview = false,
 ): ReactNode {
   if (block || code)
-    return <code className={block && !isPreview ? 'block' : ''}>{block ?? code}</code>
+    return (
+      <code className={block?.includes('\n') && !isPreview ? 'block' : ''}>{block ?? code}</code>
+    )
   if (link) return isPreview ? link : <Link text={link} />
   if (mention) return <Mention user={mention} />
   const Tag = styled.startsWith('*') ? 'strong' : styled.startsWith('_') ? 'em' : 's'

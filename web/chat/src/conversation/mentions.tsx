@@ -13,7 +13,10 @@ import { strings } from '../i18n'
 const SUGGESTIONS_MAX = 5
 
 interface Member extends Pick<ChatView, 'id' | 'profile'> {
-  /** The text after `@` in the composer: the member's name if it is unique, or else their id. */
+  /**
+   * The text after `@` in the composer: the member's public name if it is unique, or else their id.
+   * It is sent as is if the user changes it, so it must never be the private contact name.
+   */
   label: string
 }
 
@@ -39,7 +42,13 @@ export function useMentions(
   const matches =
     query === undefined || index < 0
       ? []
-      : members.filter((member) => matchesQuery(member, query)).slice(0, SUGGESTIONS_MAX)
+      : members
+          .filter(
+            (member) =>
+              matchesQuery(member, query) ||
+              member.label.toLowerCase().startsWith(query.toLowerCase()),
+          )
+          .slice(0, SUGGESTIONS_MAX)
   const choose = ({ label }: Member): void => insert(`${label} `, query?.length ?? 0)
   const handleKey = (event: KeyboardEvent): boolean => {
     const step = { ArrowUp: matches.length - 1, ArrowDown: 1 }[event.key]
@@ -80,9 +89,11 @@ function useMentionable(group: string): Member[] {
   const fetchMembers = async (roost: Roost): Promise<Member[]> => {
     const others = ids.filter((id) => id !== roost.account?.user && !isServiceAccount(id))
     const people = await Promise.all(others.map((id) => roost.getChat(id)))
-    const names = people.map(({ id, profile }) => displayName(id, profile))
+    const names = people.map(({ id, profile }) =>
+      displayName(id, profile && { ...profile, contactName: '' }),
+    )
     return people.map(({ id, profile }, index) => {
-      const name = profile?.contactName || profile?.name || ''
+      const name = profile?.name || ''
       // A name that starts like a user id could redirect another member's mentions.
       const isUnique =
         names.indexOf(name) === index &&

@@ -43,6 +43,9 @@ export function TransferCard({ transfer }: { transfer: HistoryTransfer }): React
           </p>
         )}
       </div>
+      {primary && transfer.isContested && !transfer.isAuthenticated && (
+        <p className="warning">{strings.contested}</p>
+      )}
       {state === 'transferring' && <progress value={progress} aria-labelledby={titleId} />}
       <ErrorMessage text={action.error} />
       <footer>
@@ -54,8 +57,9 @@ export function TransferCard({ transfer }: { transfer: HistoryTransfer }): React
 }
 
 function describe(transfer: HistoryTransfer): Step {
-  const { id, role, state, receiverName, isAuthenticated, errorCode } = transfer
+  const { id, role, state, receiverName, isAuthenticated } = transfer
   const isSender = role === 'sender'
+  const confirmHint = isSender ? strings.chatsReleased : strings.confirmOnBoth
   switch (state) {
     case 'requested':
       if (!isSender)
@@ -85,8 +89,7 @@ function describe(transfer: HistoryTransfer): Step {
     case 'transferring':
       return {
         title: isSender ? strings.sendingChats(receiverName) : strings.receivingChats,
-        text:
-          transfer.progress === 0 && !isAuthenticated ? strings.confirmOnBoth : strings.keepOpen,
+        text: transfer.progress === 0 && !isAuthenticated ? confirmHint : strings.keepOpen,
         dismiss: strings.stop,
       }
     case 'done':
@@ -96,20 +99,30 @@ function describe(transfer: HistoryTransfer): Step {
       }
     case 'canceled':
     case 'failed': {
-      const isOverLimit = errorCode === Code.QUEUE_FULL || errorCode === Code.TOO_LARGE
-      const failure = isOverLimit ? strings.transferOverLimit : strings.transferFailedHint
       return {
         title: state === 'failed' ? strings.transferFailed : strings.transferStopped,
-        text: transfer.isStoreFull
-          ? strings.storageFullHint
-          : state === 'failed'
-            ? failure
-            : strings.transferStoppedHint,
+        text: endReason(transfer),
         dismiss: strings.close,
-        primary: isSender
-          ? undefined
-          : { label: strings.tryAgain, run: (history) => history.request() },
+        primary:
+          isSender || transfer.hasLinkSecret
+            ? undefined
+            : { label: strings.tryAgain, run: (history) => history.request() },
       }
     }
   }
+}
+
+function endReason({
+  role,
+  state,
+  errorCode,
+  isStoreFull,
+  hasLinkSecret,
+}: HistoryTransfer): string {
+  if (state === 'canceled')
+    return role === 'sender' ? strings.sendingStoppedHint : strings.transferStoppedHint
+  if (isStoreFull) return strings.storageFullHint
+  if (errorCode === Code.QUEUE_FULL || errorCode === Code.TOO_LARGE)
+    return strings.transferOverLimit
+  return hasLinkSecret ? strings.qrTransferFailedHint : strings.transferFailedHint
 }

@@ -334,6 +334,7 @@ export const de: Strings = {
   recording: 'Aufnahme',
   discardRecording: 'Aufnahme verwerfen',
   microphoneBlocked: 'Erlaube das Mikrofon in den Einstellungen des Browsers für diese Seite.',
+  reloadToRecord: 'Lade die Seite neu, während du online bist, um aufzunehmen.',
   noMicrophone: 'Es ist kein Mikrofon verfügbar.',
   play: 'Abspielen',
   pause: 'Anhalten',

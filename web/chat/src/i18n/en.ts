@@ -331,6 +331,7 @@ export const en = {
   recording: 'Recording',
   discardRecording: 'Discard the recording',
   microphoneBlocked: 'Allow the microphone in the browser’s settings for this site.',
+  reloadToRecord: 'To record, reload the page while you are online.',
   noMicrophone: 'No microphone is available.',
   play: 'Play',
   pause: 'Pause',

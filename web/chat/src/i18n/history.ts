@@ -4,7 +4,7 @@ import { strings as common, language } from '.'
 
 const en = {
   chatHistoryHint:
-    'Your chats are stored on your devices, not on the server. Keep a copy in case you lose this browser’s data.',
+    'Only your devices have all of your chats. Keep a copy in case you lose this browser’s data.',
   exportChats: 'Export to a file',
   importChats: 'Import from a file',
   requestChats: 'Get from another device',
@@ -40,6 +40,12 @@ const en = {
   sendingChats: (name: string) => `Sending chats to “${name}”`,
   receivingChats: 'Receiving your chats',
   confirmOnBoth: 'The transfer starts once you have confirmed on both devices.',
+  chatsReleased: 'Your chats are on their way. Confirm on the other device to show them there.',
+  sendingStoppedHint:
+    'The other device stopped or was signed out. It keeps any chats that were already sent.',
+  contested: 'More than one device has asked for your chats. Check Devices in Settings first.',
+  qrTransferFailedHint:
+    'The other device or its data could not be verified. Check Devices in Settings, then export to a file on your old device.',
   keepOpen: 'Keep Roost open on both devices. You can chat in the meantime.',
   stop: 'Stop',
   chatsSent: (name: string) => `Your chats are now also on “${name}”`,
@@ -55,7 +61,7 @@ const en = {
 
 const de: typeof en = {
   chatHistoryHint:
-    'Deine Chats liegen auf deinen Geräten, nicht auf dem Server. Bewahre eine Kopie auf, falls die Daten dieses Browsers verloren gehen.',
+    'Nur deine Geräte haben alle deine Chats. Bewahre eine Kopie auf, falls die Daten dieses Browsers verloren gehen.',
   exportChats: 'In eine Datei exportieren',
   importChats: 'Aus einer Datei importieren',
   requestChats: 'Von anderem Gerät holen',
@@ -92,6 +98,14 @@ const de: typeof en = {
   sendingChats: (name: string) => `Chats werden an „${name}“ gesendet`,
   receivingChats: 'Deine Chats werden empfangen',
   confirmOnBoth: 'Die Übertragung beginnt, sobald du auf beiden Geräten bestätigt hast.',
+  chatsReleased:
+    'Deine Chats sind unterwegs. Bestätige auf dem anderen Gerät, um sie dort zu sehen.',
+  sendingStoppedHint:
+    'Das andere Gerät hat abgebrochen oder wurde abgemeldet. Bereits gesendete Chats bleiben dort.',
+  contested:
+    'Mehrere Geräte haben deine Chats angefragt. Prüfe zuerst die Geräte in den Einstellungen.',
+  qrTransferFailedHint:
+    'Das andere Gerät oder seine Daten ließen sich nicht bestätigen. Prüfe die Geräte in den Einstellungen und exportiere dann auf dem alten Gerät eine Datei.',
   keepOpen: 'Lass Roost auf beiden Geräten geöffnet. Du kannst währenddessen chatten.',
   stop: 'Beenden',
   chatsSent: (name: string) => `Deine Chats sind jetzt auch auf „${name}“`,

@@ -1,4 +1,4 @@
-/** Plays voice messages, audio and video in place. A file is decoded only once the user plays it. */
+/** Plays voice messages, audio and video in place. A file is decoded only when it is played. */
 
 import { type ReactNode, type SyntheticEvent, useEffect, useRef, useState } from 'react'
 import { type FileInfo, type MessageView, mediaKind } from 'roost-client'

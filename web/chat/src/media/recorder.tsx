@@ -43,6 +43,7 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
     }
     return () => stop.abort()
   }, [])
+  const canSend = levels.length >= 3 && !action.isBusy
   const send = (): void =>
     action.run(async () => {
       if (finish.current) await onSend(await finish.current())
@@ -54,7 +55,10 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
       tabIndex={-1}
       className="composer recorder"
       aria-label={strings.recording}
-      onKeyDown={({ key }) => key === 'Escape' && onClose()}
+      onKeyDown={({ key, target, currentTarget }) => {
+        if (key === 'Escape') onClose()
+        if (key === 'Enter' && target === currentTarget && canSend) send()
+      }}
     >
       <div className="field">
         <IconButton
@@ -74,7 +78,7 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
         icon="send"
         variant="primary"
         label={strings.send}
-        isDisabled={levels.length < 3 || action.isBusy}
+        isDisabled={!canSend}
         onPress={send}
       />
     </section>

@@ -255,13 +255,14 @@ function CountrySelect({
   )
 }
 
+const phoneErrorMessage = (error: unknown): string =>
+  error instanceof ServerError && error.code === Code.INVALID
+    ? strings.invalidNumber
+    : errorMessage(error)
+
 function PhoneNumberStep({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction((error) =>
-    error instanceof ServerError && error.code === Code.INVALID
-      ? strings.invalidNumber
-      : errorMessage(error),
-  )
+  const action = useAsyncAction(phoneErrorMessage)
   const user = roost.account?.user
   const [phone, setPhone] = useState(user ?? '')
   const [country, setCountry] = useState(defaultCountry)
@@ -369,7 +370,7 @@ function PinStep({
 
 function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction()
+  const action = useAsyncAction(phoneErrorMessage)
   const user = roost.account?.user
   // Ignore a device link for another user, because this browser's stored chats belong to one
   // account.

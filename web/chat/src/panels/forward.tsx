@@ -15,6 +15,7 @@ import { IconButton } from '../components/icon'
 import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { describeMedia } from '../conversation/attachment_tray'
+import { FormattedText } from '../conversation/formatted_text'
 import { canForward } from '../conversation/selection'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
@@ -93,7 +94,11 @@ function Preview({ message }: { message: MessageView }): ReactNode {
     >
       <b dir="auto">{message.isOwn ? strings.you : author}</b>
       <span className="truncate" dir="auto">
-        {'text' in message.content ? previewText(message.content) : <i>{strings.deleted}</i>}
+        {'text' in message.content ? (
+          <FormattedText text={previewText(message.content)} isPreview />
+        ) : (
+          <i>{strings.deleted}</i>
+        )}
       </span>
       {thumbnail && <img src={thumbnail} alt="" />}
     </span>

@@ -145,14 +145,14 @@ const OfflineHint = (): ReactNode =>
 export function Devices(): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const [deviceToRemove, setDeviceToRemove] = useState<string>()
+  const [deviceToRemove, setDeviceToRemove] = useState<{ name: string; device: number }>()
   const devices = useQuery(
     'devices',
     async (roost) => (await roost.accounts.listDevices({})).devices,
   )
-  const remove = (name: string): void =>
+  const remove = (device: number): void =>
     action.run(async () => {
-      await roost.accounts.removeDevice({ name })
+      await roost.accounts.removeDevice({ device })
       // An empty update emits `changed`, which refetches the device list.
       await roost.updateChat(roost.account?.user ?? '', {})
     })
@@ -161,7 +161,7 @@ export function Devices(): ReactNode {
       <ErrorMessage text={action.error} />
       {!devices && <OfflineHint />}
       <ul className="rows">
-        {devices?.map(({ name, isCaller, lastSeenDay }) => (
+        {devices?.map(({ name, device, isCaller, lastSeenDay }) => (
           <Row
             key={name}
             icon={/android|iphone|ipad|phone/i.test(name) ? 'phone' : 'laptop'}
@@ -169,7 +169,7 @@ export function Devices(): ReactNode {
             subtitle={
               isCaller ? strings.thisBrowser : strings.lastActive(formatUtcDay(lastSeenDay))
             }
-            onPress={isCaller ? undefined : () => setDeviceToRemove(name)}
+            onPress={isCaller ? undefined : () => setDeviceToRemove({ name, device })}
           />
         ))}
       </ul>
@@ -178,11 +178,15 @@ export function Devices(): ReactNode {
       </ul>
       {deviceToRemove && (
         <ConfirmDialog
-          title={strings.removeDevice(deviceToRemove)}
+          title={strings.removeDevice(deviceToRemove.name)}
           text={strings.removeDeviceHint}
           onClose={() => setDeviceToRemove(undefined)}
           actions={[
-            { text: strings.remove, isDestructive: true, onPress: () => remove(deviceToRemove) },
+            {
+              text: strings.remove,
+              isDestructive: true,
+              onPress: () => remove(deviceToRemove.device),
+            },
           ]}
           cancelLabel={strings.keep}
         />

@@ -34,6 +34,10 @@ export interface HistoryTransfer {
   errorCode?: number
   /** Whether the transfer failed because this device's storage is full. */
   isStoreFull?: boolean
+  /** Whether another device has asked at about the same time. One of them may be a stranger's. */
+  isContested?: boolean
+  /** Whether this device asked with a QR code. Do not offer to retry with the weaker digits. */
+  hasLinkSecret?: boolean
 }
 
 /** A transfer with its keys and the position from which it resumes. */

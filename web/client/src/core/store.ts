@@ -341,6 +341,8 @@ export interface Metadata {
   serverHistoryMs: number
   /** Base URLs of the cluster's nodes. */
   nodes: string[]
+  /** The devices that have recently asked for this device's chats. */
+  historyRequests: { peer: number; atMs: number }[]
   /** The secret in the QR code that this device last displayed. */
   linkSecret: { secret: Uint8Array; expiresAtMs: number }
 }

@@ -61,7 +61,7 @@ export class History {
       for (const row of await tx.scan('historyTransfers'))
         if (row.role === 'receiver') tx.delete('historyTransfers', row.id)
       const row = newTransfer({ id, role: 'receiver', receiverName: deviceName, secrets })
-      tx.put('historyTransfers', row)
+      tx.put('historyTransfers', { ...row, hasLinkSecret: link !== undefined })
       const transfer = new TransferTransaction(tx, user, row)
       await transfer.signal({ case: 'request', value: { deviceName, proof } })
     })

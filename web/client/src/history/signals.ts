@@ -5,7 +5,7 @@
 
 import { tryDecode } from '../core/body.js'
 import { type HistorySignalRow, type HistoryTransferRow, isActive } from '../core/history_state.js'
-import { getMetadata } from '../core/store.js'
+import { getMetadata, setMetadata } from '../core/store.js'
 import {
   type Offer,
   type PartReady,
@@ -30,6 +30,8 @@ export const PENDING_PARTS_MAX = 4
 /** Maximum number of unanswered or ended transfers. The oldest are dropped. */
 const TRANSFERS_MAX = 16
 const NAME_LENGTH_MAX = 64
+/** Requests from different devices within this time are flagged. */
+const CONTEST_WINDOW_MS = 15 * 60_000
 
 /** The statements that proofs authenticate. */
 export const labels = {
@@ -37,6 +39,8 @@ export const labels = {
   offer: async (transfer: string, key: Uint8Array) => `offer ${transfer} ${await fingerprint(key)}`,
   stored: (index: number) => `stored ${index}`,
 }
+
+const isRecent = (timeMs: number): boolean => Date.now() - timeMs < CONTEST_WINDOW_MS
 
 const fail: Change = (transfer) => transfer.abort('failed')
 const remove: Change = (transfer) => transfer.remove()
@@ -107,8 +111,23 @@ async function handleRequest(
   const link = (await unseal(secret, labels.request(id, deviceName), proof)) && secret
   const receiverName = deviceName.replace(/[^\w.-]/g, '').slice(0, NAME_LENGTH_MAX)
   await commit(context, async (tx) => {
-    for (const row of await tx.scan('historyTransfers')) {
-      if (row.role !== 'sender' || row.peer !== peer) continue
+    const rows = await tx.scan('historyTransfers')
+    // On a device that is waiting for chats, a stranger could pass its name off as the digits.
+    if (
+      rows.some(
+        (row) => row.role === 'receiver' && row.state !== 'done' && isRecent(row.startedAtMs),
+      )
+    )
+      return
+    const rivals = ((await getMetadata(tx, 'historyRequests')) ?? []).filter(
+      (request) => request.peer !== peer && isRecent(request.atMs),
+    )
+    setMetadata(tx, 'historyRequests', [...rivals.slice(-1), { peer, atMs: Date.now() }])
+    for (const row of rows.filter(({ role }) => role === 'sender')) {
+      if (row.peer !== peer) {
+        tx.put('historyTransfers', { ...row, isContested: true })
+        continue
+      }
       const replaced = new TransferTransaction(tx, context.account.user, row)
       await replaced.end('canceled')
       await replaced.remove()
@@ -119,7 +138,11 @@ async function handleRequest(
     for (const row of unapproved.slice(TRANSFERS_MAX - 1)) tx.delete('historyTransfers', row.id)
     if (link) tx.delete('metadata', 'linkSecret')
     const row = newTransfer({ id, role: 'sender', peer, receiverName, secrets: { link } })
-    tx.put('historyTransfers', { ...row, isAuthenticated: link !== undefined })
+    tx.put('historyTransfers', {
+      ...row,
+      isAuthenticated: link !== undefined,
+      isContested: rivals.length > 0,
+    })
   })
 }
 
