@@ -135,6 +135,10 @@ impl RequestGenerator {
                 Value::Bytes(vec![byte; size].into())
             }
             Kind::Bool => Value::Bool(self.rng.random()),
+            // The tests' own devices must stay signed in.
+            Kind::Uint32 if field.parent_message().name() == "RemoveDeviceRequest" => {
+                Value::U32(self.choose(&[0, u32::MAX]))
+            }
             Kind::Uint32 => Value::U32(self.choose(&[0, 1, 2, u32::MAX])),
             Kind::Uint64 | Kind::Fixed64 => Value::U64(match field.name() {
                 "producer_id" => self.rng.random(),
