@@ -279,7 +279,7 @@ export class Roost {
    *   anyway, but the account lists the device until another device removes it.
    */
   async signOut(): Promise<boolean> {
-    const isRemoved = !this.#account || this.isRemoved || (await this.#removeDevice())
+    const isRemoved = !this.#account || this.isRemoved || (await this.#removeDevice(this.#account))
     await this.#options.store.clear()
     this.#setAccount(undefined)
     this.#election.broadcast({ type: 'account' })
@@ -730,18 +730,11 @@ export class Roost {
     return isStored
   }
 
-  /**
-   * Removes this device from its account. Its name is looked up first, because another device may
-   * have renamed it.
-   */
-  async #removeDevice(): Promise<boolean> {
+  /** Removes this device from its account. Returns whether the server confirmed that. */
+  async #removeDevice({ device }: Account): Promise<boolean> {
     const signal = AbortSignal.timeout(SIGN_OUT_TIMEOUT_MS)
     try {
-      const { devices } = await this.accounts.listDevices({}, { signal })
-      await this.accounts.removeDevice(
-        { name: devices.find(({ isCaller }) => isCaller)?.name },
-        { signal },
-      )
+      await this.accounts.removeDevice({ device }, { signal })
       return true
     } catch (error) {
       // The device may already be removed, for example by a call whose response was lost.
