@@ -32,6 +32,8 @@ const FLOOD_TIMEOUT: Duration = Duration::from_secs(90);
 pub struct GroupFlood {
     flood: JoinSet<()>,
     sent_count: Arc<AtomicU64>,
+    /// The member whose queue the flood fills.
+    listener: String,
 }
 
 impl Fault for GroupFlood {
@@ -58,6 +60,7 @@ impl Fault for GroupFlood {
                     .collect();
                 groups.push(owner.create_group("Flood", members).await?.group);
             }
+            self.listener = listener.user;
             let client = Client::connect(cluster.client_options(&attacker))?;
             let count = Arc::clone(&self.sent_count);
             self.flood.spawn(async move {
@@ -96,6 +99,9 @@ impl Fault for GroupFlood {
                 "the flood stopped prematurely"
             );
             self.flood.shutdown().await;
+            // The listener's queue holds about 40 MB. Later faults rebuild its shard from a
+            // snapshot, which the test's short purge deadline limits to 10 s.
+            ctx.cluster.admin()?.remove_account(&self.listener).await?;
             Ok(())
         })
     }
