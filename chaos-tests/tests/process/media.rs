@@ -687,3 +687,61 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     .await?;
     cluster.finish().await
 }
+
+/// After a SIM swap, the files in the history are readable only by the other user.
+#[tokio::test]
+async fn registering_again_revokes_access_to_earlier_files() -> Result<()> {
+    const PHONE: &str = "+4915100000001";
+    let directory = tempfile::tempdir()?;
+    let mut sms_sink = roost_local::SmsSink::start(directory.path()).await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(1), |config| {
+        config
+            .sms_sink(&sms_sink)
+            .toml("[queue]\nhistory_ms = 3600000")
+    })?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let accounts = Accounts::new(cluster.local.client_urls())?;
+    let old_phone = accounts.login(&cluster.add_device(PHONE, "old").await?)?;
+    let bob_device = cluster.add_device(BOB, "phone").await?;
+    let bob = accounts.login(&bob_device)?;
+    let client = Client::connect(cluster.client_options(&bob_device))?;
+    client
+        .send(PHONE, "Hello", SendOptions::default())
+        .await?
+        .await?;
+    let path = std::path::Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg");
+    let sent = old_phone.upload(&path, BOB, |_, _| ()).await?;
+    let received = bob.upload(&path, PHONE, |_, _| ()).await?;
+    let waiting = bob.upload(&path, PHONE, |_, _| ()).await?;
+    old_phone.release(BOB, &received).await?;
+
+    let request = accounts.request_pin(PHONE).await?;
+    let sms = with_timeout(STEP_TIMEOUT, "the PIN", sms_sink.next()).await?;
+    let device = roost_client::NewDevice::begin(directory.path(), PHONE, "new")?;
+    let new_phone = Credentials {
+        user: PHONE.to_owned(),
+        device: accounts
+            .verify_pin(&request, sms.pin(), "", &device)
+            .await?
+            .device,
+        device_name: "new".to_owned(),
+        key: device.key(),
+    };
+    for (owner, file, status) in [
+        (PHONE, sent, 404),
+        (BOB, received, 404),
+        (BOB, waiting, 200),
+    ] {
+        let get = format!("GET /media/{owner}/{} HTTP/1.1", file.id);
+        ensure!(
+            web_request(&cluster, Some(&new_phone), &get, b"").await?.0 == status,
+            "{get}"
+        );
+        ensure!(
+            web_request(&cluster, Some(&bob_device), &get, b"").await?.0 == 200,
+            "{get}"
+        );
+    }
+    cluster.finish().await
+}

@@ -411,8 +411,35 @@ impl Media {
         let may_read = actor.user == owner
             || (row.is_complete && row.reader == actor.user.as_str())
             || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
+        let may_read = may_read && !self.is_discarded_history(actor, &row).await?;
         let file = File { id: blob, row };
         may_read.then_some(file).ok_or_else(file_not_found)
+    }
+
+    /// Whether the user sent or downloaded a file before their number was registered again. The
+    /// file remains in other users' histories, but the number's new owner must not read it.
+    async fn is_discarded_history(
+        &self,
+        actor: &Identity,
+        file: &storage::Media,
+    ) -> Result<bool, Error> {
+        let user = actor.user.to_string();
+        let releases = file
+            .released_by
+            .iter()
+            .filter(|release| release.user == user);
+        let oldest = releases
+            .map(|release| release.device)
+            .filter(|device| (1..actor.device).contains(device))
+            .min();
+        let Some(oldest) = oldest else {
+            return Ok(false);
+        };
+        let read = shard_request::Request::ReadAccount(ReadAccount { user });
+        Ok(match self.query(actor, actor.shard, read).await? {
+            shard_response::Response::Account(account) => oldest < account.history_first_device,
+            _ => true,
+        })
     }
 
     /// Returns a group's members. Empty if `group` is not a group or the user is not a member.

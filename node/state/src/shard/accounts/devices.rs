@@ -122,6 +122,9 @@ pub(crate) fn replace_all(
     let has_history = user.history_window.is_some() || user.history_entries > 0;
     if has_history {
         history::discard(&mut user, &mut device);
+        let mut account = settings::load(ctx, user_id)?;
+        account.history_first_device = device.device;
+        settings::put(ctx, user_id, &account);
     }
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);

@@ -49,6 +49,7 @@ pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
     Ok(AccountState {
         exists: true,
         service: account.service,
+        history_first_device: account.history_first_device,
         devices: row.devices,
         has_registration_lock: !account.lock_hash.is_empty(),
         blocked: reader.blocked(user.as_str())?,
