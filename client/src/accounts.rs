@@ -304,6 +304,17 @@ impl AccountClient {
         Ok(())
     }
 
+    /// Reports a person or one of their messages to the moderators.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] with `FORBIDDEN` if the server does not accept reports, `INVALID` if a
+    /// field is malformed or too long, or `TOO_MANY_REQUESTS` after 30 reports in an hour.
+    pub async fn report(&self, report: roost_api::v1::Report) -> Result<(), Error> {
+        let call = async |mut client: Stub, request| client.report(request).await;
+        self.rpc.call(Stub::new, report, call).await?;
+        Ok(())
+    }
+
     /// Returns the blocked users.
     ///
     /// # Errors

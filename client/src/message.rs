@@ -345,6 +345,7 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
                 undelivered.id
             )
         }
+        Ok(Some(NoticeKind::ServiceEvent(_))) => "an event for this account's webhook".to_owned(),
         Ok(None) | Err(_) => {
             "unsupported account notice (not recognized by this version)".to_owned()
         }

@@ -162,6 +162,7 @@ impl Conversation {
         let sent_at_ms = sent_at_ms.min(pending.sent_at_ms_max.unwrap_or(u64::MAX));
         pending.sent_at_ms = Some(sent_at_ms);
         Some(v1::Send {
+            content_hash: 0,
             id: message.id.clone(),
             to: to.to_owned(),
             producer_id: self.producer_id,

@@ -59,6 +59,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         ..Hello::default()
     };
     let send = Send {
+        content_hash: 0,
         id: "m-1".to_owned(),
         to: "bob".to_owned(),
         producer_id: 7,

@@ -135,6 +135,7 @@ impl Sender {
             .bodies
             .generate(message.due, seed, self.body_bytes);
         self.session.send(ClientFrameKind::Send(Send {
+            content_hash: 0,
             id: message.id.to_string(),
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
             producer_id: message.producer_id,

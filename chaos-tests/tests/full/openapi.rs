@@ -16,15 +16,7 @@ const SCRIPT: &str = r#"
     . "$TOOLS/bin/activate"
     pip install -q --disable-pip-version-check schemathesis==4.32.5 openapi-python-client==0.29.1
     openapi-python-client generate --url "$API/openapi.json" --meta none --output-path roost --fail-on-warning
-    python -c '
-import os, roost
-from roost.api.default import get_message_status, put_user, send_message
-from roost.models import NewMessage, UserChange
-client = roost.AuthenticatedClient(os.environ["API"], os.environ["TOKEN"])
-assert put_user.sync("42", client=client, body=UserChange(name="Ann")).address == "user:42"
-assert send_message.sync(client=client, body=NewMessage(id="a/1", to="user:42", text="Hello")).status == "accepted"
-assert get_message_status.sync("user:42", "a/1", client=client).status == "accepted"
-'
+    PYTHONPATH=. python "$CLIENT_TEST"
     schemathesis run "$API/openapi.json" --header "Authorization: Bearer $TOKEN" --seed 1 --max-examples 50 \
         --checks all --exclude-checks positive_data_acceptance --suppress-health-check too_slow
 "#;
@@ -34,7 +26,13 @@ assert get_message_status.sync("user:42", "a/1", client=client).status == "accep
 #[tokio::test]
 async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let grant = ["account", "token", "shop", "--scopes", "send,users,groups"];
+    let grant = [
+        "account",
+        "token",
+        "shop",
+        "--scopes",
+        "send,users,groups,moderate,export,erase",
+    ];
     let token_output = Cli::new(&cluster.local, cluster.directory())?
         .run(&grant)
         .await?;
@@ -47,6 +45,13 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
         )
         .env("API", format!("{}/api/v1", cluster.local.node(1).web_url()))
         .env("TOKEN", token_output.expect(cli_runner::OK)?.stdout.trim())
+        .env(
+            "CLIENT_TEST",
+            concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/tests/full/generated_client.py"
+            ),
+        )
         .env("NO_PROXY", "127.0.0.1")
         .kill_on_drop(true)
         .status();

@@ -6,6 +6,7 @@
 mod abuse;
 mod address_changes;
 mod admin;
+mod backend_api;
 mod backup_restore_proptest;
 mod backups;
 mod clock_skew;

@@ -87,23 +87,41 @@ impl ApiClient<'_> {
     ) -> Result<Value> {
         let Self(cluster, token) = self;
         let url = cluster.local.node(node_number).web_url();
-        let address = url.trim_start_matches("http://").parse()?;
-        let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
-        let request = format!(
-            "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let (actual, response) =
-            poll_until(STEP_TIMEOUT, &format!("a response to {call}"), async || {
-                Ok(Some(exchange(address, &request).await?).filter(|(actual, _)| *actual != 503))
-            })
-            .await?;
+        let (actual, response) = api_request(&url, token, call, &body).await?;
         ensure!(
             actual == status,
             "{call}: expected {status}, got {actual}: {response}"
         );
-        Ok(serde_json::from_str(&response)?)
+        Ok(response)
     }
+}
+
+/// Like [`ApiClient::call`], for the node at `url`. Returns the status and the body, if any.
+pub(crate) async fn api_request(
+    url: &str,
+    token: &str,
+    call: &str,
+    body: &Value,
+) -> Result<(u16, Value)> {
+    let address = url.trim_start_matches("http://").parse()?;
+    let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
+    let request = format!(
+        "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let (actual, response) =
+        poll_until(STEP_TIMEOUT, &format!("a response to {call}"), async || {
+            Ok(Some(exchange(address, &request).await?).filter(|(actual, _)| *actual != 503))
+        })
+        .await?;
+    Ok((
+        actual,
+        if actual == 204 {
+            Value::Null
+        } else {
+            serde_json::from_str(&response)?
+        },
+    ))
 }
 
 /// A webhook endpoint whose calls the test handles one at a time.

@@ -1,5 +1,5 @@
 //! Tests for token login by an app's users, and for the HTTP API and webhooks of its service
-//! accounts, as described in `docs/APPS.md`.
+//! accounts, as described in `docs/APPS.md` and `docs/BACKEND_API.md`.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -24,7 +24,11 @@ const LOOPBACK_URL: &str = "http://127.0.0.1";
 const ALLOW_LOOPBACK: &str = "[app]\nprivate_hosts = ['127.0.0.1']";
 
 /// Runs `roost account` with these arguments, expects this exit code, and returns its stdout.
-async fn run_account_command(cluster: &TestCluster, args: &str, code: i32) -> Result<String> {
+pub(crate) async fn run_account_command(
+    cluster: &TestCluster,
+    args: &str,
+    code: i32,
+) -> Result<String> {
     let args: Vec<&str> = ["account"].into_iter().chain(args.split(' ')).collect();
     let output = Cli::new(&cluster.local, cluster.directory())?
         .run(&args)
@@ -37,7 +41,7 @@ async fn set_webhook(cluster: &TestCluster, service: &str, url: &str) -> Result<
     run_account_command(cluster, &format!("webhook {service} {url}"), cli_runner::OK).await
 }
 
-async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<ApiClient<'a>> {
+pub(crate) async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<ApiClient<'a>> {
     let token = run_account_command(cluster, &format!("token {args}"), cli_runner::OK).await?;
     Ok(ApiClient(cluster, token))
 }

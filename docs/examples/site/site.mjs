@@ -37,6 +37,7 @@ function signToken({ id, name }) {
     sub: id,
     name,
     aud: 'roost',
+    iat: Math.floor(Date.now() / 1000),
     exp: Math.floor(Date.now() / 1000) + 600,
     jti: randomUUID(),
   }

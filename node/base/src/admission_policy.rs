@@ -45,6 +45,11 @@ pub enum Budget {
     UnverifiedSms = 10,
     /// All SMS messages.
     Sms = 11,
+    /// Reports of people and messages.
+    Reports = 12,
+    /// A service account's calls to the HTTP API. It also covers the queries and commands of each
+    /// call, except that messages are charged as frames.
+    ApiCalls = 13,
 }
 
 /// A budget's enforcement scope and quota.
@@ -72,6 +77,8 @@ impl Budget {
             Self::PinRequests | Self::PinAttempts | Self::LinkAttempts => {
                 BudgetScope::PerNode(Quota::per_hour(600, 100))
             }
+            Self::Reports => BudgetScope::PerCluster(Quota::per_hour(30, 30)),
+            Self::ApiCalls => BudgetScope::PerNode(Quota::per_hour(1_800_000, 5_000)),
             Self::FailedLogins => BudgetScope::PerNode(Quota::per_hour(3_600, 300)),
             Self::Messages | Self::FanOut | Self::UnverifiedSms | Self::Sms => {
                 BudgetScope::Configured
@@ -91,6 +98,8 @@ impl Budget {
             Self::PinRequests => "pin_requests",
             Self::PinAttempts => "pins",
             Self::LinkAttempts => "links",
+            Self::Reports => "reports",
+            Self::ApiCalls => "api_calls",
             Self::FailedLogins => "failed_logins",
             Self::UnverifiedSms | Self::Sms => "sign_ups",
         }
@@ -223,13 +232,14 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         | Query::ReadMedia(_) => Cost::of(Budget::Requests),
         // Already charged as a frame, or charged to `FailedLogins` afterward.
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
+        // Already charged to `ApiCalls`, unless an administrator asks.
+        Query::ExportUser(_) | Query::ReadAccessList(_) => Cost::FREE,
         // The cost is determined by the proposed command.
         Query::Propose(_) => Cost::FREE,
         Query::ChargeBudget(_)
         | Query::ReadLookupBudget(_)
         | Query::ListUsers(_)
         | Query::ReadCluster(_)
-        | Query::ExportUser(_)
         | Query::FindRequiredMedia(_)
         | Query::CheckQuorum(_)
         | Query::PrepareBackup(_)
@@ -351,7 +361,9 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::RemoveDevice(remove) => {
             Policy::account_change(&remove.user, remove.by_device).requiring_time()
         }
-        Command::RemoveAccount(remove) => Policy::account_change(&remove.user, remove.by_device),
+        Command::RemoveAccount(remove) => {
+            Policy::account_change(&remove.user, remove.by_device).requiring_time()
+        }
         Command::RenameDevice(rename) => Policy::account_change(&rename.user, rename.by_device),
         Command::CreateLinkCode(link) => {
             Policy::account_change(&link.user, link.by_device).requiring_time()
@@ -380,6 +392,15 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             let policy = Policy::account_change(&change.user, change.by_device);
             policy.with_cost(Cost::of(budget)).requiring_time()
         }
+        Command::SubmitReport(submit) => Policy {
+            cost: Cost::of(Budget::Reports),
+            payer: submit
+                .report
+                .as_ref()
+                .map(|report| report.reporter.as_str()),
+            adds_messages: true,
+            ..Policy::for_subject(&submit.service).requiring_time()
+        },
         Command::ChangeGroup(change) => Policy {
             cost: group_change_cost(change),
             payer: Some(&change.requester),
@@ -395,6 +416,8 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             }
         }
         Command::Trim(trim) => Policy::for_subject(&trim.user),
+        Command::SetPeer(set) => Policy::for_subject(&set.user),
+        Command::RemoveAllDevices(remove) => Policy::for_subject(&remove.user).requiring_time(),
         Command::Suspend(suspend) => Policy::for_subject(&suspend.user),
         Command::ChangeService(change) => Policy::for_subject(&change.user).requiring_time(),
         Command::ReserveSms(_)
@@ -432,7 +455,7 @@ fn group_change_cost(change: &ChangeGroup) -> Cost<'_> {
         Some(Action::Create(edit) | Action::Edit(edit) | Action::EditAsService(edit)) => cost
             .with_extra_work(ExtraWork::FanOut)
             .with_reveals(Reveals::Accounts(&edit.add)),
-        Some(Action::Join(_)) => cost.with_extra_work(ExtraWork::FanOut),
+        Some(Action::Join(_) | Action::Moderate(_)) => cost.with_extra_work(ExtraWork::FanOut),
         Some(Action::Invite(_)) | None => cost,
     }
 }
@@ -449,6 +472,8 @@ pub fn queue_count(item: &OutboxItem) -> usize {
             | Content::GroupReceipt(_)
             | Content::GroupResponse(_)
             | Content::Undelivered(_)
+            | Content::MemberLeft(_)
+            | Content::ErasedPeer(_)
             | Content::ContactCheck(_)
             | Content::RecoveredShard(_),
         )

@@ -17,13 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::ClusterSecret;
 
-/// The action that an administrator requested.
+/// The action that an administrator or a service account requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "the variants are named after the commands")]
 pub enum Action {
     AddDevice,
     RemoveDevice,
+    RemoveAllDevices,
     RemoveAccount,
     Suspend,
     Resume,

@@ -71,6 +71,12 @@ impl UserId {
         text.starts_with(GROUP_PREFIX)
     }
 
+    /// Whether `text` is the id of a user who logs in with an app's token.
+    #[must_use]
+    pub fn is_app_user(text: &str) -> bool {
+        text.starts_with(APP_USER_PREFIX) && Self::is_valid(text)
+    }
+
     /// Whether `text` is the name of a service account, rather than a human user or a group.
     #[must_use]
     pub fn is_service(text: &str) -> bool {

@@ -73,6 +73,12 @@ pub(crate) struct Args {
     /// URL or path of your app's JSON Web Key Set, so that its users can log in with tokens.
     #[arg(long, value_name = "URL_OR_FILE")]
     app_jwks: Option<String>,
+    /// Let your app's users write only to their groups, service accounts and allowed peers.
+    #[arg(long)]
+    restrict_users: bool,
+    /// Deliver users' reports to the webhook of this service account.
+    #[arg(long, value_name = "SERVICE")]
+    report_service: Option<String>,
     /// Allow web pages from this origin to connect, such as http://127.0.0.1:8080. May be repeated.
     #[arg(long = "origin", value_name = "URL")]
     origins: Vec<String>,
@@ -170,6 +176,8 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
         url => url.clone().unwrap_or_default(),
     };
     let (static_dir, origins) = (static_dir.unwrap_or_default(), args.origins.clone());
+    let restrict_users = args.restrict_users;
+    let report_service = args.report_service.clone().unwrap_or_default();
     Ok(toml::toml! {
         [web]
         static_dir = static_dir
@@ -177,6 +185,8 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
 
         [app]
         jwks = jwks
+        restrict_users = restrict_users
+        report_service = report_service
         private_hosts = ["127.0.0.1", "::1", "localhost"]
     })
 }

@@ -38,6 +38,9 @@ pub(crate) enum Action {
         /// Disable the webhook. Messages then wait in the service account's queue.
         #[arg(long, conflicts_with = "url")]
         off: bool,
+        /// Also deliver events: delivered, read, expired and member_left.
+        #[arg(long, conflicts_with = "off")]
+        events: bool,
     },
     /// Show a service account's token names, scopes and webhook.
     Service(ServiceArgs),
@@ -63,22 +66,34 @@ pub(crate) struct TokenArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum TokenScope {
-    /// Send messages as this service account and read their delivery status.
+    /// Send messages as this service account, read their status, and exchange files.
     Send,
-    /// Create and suspend the app's users.
+    /// Create, read, suspend and sign out the app's users, and allow pairs of them to chat.
     Users,
-    /// Create and modify the app's groups.
+    /// Create, read, modify and delete the app's groups.
     Groups,
+    /// Delete messages in the app's groups, and mute and ban their members.
+    Moderate,
+    /// Export the data of the app's users, including stored messages and files.
+    Export,
+    /// Erase the app's users.
+    Erase,
 }
 
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     let output = match action {
         Action::Token { token, scopes } => create_token(token, &scopes, server).await?,
         Action::Revoke(token) => revoke(token, server).await?,
-        Action::Webhook { service, url, .. } => {
+        Action::Webhook {
+            service,
+            url,
+            events,
+            ..
+        } => {
             let webhook = Webhook {
                 url: url.unwrap_or_default(),
                 salt: rand::random(),
+                wants_events: events,
             };
             let response = service.change(Some(Change::Webhook(webhook)), server);
             match response.await?.webhook_secret {
@@ -116,6 +131,9 @@ async fn create_token(
         TokenScope::Send => Scope::Send,
         TokenScope::Users => Scope::Users,
         TokenScope::Groups => Scope::Groups,
+        TokenScope::Moderate => Scope::Moderate,
+        TokenScope::Export => Scope::Export,
+        TokenScope::Erase => Scope::Erase,
     });
     let grant = Change::Grant(ServiceToken {
         name: args.name,
@@ -160,6 +178,11 @@ fn format_service(response: ChangeServiceResponse) -> String {
         format!("token {}: {}", token.name, scopes.join(", ").to_lowercase())
     });
     let url = service.webhook.as_ref().map_or("none", |item| &item.url);
-    let lines = tokens.chain([format!("webhook: {}", sanitize(url))]);
+    let has_events = service
+        .webhook
+        .as_ref()
+        .is_some_and(|item| item.wants_events);
+    let suffix = if has_events { " (with events)" } else { "" };
+    let lines = tokens.chain([format!("webhook: {}{suffix}", sanitize(url))]);
     lines.collect::<Vec<_>>().join("\n")
 }

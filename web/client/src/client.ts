@@ -20,6 +20,7 @@ import {
   enqueueResend,
   type FileDraft,
 } from './core/outbox.js'
+import { toReportedMessage } from './core/reports.js'
 import {
   type Account,
   type CachedProfile,
@@ -353,6 +354,28 @@ export class Roost {
     // that this session sent during the call could arrive after that. Events within a session stay
     // in order, so sending an offline presence now corrects that.
     this.#sendPresence(false, user)
+  }
+
+  /** Whether the server accepts reports. False if this device has never connected. */
+  async canReport(): Promise<boolean> {
+    return (await this.#options.store.read((tx) => getMetadata(tx, 'acceptsReports'))) ?? false
+  }
+
+  /**
+   * Reports a user or a received message to the moderators. For a message, they get its text, file
+   * name and thumbnail. The reported user is not notified.
+   *
+   * @param reason At most 1,024 bytes.
+   * @throws {@link ServerError} with `FORBIDDEN` unless {@link canReport} is true, with
+   *   `TOO_MANY_REQUESTS` after 30 reports in an hour, or if no node is reachable.
+   * @example await roost.report(message, 'spam')
+   */
+  async report(target: string | Message, reason: string): Promise<void> {
+    const subject =
+      typeof target === 'string'
+        ? { user: target }
+        : { user: target.author, message: toReportedMessage(target) }
+    await this.accounts.report({ id: crypto.randomUUID(), reason, ...subject })
   }
 
   /**

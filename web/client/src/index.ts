@@ -17,6 +17,7 @@ export {
   type Content,
   type DeliveryStatus,
   type FileInfo,
+  isAppGroup,
   isGroup,
   isServiceAccount,
   isStoreFull,

@@ -45,6 +45,12 @@ impl Config {
             "media.bucket",
             "must be a URL like s3://bucket/path",
         )?;
+        require(
+            self.app.report_service.is_empty()
+                || crate::ids::UserId::is_service(&self.app.report_service),
+            "app.report_service",
+            "must be the name of a service account",
+        )?;
         if self.app.jwks.contains("://") {
             self.validate_url("app.jwks", &self.app.jwks)?;
         }

@@ -121,7 +121,8 @@ metrics! {
     // Account API.
     Counter LIMITED_CALLS = "roost_accounts_limited_calls_total", Count, by "calls";
         "Calls rejected by a per-address or per-user rate limit, by budget: sign_ups, \
-         pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
+         pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups, \
+         reports, api_calls."
 
     // Shards, reported by their leaders.
     Gauge ACCOUNTS = "roost_shard_accounts", Count, by "shard";
@@ -136,7 +137,8 @@ metrics! {
         "Bytes of receipts queued for devices in a shard, bounded by 16 MiB per user."
     Counter DROPPED_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
         "Receipts dropped because a user's receipts exceeded 16 MiB or were older than \
-         queue.ttl_max_ms. Devices that had not acknowledged them are notified."
+         queue.ttl_max_ms. Devices that had not acknowledged them are notified. Includes webhook \
+         events dropped because they filled their share of the service account's queue."
     Counter EVICTED_ENTRIES = "roost_shard_evicted_entries_total", Count;
         "Entries evicted from full queues after one of the user's devices had acknowledged them. \
          Devices that missed them are notified."

@@ -88,6 +88,8 @@ pub struct Replica {
     clock: Arc<ShardClock>,
     /// The dedup window from this node's settings. Only the leader's value takes effect.
     dedup_window_ms: u64,
+    /// The `app.restrict_users` setting.
+    restricts_app_users: bool,
     outbox: Arc<OutboxSignals>,
     /// Wakes the maintenance task when there are entries to delete.
     trim_needed: Notify,
@@ -174,6 +176,7 @@ impl Replica {
             group,
             clock: config.clock,
             dedup_window_ms: (config.rules)().limits.dedup_window_ms,
+            restricts_app_users: (config.rules)().limits.restricts_app_users,
             outbox: config.outbox,
             trim_needed: Notify::new(),
             job_added: Notify::new(),
@@ -312,6 +315,12 @@ impl Replica {
             shard_request::Request::ReadGroupReceipts(request) => {
                 shard_response::Response::GroupReceipts(
                     self.read(|rows| authorized_queries::message_receipts(rows, &request))
+                        .await?,
+                )
+            }
+            shard_request::Request::ReadAccessList(request) => {
+                shard_response::Response::AccessList(
+                    self.read(|rows| authorized_queries::access_list(rows, &request))
                         .await?,
                 )
             }

@@ -25,6 +25,7 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::ReadProfile(request) => &request.user,
         Request::ReadPublishedItems(request) => &request.user,
         Request::ReadGroup(request) => &request.group,
+        Request::ReadAccessList(request) => &request.owner,
         Request::ReadGroups(request) => &request.user,
         Request::ReadGroupReceipts(request) => &request.group,
         Request::ReadMedia(request) => &request.user,

@@ -269,8 +269,13 @@ impl Replica {
         let event = request.event.as_ref();
         let (to, from) = event.map_or(("", ""), |event| (&event.to, &event.from));
         let (to, from) = (parse_user(to)?, parse_user(from)?);
-        let allowed_request =
-            authorized_queries::filter_ephemeral(&reader(&self.view()), &to, &from, request);
+        let allowed_request = authorized_queries::filter_ephemeral(
+            &reader(&self.view()),
+            &to,
+            &from,
+            request,
+            self.restricts_app_users,
+        );
         let Some(allowed_request) =
             allowed_request.map_err(|error| self.handle_read_error(error))?
         else {

@@ -465,6 +465,7 @@ pub fn limits(config: &Config) -> Limits {
         sms_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
         history_ms: queue.history_ms,
+        restricts_app_users: config.app.restrict_users,
     }
 }
 

@@ -1,5 +1,4 @@
-//! App users. They log in with tokens signed by the app's backend, and are created and suspended by
-//! the app's service accounts.
+//! Login of app users, with tokens signed by the app's backend.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use roost_base::ids::{UserId, validate_device_name};
 use roost_client::sanitize_display_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{TokenLoginRequest, TokenLoginResponse};
-use roost_proto::storage::{AddAppUser, Suspend, TokenDevice, command};
+use roost_proto::storage::{AddAppUser, TokenDevice, command};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::{TOKEN_LIFE_MAX_MS, check_expiry};
 
@@ -51,6 +50,9 @@ impl Accounts {
                 key_hash: key.hash().as_bytes().to_vec().into(),
                 token_hash: claims.hash.as_bytes().to_vec().into(),
                 expires_ms,
+                issued_ms: claims
+                    .issued_ms
+                    .unwrap_or(expires_ms.saturating_sub(TOKEN_LIFE_MAX_MS)),
             }),
         });
         let outcome = self
@@ -61,33 +63,6 @@ impl Accounts {
             device: outcome.device,
             incarnation: outcome.incarnation,
         })
-    }
-
-    /// Creates an app user's account, so that messages can be queued for them before their first
-    /// login. An empty `name`, or `None` for `suspended`, leaves that value unchanged.
-    ///
-    /// # Errors
-    /// Fails if the shard rejects the command.
-    pub async fn put_app_user(
-        &self,
-        user: &UserId,
-        name: &str,
-        suspended: Option<bool>,
-    ) -> Result<(), Error> {
-        let add = command::Command::AddAppUser(AddAppUser {
-            user: user.to_string(),
-            name: sanitize_name(name),
-            device: None,
-        });
-        self.propose(Caller::Trusted, user, add).await?;
-        let Some(suspended) = suspended else {
-            return Ok(());
-        };
-        let suspend = command::Command::Suspend(Suspend {
-            user: user.to_string(),
-            suspended,
-        });
-        self.propose(Caller::Trusted, user, suspend).await
     }
 
     /// Returns an identity without a device, for when the cluster itself acts on behalf of a user.
@@ -147,7 +122,7 @@ fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
 
 /// Converts a name supplied by the app into a valid profile name. An overlong name is truncated
 /// instead of rejected, so that the user can still log in.
-fn sanitize_name(name: &str) -> String {
+pub(super) fn sanitize_name(name: &str) -> String {
     let mut name = sanitize_display_name(name).replace(char::is_control, " ");
     name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
     name

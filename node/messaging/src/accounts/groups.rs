@@ -17,8 +17,7 @@ use roost_proto::v1::{Code, Error};
 use roost_state::shard::NAMES_MAX;
 
 use super::contacts::validate_avatar;
-use super::{Accounts, Identity, invalid, random_code, unexpected_response};
-use crate::limiter::Caller;
+use super::{Accounts, AppGroup, Identity, invalid, random_code, unexpected_response};
 
 /// Length of a group invite code, at 5 bits per character.
 const INVITE_CODE_CHARS: usize = 26;
@@ -128,12 +127,12 @@ impl Accounts {
     /// Returns the users in `edit.add` who did not become members.
     ///
     /// # Errors
-    /// `INVALID`; `NOT_FOUND` if a new group would have no members; `QUEUE_FULL` for too many
-    /// members; `UNAVAILABLE` if a new member's shard does not respond in time.
+    /// `INVALID`; `QUEUE_FULL` for too many members; `UNAVAILABLE` if a new member's shard does not
+    /// respond in time.
     pub async fn manage_group(
         &self,
         actor: &Identity,
-        group: &UserId,
+        group: &AppGroup,
         edit: GroupEdit,
     ) -> Result<Vec<String>, Error> {
         validate_user_count(edit.add.len() + edit.remove.len())?;
@@ -142,16 +141,8 @@ impl Accounts {
             name: validate_group_name(&edit.name)?,
             ..edit
         };
-        let result = self
-            .propose_group_action(actor, group, Action::EditAsService(edit))
-            .await;
-        result.map_err(|error| match error.code() {
-            Code::NotFound => client_errors::permanent(
-                Code::NotFound,
-                "group not found; a new group needs at least one member",
-            ),
-            _ => error,
-        })?;
+        self.propose_group_action(actor, group.id(), Action::EditAsService(edit))
+            .await?;
         self.wait_for_joins(group, new_members).await
     }
 
@@ -159,7 +150,7 @@ impl Accounts {
     /// who did not become members.
     async fn wait_for_joins(
         &self,
-        group: &UserId,
+        group: &AppGroup,
         mut users: Vec<String>,
     ) -> Result<Vec<String>, Error> {
         if users.is_empty() {
@@ -167,14 +158,7 @@ impl Accounts {
         }
         for delay_ms in JOIN_POLL_DELAYS_MS {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-            let request = shard_request::Request::ReadGroup(ReadGroup {
-                group: group.to_string(),
-                requester: String::new(),
-            });
-            let response = self.query(Caller::Trusted, group, request).await?;
-            let shard_response::Response::Group(Group { members, .. }) = response else {
-                return Err(unexpected_response());
-            };
+            let Group { members, .. } = self.app_group(group).await?;
             let members = members
                 .into_iter()
                 .map(|member| (member.user, member.is_invited));
@@ -188,7 +172,7 @@ impl Accounts {
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn propose_group_action(
+    pub(super) async fn propose_group_action(
         &self,
         actor: &Identity,
         group: &UserId,

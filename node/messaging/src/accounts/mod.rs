@@ -7,6 +7,7 @@
 //! The functions take and return `roost.accounts.v1` messages and client-facing errors.
 
 mod app_users;
+mod backend;
 mod contacts;
 mod devices;
 pub mod ephemeral;
@@ -15,6 +16,7 @@ mod jwks;
 mod login;
 pub mod phone;
 pub mod pubsub;
+mod reports;
 mod service_accounts;
 mod sign_up;
 #[cfg(test)]
@@ -23,6 +25,7 @@ mod tests;
 use std::fmt::Display;
 use std::sync::Arc;
 
+pub use backend::{AppGroup, AppUser};
 use jwks::JwksCache;
 pub use login::{Credential, Identity};
 use roost_base::auth::ClusterSecret;

@@ -28,8 +28,8 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`; `FORBIDDEN` if the token lacks the scope; `SUSPENDED`;
-    /// `TOO_MANY_REQUESTS` after too many invalid tokens from this network; `UNAVAILABLE` if the
-    /// account's shard does not respond.
+    /// `TOO_MANY_REQUESTS` after too many calls, or too many invalid tokens from this network;
+    /// `UNAVAILABLE` if the account's shard does not respond.
     pub async fn log_in_service_account(
         &self,
         connection: &Connection,
@@ -77,11 +77,26 @@ impl Accounts {
                 "the service account is suspended",
             ));
         }
-        let reason = "the token does not have the scope required for this call; see `roost account \
-             token --help`";
-        has_scope
-            .then_some(identity)
-            .ok_or_else(|| client_errors::permanent(Code::Forbidden, reason))
+        if !has_scope {
+            let name = scope
+                .as_str_name()
+                .trim_start_matches("SCOPE_")
+                .to_lowercase();
+            let reason = format!("this call requires a token with the `{name}` scope");
+            return Err(client_errors::permanent(Code::Forbidden, &reason));
+        }
+        let payer = Caller::User(identity.user.clone());
+        self.limiter.charge(&payer, Budget::ApiCalls, 1).await?;
+        Ok(identity)
+    }
+
+    /// Returns the identity of the device that nodes use to act on behalf of a service account.
+    ///
+    /// # Errors
+    /// Same as [`Accounts::log_in`].
+    pub async fn service_device(&self, service: &UserId) -> Result<Identity, Error> {
+        let credential = self.service_credential(service);
+        Ok(self.log_in(&Connection::default(), credential).await?.0)
     }
 
     /// Returns the credential of the device that nodes use to act on behalf of a service account.

@@ -41,7 +41,8 @@ pub enum Caller {
     User(UserId),
     /// An unauthenticated client.
     Network(ClientNetwork),
-    /// The cluster itself, an administrator, or the app's backend. Never charged.
+    /// The cluster itself, an administrator, or the app's backend, whose entire call has already
+    /// been charged to [`Budget::ApiCalls`]. Never charged.
     Trusted,
 }
 

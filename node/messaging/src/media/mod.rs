@@ -33,6 +33,7 @@ use roost_proto::peer::{
 };
 use roost_proto::storage::{self, ChangeMedia, DeviceRef, change_media, command};
 use roost_proto::v1::{Code, Error};
+use roost_state::shard::ANY_READER;
 pub use signed_urls::Purpose;
 use transfer_limits::Transfers;
 pub use transfer_limits::{BlockPermit, Transfer};
@@ -82,11 +83,13 @@ pub struct NewFile {
 
 impl NewFile {
     /// Returns the reason why the file cannot be uploaded, if any.
-    fn validation_error(&self) -> Option<&'static str> {
+    fn validation_error(&self, caller: &Caller) -> Option<&'static str> {
         let is_valid_type =
             self.media_type.len() <= TYPE_BYTES_MAX && !self.media_type.contains(char::is_control);
         let is_valid_digest = [0, DIGEST_BYTES].contains(&self.digest.len());
-        let is_valid_reader = self.reader.is_empty() || UserId::parse(&self.reader).is_ok();
+        let is_valid_reader = self.reader.is_empty()
+            || UserId::is_valid(&self.reader)
+            || self.reader == ANY_READER && matches!(caller, Caller::Trusted);
         let problems = [
             (self.size == 0, "the file is empty"),
             (!is_valid_type, "invalid media type"),
@@ -199,6 +202,20 @@ impl Media {
             .await
     }
 
+    /// Like [`Media::begin_upload`], for a service account's call that has already been charged.
+    /// The reader may be [`ANY_READER`].
+    ///
+    /// # Errors
+    /// Same as [`Media::begin_upload`].
+    pub async fn begin_service_upload(
+        &self,
+        device: &Identity,
+        new_file: NewFile,
+    ) -> Result<String, Error> {
+        self.begin_upload_as(Caller::Trusted, device, new_file)
+            .await
+    }
+
     async fn begin_upload_as(
         &self,
         caller: Caller,
@@ -209,7 +226,7 @@ impl Media {
             let reason = format!("a file must be at most {} bytes", self.bytes_max());
             return Err(client_errors::permanent(Code::TooLarge, &reason));
         }
-        if let Some(reason) = new_file.validation_error() {
+        if let Some(reason) = new_file.validation_error(&caller) {
             return Err(client_errors::permanent(Code::Invalid, reason));
         }
         let id = BlobId::generate(&actor.user).to_string();
@@ -271,6 +288,9 @@ impl Media {
     pub async fn release(&self, actor: &Identity, owner: &str, id: &str) -> Result<(), Error> {
         let owner = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
         let mut file = self.find(actor, owner.user.as_str(), id).await?;
+        if file.row.reader == ANY_READER {
+            return Ok(());
+        }
         let device = DeviceRef {
             user: actor.user.to_string(),
             device: actor.device,
@@ -343,7 +363,7 @@ impl Media {
         Ok(true)
     }
 
-    /// Finds any user's file without an access check. Used for backups.
+    /// Finds any user's file without an access check. Used for backups and exports.
     ///
     /// # Errors
     /// Same as [`Media::find`].
@@ -409,7 +429,7 @@ impl Media {
         };
         let row = result.ok_or_else(file_not_found)?;
         let may_read = actor.user == owner
-            || (row.is_complete && row.reader == actor.user.as_str())
+            || (row.is_complete && [ANY_READER, actor.user.as_str()].contains(&&*row.reader))
             || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
         let may_read = may_read && !self.is_discarded_history(actor, &row).await?;
         let file = File { id: blob, row };

@@ -21,7 +21,9 @@ use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, SendItem, outcome};
-use roost_proto::v1::{Code, Error, File, Kind, Reference, Send, SendResponse, Stanza, Status};
+use roost_proto::v1::{
+    Code, Error, File, Kind, Reference, Relation, Send, SendResponse, Stanza, Status,
+};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -342,6 +344,11 @@ impl Sends {
         } else {
             Code::Unspecified
         };
+        // If a deletion expired, it would redact the queued message but leave the delivered one.
+        let is_deletion = send
+            .relates_to
+            .as_ref()
+            .is_some_and(|target| target.relation() == Relation::Deletion);
         let kind = send.kind();
         let body = if rejection == Code::Unspecified {
             send.body
@@ -355,13 +362,14 @@ impl Sends {
             file_id: file_id(kind, &body).unwrap_or_default(),
             body,
             sent_at_ms: send.sent_at_ms,
-            ttl_ms: if send.ttl_ms == 0 {
+            ttl_ms: if send.ttl_ms == 0 || is_deletion {
                 queue.ttl_max_ms
             } else {
                 send.ttl_ms
             },
             id: send.id,
             rejection: rejection.into(),
+            content_hash: send.content_hash,
             urgent: send.urgent,
             relates_to: send.relates_to.filter(|_| is_valid),
             status_of: send.status_of,

@@ -90,8 +90,8 @@ struct Span {
 }
 
 impl Backlog {
-    /// Adds the next entries from the queue. Notices and copies are not delivered, so they count as
-    /// finished immediately.
+    /// Adds the next entries from the queue. Copies and account notices are not delivered, so they
+    /// count as finished immediately.
     pub(super) fn add(&mut self, entries: Entries) {
         let seqs = entries.entries.iter().map(|entry| entry.seq);
         let seqs = seqs.chain(entries.skipped.iter().map(|range| range.last));
@@ -104,7 +104,7 @@ impl Backlog {
             let Some(name) = payload::chat_id(&envelope) else {
                 continue;
             };
-            let chat = self.chats.entry(name.to_owned()).or_default();
+            let chat = self.chats.entry(name.to_string()).or_default();
             match chat.pending.back_mut() {
                 Some(last) if self.span_count >= SPANS_MAX => {
                     last.seqs.end = seq + 1;
@@ -112,14 +112,19 @@ impl Backlog {
                 }
                 Some(_) => {}
                 None => {
-                    self.ready.push_back(name.to_owned());
-                    self.first_seqs.insert((seq, name.to_owned()));
+                    self.ready.push_back(name.to_string());
+                    self.first_seqs.insert((seq, name.to_string()));
                 }
             }
             self.span_count += 1;
             chat.pending.push_back(Span {
                 seqs: seq..seq + 1,
-                sender: envelope.from,
+                // Events and reports have no sender, and do not share a sender's limit.
+                sender: if envelope.from.is_empty() {
+                    name.into_owned()
+                } else {
+                    envelope.from
+                },
             });
         }
     }

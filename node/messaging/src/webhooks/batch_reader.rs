@@ -34,13 +34,14 @@ pub(super) fn read_batch(
             continue;
         };
         let envelope = entry.envelope.unwrap_or_default();
-        if payload::chat_id(&envelope) == Some(&call.chat) {
+        if payload::chat_id(&envelope).as_deref() == Some(&call.chat) {
             bytes += envelope.body.len();
             let is_full = envelopes.len() == call.messages_max || bytes > BATCH_BYTES_MAX;
             if is_full && !envelopes.is_empty() {
                 break;
             }
-            last_message = Some((seq, envelope.message_ref));
+            // Events have no sender who could get a read receipt.
+            last_message = (!envelope.from.is_empty()).then_some((seq, envelope.message_ref));
             envelopes.push(envelope);
         }
         next_seq = seq + 1;

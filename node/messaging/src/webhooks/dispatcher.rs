@@ -32,7 +32,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::backlog::{Backlog, Call, Progress};
 use super::batch_reader::read_batch;
-use super::local_session::LocalSession;
+use super::local_session::{Content, LocalSession};
 use super::payload::{Batch, Reply};
 use super::ssrf_guard::{WebhookClients, validate_url};
 use crate::jobs::egress_proxy_config::EgressProxy;
@@ -185,11 +185,11 @@ impl Dispatcher {
     }
 
     async fn call_and_reply(&self, service: &UserId, batch: &Batch) -> anyhow::Result<()> {
-        let messages = batch.messages();
-        if messages.is_empty() {
+        let (messages, events) = (batch.messages(), batch.events());
+        if messages.is_empty() && events.is_empty() {
             return Ok(());
         }
-        let body = json!({"service": service.as_str(), "messages": messages});
+        let body = json!({"service": service.as_str(), "messages": messages, "events": events});
         let (replies, mut failed_count) =
             batch.parse_replies(&self.call_webhook(service, &body).await?);
         if !replies.is_empty() {
@@ -326,7 +326,10 @@ async fn send_reply(
     wait_budget: &mut Duration,
 ) -> Result<bool, Error> {
     loop {
-        match session.send(&reply.to, &reply.id, &reply.text, 0).await {
+        match session
+            .send(&reply.to, &reply.id, &Content::text(&reply.text))
+            .await
+        {
             Ok(_) => return Ok(true),
             Err(error) if error.code() == Code::Overloaded && error.retry_after_ms > 0 => {
                 let wait = Duration::from_millis(error.retry_after_ms);

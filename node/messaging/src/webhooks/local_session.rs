@@ -1,7 +1,10 @@
 //! An in-process session of a service account.
 
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use roost_base::ids::UserId;
 use roost_cluster::listener::Connection;
@@ -12,9 +15,41 @@ use roost_proto::v1::{
     Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendResponse,
 };
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::session::{FrameReadError, Frames, Sessions};
+
+/// Maximum number of a broadcast's messages in flight. Other users' messages never wait behind more
+/// than this many.
+const BROADCAST_IN_FLIGHT_MAX: usize = 8;
+/// Maximum duration of a broadcast. The remaining recipients get a retryable error.
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A message without its id and recipient.
+#[derive(Clone, Debug, Default)]
+pub struct Content {
+    /// The format of `body`.
+    pub kind: Kind,
+    /// The encoded text or file.
+    pub body: Bytes,
+    /// Time to live; 0 selects the maximum.
+    pub ttl_ms: u64,
+    /// See [`Send::content_hash`]; 0 disables the check.
+    pub hash: u64,
+}
+
+impl Content {
+    /// Creates a text message.
+    #[must_use]
+    pub fn text(text: &str) -> Self {
+        Self {
+            kind: Kind::Text,
+            body: text.to_owned().into(),
+            ..Self::default()
+        }
+    }
+}
 
 /// A session that handles one request at a time and ends when it is dropped. After the session has
 /// ended, every method fails with the error that ended it.
@@ -56,36 +91,82 @@ impl LocalSession {
         }
     }
 
-    /// Sends a text message, and returns the response once the message is accepted. Reusing an id
-    /// for the same recipient does not create a second message.
+    /// Sends a message, and returns the response once the message is accepted. Reusing an id for
+    /// the same recipient does not create a second message.
     pub async fn send(
         &mut self,
         to: &UserId,
         id: &str,
-        text: &str,
-        ttl_ms: u64,
+        content: &Content,
     ) -> Result<SendResponse, Error> {
-        // Each message gets its own producer id. Order is still preserved, because the next message
-        // is not sent until this one has a response.
-        let send = Send {
-            producer_id: rand::random_range(1..=u64::MAX),
-            position: 1,
-            kind: Kind::Text.into(),
-            body: text.to_owned().into(),
-            sent_at_ms: self.opened_ms,
-            ttl_ms,
-            ..Send::default()
+        self.request(self.new_send(to.as_str(), id, content)).await
+    }
+
+    /// Sends a message to each recipient, waiting while the service account is rate limited.
+    /// Returns one result per recipient, in order.
+    pub async fn broadcast(
+        mut self,
+        recipients: &[UserId],
+        id: &str,
+        content: &Content,
+    ) -> Vec<Result<SendResponse, Error>> {
+        let mut waiting: VecDeque<String> = recipients.iter().map(UserId::to_string).collect();
+        let (mut results, mut in_flight, mut resume_at) = (HashMap::new(), 0, None);
+        let send_all = async {
+            while in_flight > 0 || !waiting.is_empty() {
+                if in_flight < BROADCAST_IN_FLIGHT_MAX
+                    && let Some(to) = waiting.pop_front()
+                {
+                    if let Some(time) = resume_at.take() {
+                        sleep_until(time).await;
+                    }
+                    self.send_frame(In::Send(self.new_send(&to, id, content)))
+                        .await;
+                    in_flight += 1;
+                } else if let Out::Send(mut response) = self.next_frame().await? {
+                    in_flight -= 1;
+                    match response.error.take() {
+                        Some(error)
+                            if error.code() == Code::Overloaded && error.retry_after_ms > 0 =>
+                        {
+                            resume_at =
+                                Some(Instant::now() + Duration::from_millis(error.retry_after_ms));
+                            waiting.push_back(response.to);
+                        }
+                        error => drop(
+                            results.insert(response.to.clone(), error.map_or(Ok(response), Err)),
+                        ),
+                    }
+                }
+            }
+            Ok(())
         };
-        self.request(to, id, send).await
+        let error = match timeout(BROADCAST_TIMEOUT, send_all).await {
+            Ok(Err(error)) => error,
+            Ok(Ok(())) | Err(_) => client_errors::retryable(
+                Code::Unavailable,
+                "timed out waiting for the rate limit or a shard; retry only the failed recipients",
+                0,
+            ),
+        };
+        let result = |to: &UserId| {
+            results
+                .get(to.as_str())
+                .cloned()
+                .unwrap_or_else(|| Err(error.clone()))
+        };
+        recipients.iter().map(result).collect()
     }
 
     /// Returns the status of a message that the service account has sent.
     pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendResponse, Error> {
         let query = Send {
+            id: id.to_owned(),
+            to: to.to_string(),
             status_of: Some(Cursor::default()),
             ..Send::default()
         };
-        let status = self.request(to, id, query).await;
+        let status = self.request(query).await;
         status.map_err(|error| match error.code() {
             Code::IdTooOld => client_errors::permanent(
                 Code::NotFound,
@@ -101,9 +182,25 @@ impl LocalSession {
         self.send_frame(In::Ack(Ack { cursor })).await;
     }
 
-    async fn request(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendResponse, Error> {
-        let (id, to) = (id.to_owned(), to.to_string());
-        self.send_frame(In::Send(Send { id, to, ..send })).await;
+    /// Each message gets its own producer id. Order is still preserved, because the next message to
+    /// a recipient is not sent until this one has a response.
+    fn new_send(&self, to: &str, id: &str, content: &Content) -> Send {
+        Send {
+            id: id.to_owned(),
+            to: to.to_owned(),
+            producer_id: rand::random_range(1..=u64::MAX),
+            position: 1,
+            kind: content.kind.into(),
+            body: content.body.clone(),
+            sent_at_ms: self.opened_ms,
+            ttl_ms: content.ttl_ms,
+            content_hash: content.hash,
+            ..Send::default()
+        }
+    }
+
+    async fn request(&mut self, send: Send) -> Result<SendResponse, Error> {
+        self.send_frame(In::Send(send)).await;
         loop {
             if let Out::Send(mut response) = self.next_frame().await? {
                 return response.error.take().map_or(Ok(response), Err);
@@ -117,7 +214,7 @@ impl LocalSession {
     }
 
     /// Returns the next frame. Receipts are acknowledged right away, because applications query the
-    /// status of their messages instead.
+    /// status of their messages or receive events instead.
     pub(super) async fn next_frame(&mut self) -> Result<Out, Error> {
         let session_ended =
             || client_errors::retryable(Code::Unavailable, "the session has ended", 0);

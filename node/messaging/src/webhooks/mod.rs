@@ -9,11 +9,12 @@
 mod backlog;
 mod batch_reader;
 mod dispatcher;
+mod events;
 mod local_session;
 mod payload;
 mod proxy_tunnel;
 mod ssrf_guard;
 
 pub use dispatcher::Webhooks;
-pub use local_session::LocalSession;
+pub use local_session::{Content, LocalSession};
 pub use ssrf_guard::validate_url;

@@ -1,5 +1,6 @@
 //! JSON payloads of webhook requests and responses. `proto/openapi.json` describes both.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 use base64::Engine as _;
@@ -12,6 +13,8 @@ use roost_state::shard::message_id;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+
+use super::events;
 
 /// Maximum number of replies in one webhook response. Additional ones are counted as rejected.
 const REPLIES_MAX: usize = 500;
@@ -54,10 +57,15 @@ impl Batch {
         let messages = self
             .envelopes
             .iter()
-            .filter(|envelope| !envelope.is_redacted);
+            .filter(|envelope| !envelope.is_redacted && envelope.kind() != Kind::Notice);
         messages
             .filter_map(|envelope| message_json(public_id(envelope), envelope))
             .collect()
+    }
+
+    /// Returns the events for the webhook.
+    pub(super) fn events(&self) -> Vec<Value> {
+        self.envelopes.iter().filter_map(events::to_json).collect()
     }
 
     /// Parses a webhook's response. Returns the replies and the number of dropped replies. A
@@ -102,15 +110,17 @@ fn public_id(envelope: &Envelope) -> String {
     hex::encode(message_id(envelope))
 }
 
-/// Returns the user or group that identifies a message's chat, or `None` for notices and copies,
-/// which webhooks do not receive.
-pub(super) fn chat_id(envelope: &Envelope) -> Option<&str> {
-    if envelope.kind() == Kind::Notice || !envelope.to.is_empty() {
+/// Returns the user or group that identifies a message's chat, or the stream of an event. Returns
+/// `None` for copies and other notices, which webhooks do not receive.
+pub(super) fn chat_id(envelope: &Envelope) -> Option<Cow<'_, str>> {
+    if envelope.kind() == Kind::Notice {
+        events::stream(envelope).map(Cow::Owned)
+    } else if !envelope.to.is_empty() {
         None
     } else if envelope.group.is_empty() {
-        Some(&envelope.from)
+        Some(Cow::from(&envelope.from))
     } else {
-        Some(&envelope.group)
+        Some(Cow::from(&envelope.group))
     }
 }
 
@@ -120,12 +130,19 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
         "from": app_id_mapping::address(&envelope.from),
-        "chat": app_id_mapping::address(chat_id(envelope)?),
+        "chat": app_id_mapping::address(&chat_id(envelope)?),
         "sent_at_ms": envelope.sent_at_ms,
     });
+    if let Some(message_ref) = envelope.message_ref {
+        message["seq"] = message_ref.seq.into();
+    }
     let file = message_file(envelope);
     let text = file.as_ref().map(|file| file.caption.as_str().into());
-    let text = text.or_else(|| message_text(envelope));
+    let text = text.or_else(|| match envelope.kind() {
+        // Devices display malformed text, so a content filter must see it too.
+        Kind::Text => Some(String::from_utf8_lossy(&envelope.body)),
+        _ => message_text(envelope),
+    });
     let kind = match (
         envelope
             .relates_to
@@ -146,7 +163,7 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     if let Some(reference) = &envelope.relates_to {
         let (from, seq) = (
             app_id_mapping::address(&reference.author),
-            reference.message_ref.unwrap_or_default().seq,
+            i64::try_from(reference.message_ref.unwrap_or_default().seq).unwrap_or(0),
         );
         let id = Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty());
         message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
@@ -155,7 +172,9 @@ fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
         message["data"] = STANDARD.encode(&envelope.body).into();
     }
     if let Some(file) = &file {
-        message["file"] = json!({"name": file.name, "type": file.r#type, "size": file.size});
+        message["file"] = json!({
+            "id": envelope.file_id, "name": file.name, "type": file.r#type, "size": file.size,
+        });
     }
     Some(message)
 }
@@ -189,9 +208,16 @@ mod tests {
         let mut restored_batch = batch();
         let (incarnation, seq) = (1, 1 << 40);
         restored_batch.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
-        assert_eq!(restored_batch.messages(), batch().messages());
+        assert_eq!(restored_batch.messages()[0]["id"], id_at(0));
         restored_batch.envelopes[0].sent_at_ms += 1;
         assert_ne!(restored_batch.messages()[0]["id"], id_at(0));
+    }
+
+    #[test]
+    fn malformed_text_is_delivered_as_text() {
+        let mut batch = batch();
+        batch.envelopes[0].body = b"idiot\xff"[..].into();
+        assert_eq!(batch.messages()[0]["text"], "idiot\u{fffd}");
     }
 
     #[test]

@@ -15,8 +15,8 @@ use roost_base::ids::{ShardId, UserId, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
-    ChangeService, RemoveAccount, RemoveDevice, ServiceChange, SetBlocked, SetRegistrationLock,
-    Suspend, Webhook,
+    ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, ServiceChange, SetBlocked,
+    SetRegistrationLock, Suspend, Webhook,
 };
 use roost_state::shard::read::Reader;
 
@@ -302,7 +302,11 @@ fn parse(text: &str) -> Result<AuditRecord> {
         serde_json::from_str(text).context("fix the line, or delete it if a crash truncated it")?;
     let applies_to_whole_account = matches!(
         line.command,
-        Action::RemoveAccount | Action::Suspend | Action::Resume | Action::Unlock
+        Action::RemoveAccount
+            | Action::RemoveAllDevices
+            | Action::Suspend
+            | Action::Resume
+            | Action::Unlock
     );
     ensure!(
         line.name.is_empty() || !applies_to_whole_account,
@@ -349,7 +353,10 @@ fn replay_command(
     let remove_webhook = || change_service(Change::Webhook(Webhook::default()));
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),
-        Action::RemoveDevice => Command::RemoveDevice(RemoveDevice { device: 0, user, name, by_device: 0 }),
+        Action::RemoveDevice => {
+            Command::RemoveDevice(RemoveDevice { device: 0, user, name, by_device: 0 })
+        }
+        Action::RemoveAllDevices => Command::RemoveAllDevices(RemoveAllDevices { user }),
         Action::RemoveAccount => Command::RemoveAccount(RemoveAccount {
             user,
             ..RemoveAccount::default()
@@ -358,7 +365,10 @@ fn replay_command(
             user,
             suspended: line.command == Action::Suspend,
         }),
-        Action::Unlock => Command::SetRegistrationLock(SetRegistrationLock { user, ..SetRegistrationLock::default() }),
+        Action::Unlock => Command::SetRegistrationLock(SetRegistrationLock {
+            user,
+            ..SetRegistrationLock::default()
+        }),
         Action::Block => Command::SetBlocked(SetBlocked {
             user,
             by_device: 0,

@@ -16,7 +16,7 @@ use roost_proto::accounts::{
     GroupReceipts, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
     ListContactsRequest, ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, Profiles,
     Registration, RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest,
-    RenameDeviceResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
+    RenameDeviceResponse, ReportResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
     SetBlockedResponse, SetContactRequest, SetContactResponse, SetProfileResponse,
     SetPushTargetRequest, SetPushTargetResponse, SetRegistrationLockRequest,
     SetRegistrationLockResponse, SubscribeRequest, SubscribeResponse, TokenLoginRequest,
@@ -181,6 +181,15 @@ impl Accounts for AccountsService {
         let (accounts, caller, request) = self.authenticate(request).await?;
         let result = accounts.set_blocked(&caller, request).await;
         to_response(result.map(|()| SetBlockedResponse {}))
+    }
+
+    async fn report(
+        &self,
+        request: Request<roost_proto::v1::Report>,
+    ) -> Result<Response<ReportResponse>, Status> {
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.report(&caller, request).await;
+        to_response(result.map(|()| ReportResponse {}))
     }
 
     async fn list_blocked(

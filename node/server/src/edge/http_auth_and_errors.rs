@@ -1,6 +1,5 @@
 //! Code shared by all non-gRPC HTTP requests: header authentication and JSON errors.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -13,7 +12,7 @@ use roost_messaging::media::Media;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::Sessions;
 use roost_proto::v1::{self, Code};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 pub(super) fn media_service(services: &ServiceHandle) -> Result<&Arc<Media>, HttpError> {
     services.media().ok_or_else(not_ready)
@@ -69,16 +68,21 @@ impl IntoResponse for HttpError {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::Forbidden | Code::Suspended => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
+            Code::AlreadyExists => StatusCode::CONFLICT,
             Code::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Code::QueueFull | Code::SenderQuota => StatusCode::INSUFFICIENT_STORAGE,
             _ if error.retryable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        let fields = HashMap::from([
-            ("code", Value::from(error.code().as_str_name())),
-            ("message", error.message.into()),
-            ("retry_after_ms", error.retry_after_ms.into()),
-        ]);
-        (status, Json(fields)).into_response()
+        (status, Json(error_json(&error))).into_response()
     }
+}
+
+pub(super) fn error_json(error: &v1::Error) -> Value {
+    json!({
+        "code": error.code().as_str_name(),
+        "message": error.message,
+        "retryable": error.retryable || error.code() == Code::Internal,
+        "retry_after_ms": error.retry_after_ms,
+    })
 }

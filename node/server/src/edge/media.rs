@@ -145,13 +145,18 @@ async fn upload_by_signed_url(
         return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));
     }
     let _transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
-    let mut writer = media.open_writer(caller, file, 0);
+    store_file(media.open_writer(caller, file, 0), body).await?;
+    Ok((StatusCode::CREATED, [ALLOW_ANY_ORIGIN]))
+}
+
+/// Stores a request body that contains an entire file.
+pub(super) async fn store_file(mut writer: Writer, body: Body) -> Result<(), HttpError> {
     store_body(&mut writer, body).await?;
     if !writer.is_complete() {
         return Err(invalid("the body is shorter than the declared size"));
     }
     writer.finish().await?;
-    Ok((StatusCode::CREATED, [ALLOW_ANY_ORIGIN]))
+    Ok(())
 }
 
 fn invalid(reason: &str) -> HttpError {
@@ -348,7 +353,7 @@ async fn download(
 }
 
 /// Builds the response with the file or the requested range.
-async fn file_response(
+pub(super) async fn file_response(
     media: &Arc<Media>,
     file: File,
     transfer: Transfer,
@@ -477,7 +482,7 @@ fn parse_range(range: &str, size: u64) -> Option<Range<u64>> {
     Some(first.min(end)..end)
 }
 
-fn parse_number_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+pub(super) fn parse_number_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 

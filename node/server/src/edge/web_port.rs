@@ -42,6 +42,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
+use super::admin::Auditor;
 use super::http_auth_and_errors::HttpError;
 use super::{http_api, http_auth_and_errors, media, public_url, websocket};
 
@@ -118,6 +119,7 @@ impl Sockets {
 pub(crate) async fn serve(
     listener: Listener,
     services: Arc<ServiceHandle>,
+    auditor: Auditor,
     xmpp: Arc<XmppServer>,
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
@@ -125,11 +127,14 @@ pub(crate) async fn serve(
     // The error can be ignored: an unreadable key file would already have prevented the node from
     // starting.
     let push_key = push::web_push_public_key(&services.context.config.push).unwrap_or_default();
-    let routes = routes(WebState {
-        services,
-        xmpp,
-        push_key: push_key.into(),
-    });
+    let routes = routes(
+        auditor,
+        WebState {
+            services,
+            xmpp,
+            push_key: push_key.into(),
+        },
+    );
     let routes = Routes::from(routes).prepare();
     let tls = tls.map(TlsAcceptor::from);
     let connections = TaskTracker::new();
@@ -186,7 +191,7 @@ where
     sockets.tracker.wait().await;
 }
 
-fn routes(web: WebState) -> Router {
+fn routes(auditor: Auditor, web: WebState) -> Router {
     let services = Arc::clone(&web.services);
     let base_path = services.context.config.web.base_path();
     let service = AccountsService::new(Arc::clone(&services));
@@ -221,7 +226,7 @@ fn routes(web: WebState) -> Router {
         }))
         .with_state(web)
         .merge(api_routes)
-        .merge(http_api::routes(Arc::clone(&services)))
+        .merge(http_api::routes(Arc::clone(&services), auditor))
         .layer(middleware::map_response(move |response: Response| {
             std::future::ready(with_security_headers(&services, response))
         }));

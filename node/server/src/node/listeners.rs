@@ -32,7 +32,7 @@ use super::bootstrap::Bootstrap;
 use super::core::Core;
 use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use crate::edge::admin::AdminService;
+use crate::edge::admin::{AdminService, Auditor};
 use crate::edge::grpc_session::MessagingService;
 use crate::edge::{client_port, health_and_metrics, media, web_port, websocket};
 
@@ -169,7 +169,8 @@ impl Listeners {
             let watch_future = watch_readiness(&reporter, &task_services);
             stopped.run_until_cancelled(watch_future).await;
         });
-        let admin_routes = admin_routes(&service_handle, health_service.clone());
+        let auditor = Auditor::start(Arc::clone(&service_handle));
+        let admin_routes = admin_routes(&service_handle, auditor.clone(), health_service.clone());
         let routes = client_routes(&service_handle, health_service);
         let context = Arc::clone(context);
         let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
@@ -202,6 +203,7 @@ impl Listeners {
         tasks.spawn(web_port::serve(
             ports.web,
             task_services,
+            auditor,
             xmpp,
             tls("http/1.1"),
             stopping,
@@ -251,8 +253,12 @@ fn client_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health
     with_standard_services(routes.add_service(accounts), &names, health)
 }
 
-fn admin_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
-    let admin = AdminServer::new(AdminService::new(Arc::clone(services)))
+fn admin_routes(
+    services: &Arc<ServiceHandle>,
+    auditor: Auditor,
+    health: HealthServer<impl Health>,
+) -> Routes {
+    let admin = AdminServer::new(AdminService::new(Arc::clone(services), auditor))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let names = [AdminServer::<AdminService>::NAME];
     with_standard_services(Routes::new(admin), &names, health)

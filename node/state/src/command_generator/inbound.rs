@@ -34,6 +34,8 @@ impl Generator<'_> {
             }
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
+            Content::MemberLeft(_) => (Content::MemberLeft(self.member_left()), to),
+            Content::ErasedPeer(_) => (Content::ErasedPeer(self.erased_peer()), to),
             Content::RecoveredShard(_) => (Content::RecoveredShard(self.usually(0) as u32), to),
         };
         InboundItem {
@@ -43,6 +45,23 @@ impl Generator<'_> {
                 to,
                 content: Some(content),
             }),
+        }
+    }
+
+    fn member_left(&mut self) -> v1::MemberLeft {
+        v1::MemberLeft {
+            group: self.group(),
+            user: self.account(),
+            by: self.account(),
+            added_at: self.cursor(),
+        }
+    }
+
+    fn erased_peer(&mut self) -> ErasedPeer {
+        let set = self.set_peer();
+        ErasedPeer {
+            user: set.peer,
+            incarnation: set.peer_incarnation,
         }
     }
 

@@ -69,6 +69,7 @@ const LIMITS: Limits = Limits {
     sms_per_day_max: 4,
     media_bytes_max: 200_000,
     history_ms: 0,
+    restricts_app_users: false,
 };
 
 /// All command kinds, repeated according to their weight.
@@ -155,6 +156,7 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
         time_ahead_ms: 0,
         limits: Some(Limits {
             history_ms,
+            restricts_app_users: time_ms / DAY_MS % 4 == 3,
             ..LIMITS
         }),
         feature_level: roost_base::versions::FEATURE_LEVEL,
@@ -463,6 +465,11 @@ impl Generator<'_> {
             Kind::Suspend(_) => Kind::Suspend(Suspend {
                 user: self.account(),
                 suspended: self.rarely(),
+            }),
+            Kind::SetPeer(_) => Kind::SetPeer(self.set_peer()),
+            Kind::SubmitReport(_) => Kind::SubmitReport(self.submit_report()),
+            Kind::RemoveAllDevices(_) => Kind::RemoveAllDevices(RemoveAllDevices {
+                user: self.account(),
             }),
             Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),
             Kind::FinishJob(_) => Kind::FinishJob(self.finish_job()),

@@ -6,7 +6,7 @@ use roost_base::ids::ShardId;
 use roost_proto::accounts::{GroupAvatar, Profile};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
-use roost_proto::v1::{Code, GroupMember, Reference};
+use roost_proto::v1::{Code, GroupMember, Reference, Report};
 
 use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
 
@@ -46,6 +46,7 @@ impl Generator<'_> {
             rejection: self.rarely_with(|_| Code::TooLarge.into()),
             urgent: self.rarely(),
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
+            content_hash: self.number_below(3),
             status_of: self.rarely_with(Self::cursor),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
         }
@@ -282,8 +283,46 @@ impl Generator<'_> {
                 2 => change_group::Action::Invite(self.hash()),
                 3 => change_group::Action::Join(self.hash()),
                 4..=7 => change_group::Action::EditAsService(self.group_edit()),
+                8..=10 => change_group::Action::Moderate(self.moderation()),
                 _ => change_group::Action::Edit(self.group_edit()),
             }),
+        }
+    }
+
+    fn moderation(&mut self) -> Moderation {
+        let action = match self.byte() % 8 {
+            0 => moderation::Action::DeleteGroup(true),
+            1..=3 => moderation::Action::DeleteMessage(self.number_below(8)),
+            _ => moderation::Action::Restrict(Restriction {
+                list: i32::from(self.byte() % 4),
+                user: self.account(),
+                is_listed: self.flag(),
+            }),
+        };
+        Moderation {
+            action: Some(action),
+        }
+    }
+
+    pub(super) fn set_peer(&mut self) -> SetPeer {
+        SetPeer {
+            user: self.account(),
+            peer: self.choose(&["user.carol", "user.dave", PHONE]).to_owned(),
+            peer_incarnation: self.number_below(3),
+        }
+    }
+
+    pub(super) fn submit_report(&mut self) -> SubmitReport {
+        let report = Report {
+            id: self.name(),
+            reporter: self.account(),
+            user: self.account(),
+            reason: self.name(),
+            message: None,
+        };
+        SubmitReport {
+            service: self.account(),
+            report: Some(report),
         }
     }
 
@@ -315,6 +354,7 @@ impl Generator<'_> {
                 name: self.name(),
                 key_hash: self.hash(),
                 token_hash: self.hash(),
+                issued_ms: self.usually(self.now_ms),
                 expires_ms: self.now_ms + self.number_below(4) * HOUR_MS / 12,
             }),
         }
@@ -331,6 +371,7 @@ impl Generator<'_> {
             _ => service_change::Change::Webhook(Webhook {
                 url: self.name(),
                 salt: self.number_below(2),
+                wants_events: self.flag(),
             }),
         };
         ChangeService {

@@ -22,6 +22,7 @@ mod tests;
 
 pub use accounts::app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
 pub use accounts::lookup_budget::{lookup_hash, lookup_wait_ms, too_many_lookups};
+pub use accounts::media::ANY_READER;
 pub use accounts::pubsub::{
     ITEMS_MAX, MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC, TOPIC_DEFAULT, TOPIC_PRIVATE,
 };

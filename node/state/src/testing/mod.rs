@@ -57,6 +57,7 @@ pub fn limits() -> Limits {
         sms_per_day_max: 1_000,
         media_bytes_max: 200_000,
         history_ms: 0,
+        restricts_app_users: false,
     }
 }
 

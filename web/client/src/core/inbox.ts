@@ -410,6 +410,7 @@ class EntryHandler {
       case 'blockChanged':
         await updateProfile(this.tx, notice.value.user, { isBlocked: notice.value.blocked })
         return notice.value.user
+      case 'serviceEvent':
       case undefined:
         return undefined
     }

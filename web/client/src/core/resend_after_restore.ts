@@ -38,6 +38,8 @@ export async function applyWelcome(
   const historyMs = Number(welcome.historyMs)
   if (historyMs !== ((await getMetadata(tx, 'serverHistoryMs')) ?? 0))
     setMetadata(tx, 'serverHistoryMs', historyMs)
+  if (welcome.acceptsReports !== ((await getMetadata(tx, 'acceptsReports')) ?? false))
+    setMetadata(tx, 'acceptsReports', welcome.acceptsReports)
   await pruneExpired(tx, welcome)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))

@@ -339,6 +339,8 @@ export interface Metadata {
   leaderToken: number
   /** How long the server retains delivered messages, in milliseconds, as of the last session. */
   serverHistoryMs: number
+  /** Whether the server accepts reports, as of the last session. */
+  acceptsReports: boolean
   /** Base URLs of the cluster's nodes. */
   nodes: string[]
   /** The devices that have recently asked for this device's chats. */
@@ -488,7 +490,10 @@ export const PRESENCE_HIDDEN = 'Presence hidden'
  * Whether `id` is a group that the user must accept, like a message request. Groups created by an
  * application's backend do not need consent.
  */
-export const needsConsent = (id: string): boolean => isGroup(id) && !id.startsWith('group.app.')
+export const needsConsent = (id: string): boolean => isGroup(id) && !isAppGroup(id)
+
+/** Whether an id belongs to a group that only the app's backend can change. */
+export const isAppGroup = (id: string): boolean => id.startsWith('group.app.')
 
 /** Whether an id belongs to a group. */
 export const isGroup = (id: string): boolean => id.startsWith('group.')

@@ -9,6 +9,7 @@ const RECORDS_MAX: usize = 1_024;
 type QueuedRecord = (AuditRecord, oneshot::Sender<Result<(), String>>);
 
 /// Handle to the task that writes the audit log. A hung disk blocks only one thread.
+#[derive(Clone)]
 pub(super) struct AuditWriter(mpsc::Sender<QueuedRecord>);
 
 impl AuditWriter {

@@ -2,6 +2,7 @@
 
 mod account_list_and_export;
 mod audit_writer;
+mod auditor;
 mod authorization;
 mod backup;
 mod nodes;
@@ -13,9 +14,9 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryFutureExt as _};
-use roost_base::audit_log::{Action, AuditLog};
+use roost_base::audit_log::Action;
 use roost_base::auth::{AdminToken, DeviceKey};
 use roost_base::ids::{NodeId, ShardId, UserId, validate_device_name};
 use roost_base::logging::Throttle;
@@ -39,12 +40,12 @@ use roost_proto::admin::{
 use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
-use roost_proto::v1::Code;
+use roost_proto::v1::{Code, Error};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use self::audit_writer::AuditWriter;
+pub(crate) use self::auditor::Auditor;
 use super::to_status;
 
 /// Timeout for a shard to respond to an operator's request. The client waits slightly longer, so
@@ -57,8 +58,6 @@ const PAGE_SIZE: u32 = 200;
 /// Maximum number of export rows buffered for sending. Each row may hold a message of the maximum
 /// size.
 const EXPORT_ROWS_MAX: usize = 16;
-/// Timeout for writing a line to the audit log. The command fails if it expires.
-const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -70,16 +69,16 @@ type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 /// The admin service.
 pub struct AdminService {
     services: Arc<ServiceHandle>,
-    log: AuditWriter,
+    auditor: Auditor,
     rejection_throttle: Throttle,
 }
 
 impl AdminService {
     /// Creates the service. It rejects requests until the node has joined its cluster.
     #[must_use]
-    pub fn new(services: Arc<ServiceHandle>) -> Self {
+    pub(crate) fn new(services: Arc<ServiceHandle>, auditor: Auditor) -> Self {
         Self {
-            log: AuditWriter::start(AuditLog::new(&services.context.config.data_dir)),
+            auditor,
             rejection_throttle: Throttle::new(),
             services,
         }
@@ -99,12 +98,12 @@ impl AdminService {
         Ok(&sessions.router)
     }
 
-    async fn propose(&self, user: &UserId, command: command::Command) -> Result<Outcome, Status> {
-        let router = self.router()?;
+    async fn propose(&self, user: &UserId, command: command::Command) -> Result<Outcome, Error> {
+        let router = &self.services.sessions()?.router;
         router
             .propose(router.shard_of(user), command, REQUEST_TIMEOUT)
             .await
-            .map_err(|error| to_status(&client_errors::from_router(&error)))
+            .map_err(|error| client_errors::from_router(&error))
     }
 
     /// Proposes an account command that returns no data, and records it in the audit log.
@@ -121,7 +120,10 @@ impl AdminService {
                 other => Err(outcome_error(other)),
             }
         };
-        self.with_audit(action, user, name, change).await
+        self.auditor
+            .with_audit(action, user, name, change)
+            .await
+            .map_err(|error| to_status(&error))
     }
 }
 
@@ -150,8 +152,10 @@ impl Admin for AdminService {
                 other => Err(outcome_error(other)),
             }
         };
-        self.with_audit(Action::AddDevice, &user, &request.name, add)
+        self.auditor
+            .with_audit(Action::AddDevice, &user, &request.name, add)
             .await
+            .map_err(|error| to_status(&error))
     }
 
     async fn remove_device(
@@ -266,8 +270,10 @@ impl Admin for AdminService {
             let operation = sessions
                 .accounts
                 .change_service_account(&user, change.clone());
-            let operation = operation.map_err(|error| to_status(&error));
-            self.with_audit(action, &user, name, operation).await?;
+            self.auditor
+                .with_audit(action, &user, name, operation)
+                .await
+                .map_err(|error| to_status(&error))?;
         }
         let service = sessions.accounts.get_service_account(&user).await;
         Ok(Response::new(service.map_err(|error| to_status(&error))?))
@@ -492,14 +498,13 @@ fn invalid_argument(error: impl Display) -> Status {
     to_status(&client_errors::permanent(Code::Invalid, &error.to_string()))
 }
 
-fn outcome_error(outcome: Option<outcome::Outcome>) -> Status {
+fn outcome_error(outcome: Option<outcome::Outcome>) -> Error {
     match outcome {
-        Some(outcome::Outcome::Rejected(error)) => to_status(&error),
-        _ => unexpected_response(),
+        Some(outcome::Outcome::Rejected(error)) => error,
+        _ => client_errors::permanent(Code::Internal, "a node sent an unexpected response"),
     }
 }
 
 fn unexpected_response() -> Status {
-    let message = "a node sent an unexpected response";
-    to_status(&client_errors::permanent(Code::Internal, message))
+    to_status(&outcome_error(None))
 }

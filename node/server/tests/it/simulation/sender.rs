@@ -293,6 +293,7 @@ impl<'a> Sender<'a> {
         };
         let device = &self.account.device;
         Send {
+            content_hash: 0,
             id: format!(
                 "{}/{}-{}-{}",
                 device.user,

@@ -9,7 +9,7 @@ use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::{devices, lifecycle, settings};
+use super::{devices, erasure_tombstone, lifecycle, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, retry_later};
 use crate::storage::Error;
@@ -64,6 +64,20 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
+/// Whether a token predates the user's last sign-out or erasure. An open page would otherwise use
+/// it to log in again. Times are compared in seconds, the resolution of `iat`.
+fn is_revoked(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    token: &TokenDevice,
+) -> Result<bool, Error> {
+    let revoked_ms = match erasure_tombstone::load_tombstone(ctx, user_id)? {
+        Some(tombstone) => tombstone.tokens_revoked_ms,
+        None => settings::load(ctx, user_id)?.tokens_revoked_ms,
+    };
+    Ok(token.issued_ms / 1000 < revoked_ms / 1000)
+}
+
 /// Adds the token's device. The inner `Err` holds the outcome to return if the login does not
 /// change anything.
 fn log_in(
@@ -77,6 +91,10 @@ fn log_in(
     }
     if let Err(rejection) = check_expiry(token_device.expires_ms, ctx.client_now()) {
         return Ok(Err(rejected_with(rejection)));
+    }
+    if is_revoked(ctx, user_id, token_device)? {
+        let reason = "the user was signed out or erased; log in with a new token that has `iat`";
+        return Ok(Err(rejected(Code::Unauthenticated, reason)));
     }
     let now_ms = ctx.now();
     let mut used_tokens = settings::load(ctx, user_id)?.used_tokens;

@@ -13,7 +13,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{Code, Contact, Subscription};
 
-use super::settings;
+use super::{peers, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
@@ -87,7 +87,9 @@ pub(crate) fn handle_subscription(
     let Some(user) = ctx.account(user_id)? else {
         return Ok(false);
     };
-    if settings::has_blocked(ctx, user_id, &user, peer)? {
+    let is_forbidden =
+        update.action() == Subscription::Subscribe && !peers::may_contact(ctx, peer, user_id)?;
+    if is_forbidden || settings::has_blocked(ctx, user_id, &user, peer)? {
         return Ok(true);
     }
     let before = load_contact(ctx, user_id, peer)?;

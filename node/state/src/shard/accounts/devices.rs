@@ -174,6 +174,19 @@ pub(crate) fn remove(
     Ok(done(false))
 }
 
+/// Removes all devices, and revokes the app tokens with which they could log in again.
+pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<Outcome, Error> {
+    let Some(mut user) = ctx.account(user_id)? else {
+        return Ok(rejected(Code::NotFound, "no such account"));
+    };
+    let devices = std::mem::take(&mut user.devices);
+    finish_removal(ctx, user_id, user, &devices, None)?;
+    let mut account = settings::load(ctx, user_id)?;
+    account.tokens_revoked_ms = ctx.client_now();
+    settings::put(ctx, user_id, &account);
+    Ok(done(false))
+}
+
 /// Renames a device.
 pub(crate) fn rename(
     ctx: &mut ApplyContext<'_, '_>,

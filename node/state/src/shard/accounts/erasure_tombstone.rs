@@ -5,6 +5,7 @@
 //! hash and are deleted when they expire. The user id itself remains only in messages and receipts
 //! that other users have not fetched yet.
 
+use roost_base::ids::UserId;
 use roost_proto::storage::{AccountSettings, FormerAccount, User};
 
 use crate::shard::engine::apply_context::ApplyContext;
@@ -30,6 +31,11 @@ pub(crate) fn erase(
         incarnation: user.incarnation,
         next_device: user.next_device,
         next_revision: user.next_revision,
+        tokens_revoked_ms: if UserId::is_app_user(user_id) {
+            ctx.client_now()
+        } else {
+            0
+        },
         lookup_budget_refilled_ms: account.map_or(0, |account| account.lookup_budget_refilled_ms),
     };
     let key = Key::FormerAccount(prefix, ctx.user_hash(user_id));
@@ -71,12 +77,12 @@ pub(crate) fn clear_tombstone(
     if user.incarnation == 1 {
         return Ok(());
     }
-    let lookups_full_ms =
-        load_tombstone(ctx, user_id)?.map_or(0, |tombstone| tombstone.lookup_budget_refilled_ms);
-    if lookups_full_ms > ctx.now() {
+    let tombstone = load_tombstone(ctx, user_id)?.unwrap_or_default();
+    if tombstone.lookup_budget_refilled_ms > ctx.now() || tombstone.tokens_revoked_ms > 0 {
         let key = Key::AccountSettings(ctx.prefix(), user_id);
         let account = AccountSettings {
-            lookup_budget_refilled_ms: lookups_full_ms,
+            lookup_budget_refilled_ms: tombstone.lookup_budget_refilled_ms,
+            tokens_revoked_ms: tombstone.tokens_revoked_ms,
             ..ctx.txn.row(&key)?.unwrap_or_default()
         };
         ctx.txn.put_row(&key, &account);
@@ -86,7 +92,7 @@ pub(crate) fn clear_tombstone(
     Ok(())
 }
 
-fn load_tombstone(
+pub(crate) fn load_tombstone(
     ctx: &ApplyContext<'_, '_>,
     user_id: &str,
 ) -> Result<Option<FormerAccount>, Error> {

@@ -10,7 +10,7 @@ use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::LockPurpose;
-use super::{erasure_tombstone, push_eligibility, settings, webhooks};
+use super::{erasure_tombstone, peers, push_eligibility, settings, webhooks};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::{outbox, timers};
@@ -137,6 +137,15 @@ fn run_cleanup(
     user_id: &str,
     user: &mut User,
 ) -> Result<CleanupStatus, Error> {
+    if user.removed
+        && let Some(count) = peers::erase_step(ctx, user_id, user)?
+    {
+        return Ok(if count == 0 {
+            CleanupStatus::Blocked
+        } else {
+            CleanupStatus::More
+        });
+    }
     let old_user = user.clone();
     acks::trim_entries(ctx, user_id, user)?;
     let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)?;

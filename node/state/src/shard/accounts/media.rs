@@ -17,6 +17,9 @@ use crate::shard::queue::message_index;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
+/// The reader of a service account's file that every user who knows its id may download.
+pub const ANY_READER: &str = "*";
+
 /// Minimum size charged for a file, because each file takes up a row and a block on every disk.
 const CHARGED_BYTES_MIN: u64 = 64 << 10;
 
@@ -186,6 +189,10 @@ pub(crate) fn record_sent(
     let Some(stored_media) = ctx.txn.row::<Media>(&key)? else {
         return Ok(());
     };
+    // Deleting one of the messages must not delete a file that many of them share.
+    if stored_media.reader == ANY_READER {
+        return Ok(());
+    }
     delete_sent_index(ctx, user, &stored_media);
     let conversation = message_index::own_scope(ctx.secret, envelope);
     let media = Media {

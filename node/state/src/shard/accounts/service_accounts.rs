@@ -72,6 +72,10 @@ pub(crate) fn change(
             device,
             seq,
             job: None,
+            wants_events: service
+                .webhook
+                .as_ref()
+                .is_some_and(|webhook| webhook.wants_events),
         })
     });
     webhooks::schedule(ctx, user_id, &mut user);

@@ -228,9 +228,9 @@ pub(crate) fn enqueue_subscription(
     Ok(true)
 }
 
-/// Appends a reconciliation item to the copy outbox, so that it is ordered with the rows from
-/// [`enqueue_subscription`] and [`enqueue_group_message`]. The caller limits the number of
-/// reconciliation rows using [`backlog`].
+/// Appends an item to the copy outbox, so that it is ordered with the rows from
+/// [`enqueue_subscription`] and [`enqueue_group_message`]. The caller limits the number of rows,
+/// for example with [`backlog`].
 pub(crate) fn enqueue_item(
     ctx: &mut ApplyContext<'_, '_>,
     shard: ShardId,

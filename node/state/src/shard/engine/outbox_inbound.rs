@@ -7,7 +7,7 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Inbound, InboundOutcome, Number, Outcome, outcome};
 
 use super::apply_context::ApplyContext;
-use crate::shard::accounts::contacts;
+use crate::shard::accounts::{contacts, peers, service_events};
 use crate::shard::groups::{fan_out, group_receipts, management};
 use crate::shard::queue::{notices, receipt_inbox, sent_copies};
 use crate::shard::recovery::reconcile;
@@ -63,6 +63,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
                 contacts::reconcile(ctx, &item.to, peer_entry)?
             }
             Some(Content::RecoveredShard(shard)) => reconcile::start_for_shard(ctx, *shard)?,
+            Some(Content::MemberLeft(event)) => {
+                service_events::handle_member_left(ctx, &item.to, event)?
+            }
+            Some(Content::ErasedPeer(peer)) => peers::handle_erased(ctx, &item.to, peer)?,
             None => false,
         };
         dropped += u64::from(!is_applied);

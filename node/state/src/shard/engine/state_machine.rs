@@ -14,8 +14,8 @@ use super::rejection::{done, rejected};
 use super::txn::Txn;
 use super::{outbox, outbox_inbound, prefetch, timer_jobs};
 use crate::shard::accounts::{
-    app_users, contacts, devices, lifecycle, lookup_budget, media, pubsub, push_targets_and_jobs,
-    service_accounts, settings, sign_up, sms_budget,
+    app_users, contacts, devices, lifecycle, lookup_budget, media, peers, pubsub,
+    push_targets_and_jobs, service_accounts, service_events, settings, sign_up, sms_budget,
 };
 use crate::shard::groups::management;
 use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipt_inbox, sent_copies};
@@ -148,6 +148,9 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::ChangeMedia(change) => media::change(ctx, change),
         Kind::AddAppUser(add) => app_users::add(ctx, add),
         Kind::ChangeService(change) => service_accounts::change(ctx, change),
+        Kind::SetPeer(set) => peers::set(ctx, set),
+        Kind::SubmitReport(submit) => service_events::submit_report(ctx, submit),
+        Kind::RemoveAllDevices(remove) => devices::remove_all(ctx, &remove.user),
         Kind::CheckConsistency(_) => {
             ctx.effects.checks_consistency = true;
             Ok(done(false))

@@ -8,10 +8,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, User,
+    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, User,
 };
 use roost_proto::v1::{
     Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice,
@@ -23,7 +23,6 @@ use super::{group_receipts, user_group_list};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
-use crate::shard::queue::eviction::Capacity;
 use crate::shard::queue::{entries, eviction, redaction};
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -38,6 +37,17 @@ pub(crate) fn load_members(
     let prefix = ctx.prefix();
     let key = |number| Key::Member(prefix, group, number);
     numbered_rows::rows(&*ctx.txn, 0..u64::MAX, key).collect()
+}
+
+/// Whether a user is in a group's bans or mutes.
+pub(crate) fn is_listed(
+    ctx: &ApplyContext<'_, '_>,
+    group: &str,
+    list: AccessList,
+    user: &str,
+) -> Result<bool, Error> {
+    let key = Key::Access(ctx.prefix(), group, list, user);
+    Ok(UserId::is_app_user(user) && ctx.txn.get(&key.bytes())?.is_some())
 }
 
 /// State of one sender in a group, loaded once for all messages of a command.
@@ -55,6 +65,10 @@ impl GroupSender {
         let sender = members.iter().position(|(_, member)| member.user == user);
         let sender = match sender.map(|sender| members.remove(sender)) {
             None => Err(rejection(Code::NotFound, NOT_A_MEMBER)),
+            Some(sender) if !row.service.is_empty() && UserId::is_service(user) => Ok(sender),
+            Some(_) if is_listed(ctx, group, AccessList::Mutes, user)? => {
+                Err(rejection(Code::Forbidden, "you are muted in this group"))
+            }
             Some((_, member)) if row.only_admins_post && member.role() < GroupRole::Admin => {
                 let reason = "only administrators can post to this group";
                 Err(rejection(Code::Forbidden, reason))
@@ -88,12 +102,22 @@ pub(crate) fn post(
         Err(rejection) => return Ok(Err(rejection.clone())),
     };
     let relates_to = envelope.relates_to.as_deref();
-    if let Err(error) =
-        redaction::authorize_in_group(ctx, group, (number, sender.role()), relates_to)?
-    {
+    if let Err(error) = redaction::authorize_in_group(
+        ctx,
+        (group, user.incarnation),
+        (number, sender.role()),
+        relates_to,
+    )? {
         return Ok(Err(error));
     }
-    group_receipts::start_tracking(ctx, group, user, number, &group_sender.recipients)?;
+    group_receipts::start_tracking(
+        ctx,
+        group,
+        user,
+        number,
+        &group_sender.recipients,
+        relates_to,
+    )?;
     let envelope = assign_seq(group, user, envelope);
     let skipped_users = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
     notify_undelivered(ctx, group, &envelope, skipped_users)?;
@@ -259,13 +283,8 @@ fn append(
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let is_counted = match eviction::ensure_capacity(ctx, user_id, &mut user, holder, bytes)? {
-        Capacity::Available { is_counted } => Some(is_counted),
-        // The sender has already received its response and will not retry, so the queue is allowed
-        // to exceed its limit until the entries are deleted.
-        Capacity::RetryLater => eviction::may_overfill(ctx, &user, bytes).then_some(true),
-        Capacity::Exhausted(_) => None,
-    };
+    let is_counted =
+        eviction::ensure_capacity_without_retry(ctx, user_id, &mut user, holder, bytes)?;
     if let Some(is_counted) = is_counted {
         entries::append(
             ctx,

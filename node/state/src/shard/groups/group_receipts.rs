@@ -83,6 +83,7 @@ pub(crate) fn start_tracking(
     user: &mut User,
     sender: u64,
     recipients: &[Recipient],
+    relates_to: Option<&v1::Reference>,
 ) -> Result<(), Error> {
     let seq = user.next_seq;
     let mut recipient_set = Vec::new();
@@ -92,6 +93,11 @@ pub(crate) fn start_tracking(
     let receipts = GroupReceipts {
         sender,
         recipients: recipient_set.into(),
+        relation: relates_to.map_or(0, |target| target.relation),
+        target_seq: relates_to
+            .and_then(|target| target.message_ref)
+            .unwrap_or_default()
+            .seq,
         accepted_ms: ctx.now(),
         ..GroupReceipts::default()
     };

@@ -81,8 +81,13 @@ impl GroupState {
         })
     }
 
+    /// Whether the group has rows. An app group keeps its settings and bans without members.
+    pub(crate) fn exists(&self) -> bool {
+        !self.members.is_empty() || !self.row.service.is_empty()
+    }
+
     pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
-        if !self.members.is_empty() {
+        if self.exists() {
             ctx.txn.put_user(&self.name, self.user.clone());
         }
     }
@@ -111,13 +116,19 @@ impl GroupState {
 
     /// Checks that `actor` is allowed to make the edit. Owners may change anything. Administrators
     /// may change anything, except that they cannot change roles or remove owners. Other members
-    /// may only leave.
+    /// may only leave, as may all members of an app group.
     pub(crate) fn check_permission(&self, actor: &str, edit: &GroupEdit) -> Result<(), Outcome> {
         let Some(role) = self.role(actor) else {
             return Err(rejected(Code::NotFound, NOT_A_MEMBER));
         };
         let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
         let is_allowed = match role {
+            _ if self.name.starts_with(APP_GROUP_PREFIX) && !edit.only_removes(actor) => {
+                return Err(rejected(
+                    Code::Forbidden,
+                    "only the app can change this group",
+                ));
+            }
             GroupRole::Owner => true,
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
             GroupRole::Member | GroupRole::Unspecified => false,

@@ -7,21 +7,24 @@
 //! once all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
 //! announced. The cost of a change therefore depends on the number of members, not on who they are.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use prost::Message as _;
 use roost_base::ids::{APP_GROUP_PREFIX, UserId};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
+use roost_proto::storage::moderation::Action as ModerationAction;
+use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership, Outcome, Recipient,
+    ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership, OutboxItem, Outcome,
+    Recipient,
 };
-use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
+use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind, MemberLeft};
 
 use super::fan_out::{self, NOT_A_MEMBER};
-use super::group_receipts;
 use super::group_receipts::MEMBERS_MAX;
 use super::group_state::{GroupState, is_individual, is_removal_only, to_group_member};
+use super::{group_receipts, moderation};
 use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
@@ -62,13 +65,18 @@ pub(crate) fn change(
     if let Some(reason) = validation_error(user_id, action) {
         return Ok(rejected(Code::Invalid, reason));
     }
+    if ctx.limits.restricts_app_users && moderation::evades_restriction(actor, action) {
+        return Ok(rejected(
+            Code::Forbidden,
+            "only the app can put its users in groups",
+        ));
+    }
     let before = match (ctx.txn.user(user_id)?, action) {
         // The command was already applied.
         (Some(_), Action::Create(_)) => return Ok(done(false)),
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
-        (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
-        (None, Action::EditAsService(edit)) if adds_member(edit) => GroupState::new(ctx, user_id)?,
-        (None, _) => return Ok(rejected(Code::NotFound, NOT_A_MEMBER)),
+        (None, Action::Create(_) | Action::EditAsService(_)) => GroupState::new(ctx, user_id)?,
+        (None, _) => return missing_group(ctx, user_id, action),
     };
     let mut after = before.clone();
     let empty_edit = GroupEdit::default();
@@ -78,7 +86,14 @@ pub(crate) fn change(
             after.init_owner();
             apply(ctx, &before, after, actor, edit)
         }
-        Action::EditAsService(edit) => apply(ctx, &before, after, actor, edit),
+        Action::EditAsService(edit) => {
+            if !before.exists() {
+                after.row.service.clone_from(actor);
+            }
+            let edit = moderation::without_banned(ctx, user_id, edit)?;
+            apply(ctx, &before, after, actor, &edit)
+        }
+        Action::Moderate(request) => moderate(ctx, &before, actor, request.action.as_ref()),
         Action::Edit(edit) => match before.check_permission(actor, edit) {
             Ok(()) => apply(ctx, &before, after, actor, edit),
             Err(rejection) => Ok(rejection),
@@ -110,9 +125,19 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
         Action::Create(_) if is_app_group => {
             return Some("only service accounts can create groups with this address");
         }
-        Action::EditAsService(_) if !is_app_group => return Some("not an app group"),
+        Action::EditAsService(_) | Action::Moderate(_) if !is_app_group => {
+            return Some("not an app group");
+        }
+        Action::EditAsService(edit)
+            if !edit
+                .add
+                .iter()
+                .all(|user| moderation::may_join_app_group(user)) =>
+        {
+            return Some("only app users and service accounts can be added to an app group");
+        }
         Action::Create(edit) | Action::Edit(edit) | Action::EditAsService(edit) => edit,
-        Action::Invite(_) | Action::Join(_) => return None,
+        Action::Invite(_) | Action::Join(_) | Action::Moderate(_) => return None,
     };
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
         return Some("a group change can list at most 1,024 users");
@@ -123,10 +148,62 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     may_be_empty.then_some("cannot remove members from a new group")
 }
 
-fn adds_member(edit: &GroupEdit) -> bool {
-    let removed: BTreeSet<&String> = edit.remove.iter().collect();
-    let mut add = edit.add.iter();
-    add.any(|user| is_individual(user) && !removed.contains(user))
+/// Applies a service account's moderation action to an app group.
+fn moderate(
+    ctx: &mut ApplyContext<'_, '_>,
+    before: &GroupState,
+    service: &str,
+    action: Option<&ModerationAction>,
+) -> Result<Outcome, Error> {
+    let mut after = before.clone();
+    let remove = match action {
+        None => return Ok(rejected(Code::Invalid, "invalid group change")),
+        Some(ModerationAction::DeleteMessage(seq)) => {
+            return moderation::delete_message(ctx, after, service, *seq);
+        }
+        Some(ModerationAction::Restrict(restriction)) => {
+            match moderation::restrict(ctx, &before.name, restriction) {
+                Ok(banned) => banned,
+                Err(rejection) => return Ok(rejection),
+            }
+        }
+        Some(ModerationAction::DeleteGroup(_)) => {
+            after.row.service.clear();
+            before
+                .members
+                .values()
+                .map(|member| member.user.clone())
+                .collect()
+        }
+    };
+    apply(
+        ctx,
+        before,
+        after,
+        service,
+        &GroupEdit {
+            remove,
+            ..GroupEdit::default()
+        },
+    )
+}
+
+/// Returns the outcome of an action on a group that does not exist.
+fn missing_group(
+    ctx: &ApplyContext<'_, '_>,
+    group: &str,
+    action: &Action,
+) -> Result<Outcome, Error> {
+    let Action::Moderate(moderation) = action else {
+        return Ok(rejected(Code::NotFound, NOT_A_MEMBER));
+    };
+    let is_retry = matches!(moderation.action, Some(ModerationAction::DeleteGroup(_)))
+        && erasure_tombstone::was_erased(ctx, group)?;
+    Ok(if is_retry {
+        done(false)
+    } else {
+        rejected(Code::NotFound, "no such group")
+    })
 }
 
 /// Applies an edit to `after`, then stores and announces the differences from `before`.
@@ -165,7 +242,7 @@ fn apply(
         }
     }
     if let Some(profile) = profile
-        && !after.members.is_empty()
+        && after.exists()
     {
         ctx.txn.put_row(&profile_key, &profile);
     }
@@ -338,6 +415,7 @@ fn store(
         only_admins_post: after.row.only_admins_post,
         ..notice
     };
+    let actor = (cause != Cause::Response).then(|| notice.by.clone());
     if !notify_members(ctx, before, after, former_members, notice, cause)? {
         return Ok(false);
     }
@@ -345,7 +423,7 @@ fn store(
         after.row.last_removal_seq = before.user.next_seq;
     }
     let prefix = ctx.prefix();
-    if after.members.is_empty() {
+    if !after.exists() {
         if let Some(job) = after.user.group_job.take() {
             timers::remove(ctx, job);
         }
@@ -353,6 +431,7 @@ fn store(
         return Ok(true);
     }
     for member in removed {
+        report_departure(ctx, before, member.member_number, actor.as_deref())?;
         let key = Key::Member(prefix, &after.name, member.member_number);
         ctx.txn.delete_row(&key);
     }
@@ -362,13 +441,42 @@ fn store(
             ctx.txn.put_row(&key, member);
         }
     }
-    if before.members.is_empty() {
+    if !before.exists() {
         erasure_tombstone::clear_tombstone(ctx, &after.name, &after.user)?;
     }
     ctx.txn
         .put_row(&Key::Group(prefix, &after.name), &after.row);
     after.put_user(ctx);
     Ok(true)
+}
+
+/// Tells the service account of an app group that a member is gone. `actor` is `None` if the
+/// member's shard reported it. The outbox limit does not apply, because a member leaves only once.
+fn report_departure(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &GroupState,
+    number: u64,
+    actor: Option<&str>,
+) -> Result<(), Error> {
+    let (service, member) = (&group.row.service, &group.members[&number]);
+    let never_joined = actor.is_none() && member.join_state() == JoinState::Pending;
+    if service.is_empty() || never_joined {
+        return Ok(());
+    }
+    let event = MemberLeft {
+        group: group.name.clone(),
+        user: member.user.clone(),
+        by: actor.unwrap_or(&member.user).to_owned(),
+        added_at: Some(Cursor {
+            incarnation: group.user.incarnation,
+            seq: member.added_at_seq,
+        }),
+    };
+    let item = OutboxItem {
+        to: service.clone(),
+        content: Some(Content::MemberLeft(event)),
+    };
+    outbox::enqueue_item(ctx, ctx.shard_of(service), item)
 }
 
 /// Notifies members of a change and invites new members. New members and `former_members` get a

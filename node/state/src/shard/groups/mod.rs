@@ -4,4 +4,5 @@ pub(crate) mod fan_out;
 pub mod group_receipts;
 pub(crate) mod group_state;
 pub(crate) mod management;
+pub(crate) mod moderation;
 pub(crate) mod user_group_list;

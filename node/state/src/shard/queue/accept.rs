@@ -22,7 +22,7 @@ use super::eviction::Capacity;
 use super::{
     dedup, dedup_quota, delivery_tracking, entries, eviction, producers, read_marks, redaction,
 };
-use crate::shard::accounts::{lookup_budget, media, settings};
+use crate::shard::accounts::{lookup_budget, media, peers, settings};
 use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
 use crate::shard::engine::effects::SenderUsage;
 use crate::shard::engine::outbox;
@@ -173,6 +173,13 @@ impl<'a> PairRows<'a> {
                     producers::advance(ctx, &mut self.sender.producers, item);
                     self.is_dirty = true;
                 }
+                if let Some(reason) = self.conflict(item, &row) {
+                    return Ok(reject(
+                        item,
+                        self.to,
+                        rejection(Code::AlreadyExists, reason),
+                    ));
+                }
                 return self.stored_response(ctx, item, row);
             }
         }
@@ -184,6 +191,18 @@ impl<'a> PairRows<'a> {
             Err(error) if error.retryable => Ok(reject(item, self.to, error)),
             result => self.consume(ctx, item, result, old_segment),
         }
+    }
+
+    /// Returns the reason why a message with a content hash is not a retry of the stored one.
+    fn conflict(&self, item: &SendItem, row: &StoredResponse) -> Option<&'static str> {
+        if item.content_hash == 0 || row.content_hash == 0 {
+            return None;
+        }
+        if item.content_hash != row.content_hash {
+            return Some("this id was already used for a message with different content");
+        }
+        let is_recreated = self.recipient.as_ref()?.incarnation != row.message_ref?.incarnation;
+        is_recreated.then_some("this id was used before the recipient was erased and created again")
     }
 
     /// Handles a status query for an accepted message. Read-only.
@@ -280,13 +299,11 @@ impl<'a> PairRows<'a> {
         if item.sent_at_ms < oldest_accepted_ms(ctx) || item.sent_at_ms <= self.usage.evicted_ms {
             return Ok(Err(id_too_old()));
         }
-        if !UserId::is_group(self.to)
-            && let Err(error) = redaction::authorize(self.from, item)
-        {
+        if let Err(error) = self.authorize(ctx, item)? {
             return Ok(Err(error));
         }
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
-            return Ok(Err(rejection(Code::NotFound, "no such user")));
+            return Ok(Err(rejection(Code::NotFound, "no such user or group")));
         };
         let removal = item.last_removal.as_deref();
         if user.is_group && removal.is_some_and(|&removal| seq_gaps::is_lost(user, removal)) {
@@ -336,6 +353,24 @@ impl<'a> PairRows<'a> {
             outbox::enqueue_copy(ctx, copy, item.ttl_ms)?;
         }
         Ok(Ok(message_ref))
+    }
+
+    /// Checks that the sender may send a direct message. A group checks its own rules.
+    fn authorize(
+        &self,
+        ctx: &ApplyContext<'_, '_>,
+        item: &SendItem,
+    ) -> Result<Result<(), Rejection>, Error> {
+        Ok(if UserId::is_group(self.to) {
+            Ok(())
+        } else if peers::may_contact(ctx, self.from, self.to)? {
+            redaction::authorize(self.from, item)
+        } else {
+            Err(rejection(
+                Code::Forbidden,
+                "the app does not allow you to write to this user",
+            ))
+        })
     }
 
     /// Appends an entry to the recipient's queue, or returns the reason why it does not fit.
@@ -394,6 +429,7 @@ impl<'a> PairRows<'a> {
     ) -> Result<SendResponse, Error> {
         let row = StoredResponse {
             message_ref: result.as_ref().ok().copied(),
+            content_hash: result.as_ref().map_or(0, |_| item.content_hash),
             error: result.err(),
             expired: false,
         };
@@ -442,8 +478,12 @@ impl<'a> PairRows<'a> {
         let is_current = |user: &&User| user.incarnation == message_ref.incarnation;
         let Some(user) = self.recipient.as_ref().filter(is_current) else {
             // An account is erased only after all its undelivered entries have been marked as
-            // expired.
-            return Ok(Status::Delivered);
+            // expired. A group's receipts are erased with it.
+            return Ok(if UserId::is_group(self.to) {
+                Status::Accepted
+            } else {
+                Status::Delivered
+            });
         };
         if user.is_group {
             return group_receipts::status(ctx, self.to, message_ref.seq);

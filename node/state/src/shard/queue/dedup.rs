@@ -164,6 +164,9 @@ pub(crate) fn mark_expired(
         message_ref,
         error: None,
         expired: true,
+        content_hash: existing
+            .as_ref()
+            .map_or(0, |(_, response)| response.content_hash),
     };
     let old_segment = existing.map(|(segment, _)| segment);
     let segment = dedup_quota::record_id(ctx, &mut usage, entry.sent_at_ms, old_segment);

@@ -70,6 +70,22 @@ pub(crate) fn ensure_capacity(
     Ok(Capacity::Available { is_counted: true })
 }
 
+/// Like [`ensure_capacity`], for an entry that will not be resent. It may exceed the limits while
+/// other entries are being deleted. Returns whether it is counted, or `None` if it does not fit.
+pub(crate) fn ensure_capacity_without_retry(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &mut User,
+    sender: UserHash,
+    bytes: u64,
+) -> Result<Option<bool>, Error> {
+    Ok(match ensure_capacity(ctx, user_id, user, sender, bytes)? {
+        Capacity::Available { is_counted } => Some(is_counted),
+        Capacity::RetryLater => may_overfill(ctx, user, bytes).then_some(true),
+        Capacity::Exhausted(_) => None,
+    })
+}
+
 /// Whether queue usage is low enough that a new entry does not need to be charged to its holder's
 /// share.
 pub(crate) fn is_uncontended(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
@@ -92,7 +108,7 @@ pub(crate) fn is_half_free(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) 
 
 /// Whether a message that will not be resent may exceed the queue's limits while entries are
 /// pending deletion. These messages may fill the queue to twice its limits.
-pub(crate) fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     let doubled = |limit: FairShare| FairShare {
         max: limit.max.saturating_mul(2),
         ..limit

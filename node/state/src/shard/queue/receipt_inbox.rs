@@ -14,9 +14,11 @@ use std::ops::Range;
 
 use roost_base::ids::UserId;
 use roost_proto::storage::{Number, Outcome, ReceiptAck, ReceiptRow, User};
+use roost_proto::v1::service_event::Event;
 use roost_proto::v1::{Code, Receipt};
 
 use super::{cleanup_schedule, history};
+use crate::shard::accounts::service_events;
 use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
 use crate::shard::engine::outbox::is_watermark;
@@ -136,6 +138,7 @@ pub(crate) fn merge(
     let key = Key::Receipt(ctx.prefix(), user_id, revision);
     ctx.txn.put_new_row(&key, &row);
     user.next_revision += 1;
+    service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt.clone()))?;
     ctx.txn.put_user(user_id, user);
     ctx.emit_receipt(user_id, receipt);
     Ok(true)

@@ -25,18 +25,24 @@ pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
 /// days.
 pub(crate) fn authorize_in_group(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    (group, incarnation): (&str, u64),
     (sender, role): (u64, GroupRole),
     relates_to: Option<&Reference>,
 ) -> Result<Result<(), Rejection>, Error> {
     let Some(relates_to) = relates_to.filter(|relates_to| relates_to.redacts()) else {
         return Ok(Ok(()));
     };
-    let seq = relates_to.message_ref.unwrap_or_default().seq;
+    let target = relates_to.message_ref.unwrap_or_default();
+    // Devices would ignore such a deletion, although it would redact the queues.
+    if ![0, incarnation].contains(&target.incarnation) {
+        return Ok(Err(not_author_error()));
+    }
     let receipts: Option<GroupReceipts> =
-        ctx.txn.row(&Key::GroupReceipts(ctx.prefix(), group, seq))?;
+        ctx.txn
+            .row(&Key::GroupReceipts(ctx.prefix(), group, target.seq))?;
     let is_admin = role >= GroupRole::Admin;
-    let is_allowed = receipts.is_some_and(|receipts| sender == receipts.sender)
+    let is_allowed = receipts
+        .is_some_and(|receipts| sender == receipts.sender && !receipts.is_deleted)
         || is_admin && relates_to.relation() == Relation::Deletion;
     Ok(is_allowed.then_some(()).ok_or_else(not_author_error))
 }

@@ -9,8 +9,9 @@ use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupBudget,
-    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadGroup, ReadGroupReceipts,
-    ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
+    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList, ReadGroup,
+    ReadGroupReceipts, ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList,
+    UserSummary,
 };
 use roost_proto::storage::{Access, Media, MemberRow};
 use roost_proto::v1::{Cursor, ephemeral_event};
@@ -22,6 +23,9 @@ use crate::storage;
 
 /// Maximum number of users per page of a listing.
 const LIST_USERS_MAX: usize = 500;
+
+/// Maximum number of users per page of an access list.
+const ACCESS_LIST_PAGE_MAX: usize = 1_024;
 
 /// Maximum size of a lookup whose peers are checked with [`Reader::is_known_peer`], which costs
 /// three reads per peer. In a larger lookup, known peers are charged like strangers.
@@ -48,6 +52,7 @@ pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
     let account = reader.account(user.as_str())?;
     Ok(AccountState {
         exists: true,
+        incarnation: row.incarnation,
         service: account.service,
         history_first_device: account.history_first_device,
         devices: row.devices,
@@ -123,6 +128,24 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
         last_scanned_user: last,
         shards: reader.applied()?.shards,
     })
+}
+
+/// Returns a page of an access list.
+pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<FoundUsers, Error> {
+    let owner = UserId::parse(&request.owner)?;
+    if !request.only_user.is_empty() {
+        let user = UserId::parse(&request.only_user)?.to_string();
+        let is_listed = reader.is_in_access_list(owner.as_str(), request.list(), &user)?;
+        return Ok(FoundUsers {
+            users: is_listed.then_some(user).into_iter().collect(),
+        });
+    }
+    if !request.after.is_empty() {
+        UserId::parse(&request.after)?;
+    }
+    let limit = (request.limit as usize).min(ACCESS_LIST_PAGE_MAX);
+    let users = reader.access_list(owner.as_str(), request.list(), &request.after, limit)?;
+    Ok(FoundUsers { users })
 }
 
 /// Returns the metadata of a user's file.
@@ -226,14 +249,16 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     if !requester.is_empty() && !members.iter().any(|member| member.user == *requester) {
         return Ok(Group::default());
     }
-    let user = reader.user(group.as_str())?;
+    let Some(user) = reader.user(group.as_str())? else {
+        return Ok(Group::default());
+    };
     Ok(Group {
         group: request.group.clone(),
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
         avatar_id: summarize_profile(reader.profile(group.as_str())?).avatar_id,
-        newest_seq: user.map_or(0, |user| user.next_seq - 1),
+        newest_seq: user.next_seq - 1,
         ..Group::default()
     })
 }
@@ -357,16 +382,27 @@ fn avatar_id(avatar: &[u8]) -> String {
 /// Filters an ephemeral request down to the parts that are allowed to reach its recipient. Nothing
 /// is accepted from blocked users. Presence and pubsub events are accepted only from users to whom
 /// the recipient is subscribed. An IQ would reveal whether the recipient is online, so it is
-/// accepted only from the recipient's subscribers.
+/// accepted only from the recipient's subscribers. With `restricts_app_users`, only typing in a
+/// group is accepted from a user who may not contact the recipient.
 pub fn filter_ephemeral(
     reader: &Reader<'_>,
     to: &UserId,
     from: &UserId,
     mut request: EphemeralRequest,
+    restricts_app_users: bool,
 ) -> Result<Option<EphemeralRequest>, storage::Error> {
     let Some(contact) = reader.contact(to.as_str(), from.as_str())? else {
         return Ok(None);
     };
+    if restricts_app_users && !reader.may_contact(from.as_str(), to.as_str())? {
+        request.wants_presence = false;
+        request.event.take_if(|ephemeral| {
+            !matches!(
+                ephemeral.event,
+                Some(ephemeral_event::Event::GroupTyping(_))
+            )
+        });
+    }
     let is_own = to == from;
     request.wants_presence &= is_own || contact.is_subscriber;
     if let Some(ephemeral) = &mut request.event {
@@ -418,7 +454,8 @@ mod tests {
     /// Returns whether Ann's event and her presence request, respectively, reach Bob.
     fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
-        let filtered_request = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
+        let filtered_request =
+            filter_ephemeral(&shard.reader(), &bob, &ann, request, false).unwrap();
         let filtered_request = filtered_request.unwrap_or_default();
         let has_event = filtered_request
             .event

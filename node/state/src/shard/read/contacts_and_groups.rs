@@ -3,11 +3,13 @@
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow, TopicRow,
+    AccessList, ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow,
+    TopicRow,
 };
 use roost_proto::v1::Contact;
 
 use super::{Reader, decode_rows};
+use crate::shard::accounts::peers;
 use crate::shard::engine::numbered_rows;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -28,6 +30,46 @@ impl Reader<'_> {
             })
         });
         Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// Returns up to `limit` users of an access list who sort after `after`.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn access_list(
+        &self,
+        owner: &str,
+        list: AccessList,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, Error> {
+        let range = keys::access_list_of(self.prefix, owner, list, after);
+        let users = decode_rows(self.store.scan(Column::State, range), limit, |key, _, _| {
+            Ok(match key {
+                Key::Access(_, _, _, user) => Some(user.to_owned()),
+                _ => None,
+            })
+        });
+        Ok(users?.into_iter().flatten().collect())
+    }
+
+    /// Whether `from` may contact `to` while app users are restricted.
+    ///
+    /// # Errors
+    /// Fails if the store fails.
+    pub fn may_contact(&self, from: &str, to: &str) -> Result<bool, Error> {
+        Ok(!peers::needs_permission(from, to)
+            || self.is_in_access_list(to, AccessList::Peers, from)?)
+    }
+
+    pub(super) fn is_in_access_list(
+        &self,
+        owner: &str,
+        list: AccessList,
+        user: &str,
+    ) -> Result<bool, Error> {
+        let key = Key::Access(self.prefix, owner, list, user);
+        Ok(self.store.get(Column::State, &key.bytes())?.is_some())
     }
 
     /// Returns a user's contact list, in order.

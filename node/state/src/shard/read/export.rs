@@ -108,6 +108,7 @@ fn export_row(
         Key::Block(_, _, blocked) => {
             vec![json_row("blocked_user", &json!({ "user": blocked }))]
         }
+        Key::Access(_, _, _, peer) => vec![json_row("peer", &json!({ "user": peer }))],
         Key::Contact(_, _, user) => {
             let contact: Contact = value::decode(row_kind, &row.key, value)?;
             vec![json_row("contact", &contact_json(user, &contact))]
@@ -201,6 +202,9 @@ fn entry_json(seq: u64, entry: Entry) -> Value {
     });
     if !envelope.to.is_empty() {
         fields["to"] = envelope.to.clone().into();
+    }
+    if !envelope.group.is_empty() {
+        fields["group"] = envelope.group.clone().into();
     }
     let text = match envelope.kind() {
         Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok(),

@@ -235,6 +235,7 @@ impl SplitCopy {
             | Key::Trim(_, user)
             | Key::QueueShare(_, user, _)
             | Key::AccountSettings(_, user)
+            | Key::Access(_, user, ..)
             | Key::Block(_, user, _)
             | Key::FormerDevice(_, user, _)
             | Key::Contact(_, user, _)

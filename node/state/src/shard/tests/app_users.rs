@@ -13,12 +13,13 @@ const ANN: &str = "user.ann";
 const TEAM: &str = "group.app.team";
 
 /// Logs Ann in with a token issued at noon. Returns her device number.
-fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
+pub(super) fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
     let device = TokenDevice {
         name: format!("browser-{key}"),
         key_hash: vec![key; 32].into(),
         token_hash: vec![token; 32].into(),
         expires_ms: NOON_MS + TOKEN_LIFE_MAX_MS,
+        issued_ms: NOON_MS,
     };
     match shard.apply_one(add_user(ANN, Some(device))) {
         outcome::Outcome::Device(added) => Ok(added.device),
@@ -27,7 +28,7 @@ fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
     }
 }
 
-fn add_user(user: &str, device: Option<TokenDevice>) -> Command {
+pub(super) fn add_user(user: &str, device: Option<TokenDevice>) -> Command {
     Command::AddAppUser(AddAppUser {
         user: user.into(),
         name: "Ann".into(),
@@ -35,7 +36,7 @@ fn add_user(user: &str, device: Option<TokenDevice>) -> Command {
     })
 }
 
-fn change_service(service: &str, change: Change) -> Command {
+pub(super) fn change_service(service: &str, change: Change) -> Command {
     Command::ChangeService(ChangeService {
         user: service.into(),
         key_hash: vec![9; 32].into(),
@@ -49,6 +50,7 @@ fn webhook(url: &str) -> Change {
     Change::Webhook(Webhook {
         url: url.into(),
         salt: 1,
+        wants_events: false,
     })
 }
 
@@ -143,7 +145,10 @@ fn only_service_accounts_manage_app_groups() {
         Err(Code::Invalid)
     );
     assert_eq!(shard.execute(manage(GROUP, &["bob"])), Err(Code::Invalid));
-    assert_eq!(shard.execute(manage(TEAM, &[])), Err(Code::NotFound));
+    assert_eq!(
+        shard.execute(manage(TEAM, &["+4915100000001"])),
+        Err(Code::Invalid)
+    );
     for add in [&["alice"], &["alice"], &["bob"]] {
         assert_eq!(shard.execute(manage(TEAM, add)), Ok(false));
         shard.drain_outbox();

@@ -53,7 +53,7 @@ fn clean_up(shard: &mut Shard) {
     assert_counters_match_rows(shard);
 }
 
-fn has_body(shard: &Shard) -> bool {
+pub(super) fn has_body(shard: &Shard) -> bool {
     let mut rows = shard.rows().into_iter();
     rows.any(|(_, row)| row.windows(5).any(|bytes| bytes == b"hello"))
 }

@@ -6,6 +6,7 @@ mod accept;
 mod acks_and_expiry;
 mod advance_counters;
 mod app_users;
+mod backend_api;
 mod contacts;
 mod counter_invariants;
 mod devices;

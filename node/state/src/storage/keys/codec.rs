@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_proto::storage::AccessList;
 use roost_proto::v1::Status;
 use smallvec::SmallVec;
 
@@ -59,6 +60,7 @@ pub(super) mod ordinal {
     pub(in super::super) const SENT_FILE: u8 = 36;
     pub(in super::super) const LOOKUPS: u8 = 37;
     pub(in super::super) const MESSAGE_ID: u8 = 38;
+    pub(in super::super) const ACCESS: u8 = 39;
 }
 
 impl<'a> Key<'a> {
@@ -128,6 +130,7 @@ impl<'a> Key<'a> {
             Self::InviterShare(..) => "inviter's share",
             Self::SentFile(..) => "sent file",
             Self::MessageId(..) => "webhook message id",
+            Self::Access(..) => "access list entry",
         }
     }
 
@@ -212,6 +215,10 @@ impl<'a> Key<'a> {
             Self::AccountSettings(prefix, user) => {
                 Writer::state(prefix, o::ACCOUNT_SETTINGS).text(user)
             }
+            Self::Access(prefix, owner, list, user) => Writer::state(prefix, o::ACCESS)
+                .text(owner)
+                .u8(list as u8)
+                .text(user),
             Self::Block(prefix, user, blocked) => {
                 Writer::state(prefix, o::BLOCK).text(user).text(blocked)
             }
@@ -368,6 +375,7 @@ impl<'a> Key<'a> {
             ordinal::CLUSTER => Self::Cluster(prefix),
             ordinal::QUEUE_SHARE => Self::QueueShare(prefix, reader.text()?, reader.hash()?),
             ordinal::ACCOUNT_SETTINGS => Self::AccountSettings(prefix, reader.text()?),
+            ordinal::ACCESS => Self::Access(prefix, reader.text()?, reader.list()?, reader.text()?),
             ordinal::BLOCK => Self::Block(prefix, reader.text()?, reader.text()?),
             ordinal::FORMER_DEVICE => {
                 Self::FormerDevice(prefix, reader.text()?, DeviceId(reader.u32()?))
@@ -556,6 +564,10 @@ impl<'a> Reader<'a> {
         let number = self.u8()?;
         let mut columns = [Column::Node, Column::Log, Column::State].into_iter();
         columns.find(|column| column_number(*column) == number)
+    }
+
+    fn list(&mut self) -> Option<AccessList> {
+        AccessList::try_from(i32::from(self.u8()?)).ok()
     }
 
     fn status(&mut self) -> Option<Status> {

@@ -14,17 +14,18 @@ mod ranges;
 mod tests;
 
 use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_proto::storage::AccessList;
 use roost_proto::v1::Status;
 
 pub use self::codec::KeyBytes;
 pub use self::ranges::{
-    all_entries, blocks_of, contacts_of, dedup_entries_before, dedup_entries_of_day,
-    dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of, entries_of_user,
-    expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key, is_write_once,
-    items_of, jobs_until, log_entries, media, media_of, memberships_of, outbox_heads,
-    outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_of, replica_state_range,
-    replicas, rows_of_user, senders, senders_of, series_of, time_ordered_rows, topics_of, trims,
-    user_data_row, users, with_prefix,
+    access_list_of, all_entries, blocks_of, contacts_of, dedup_entries_before,
+    dedup_entries_of_day, dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of,
+    entries_of_user, expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key,
+    is_write_once, items_of, jobs_until, log_entries, media, media_of, memberships_of,
+    outbox_heads, outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_of,
+    replica_state_range, replicas, rows_of_user, senders, senders_of, series_of, time_ordered_rows,
+    topics_of, trims, user_data_row, users, with_prefix,
 };
 use super::Column;
 
@@ -146,7 +147,8 @@ pub enum Key<'a> {
     /// State, `R G 28 user topic item`: `storage.ItemRow`. Kept until the item or its topic is
     /// deleted, or newer items evict it; `TopicRow.items` counts these rows.
     Item(StatePrefix, &'a str, &'a str, &'a str),
-    /// State, `R G 29 group`: `storage.GroupRow`. Exists while the group has members.
+    /// State, `R G 29 group`: `storage.GroupRow`. Exists while the group has members. An app
+    /// group exists until it is deleted.
     Group(StatePrefix, &'a str),
     /// State, `R G 30 group number`: `storage.MemberRow`. Exists while the user is a member.
     Member(StatePrefix, &'a str, u64),
@@ -175,6 +177,10 @@ pub enum Key<'a> {
     /// State, `R G 38 user page(8) #conversation seq(8)`: `storage.MessageId`, the id under which a
     /// message is delivered to a webhook. Kept for two pages of seqs.
     MessageId(StatePrefix, &'a str, u64, UserHash, u64),
+    /// State, `R G 39 owner list(1) user`: `storage.Number`, the user's incarnation for a peer and
+    /// otherwise 0. Kept until a service account removes it or the owner is erased. A peer is also
+    /// removed when that peer is erased.
+    Access(StatePrefix, &'a str, AccessList, &'a str),
 }
 
 /// The components of a dedup entry's key.

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_proto::storage::AccessList;
 
 use super::codec::{Writer, ordinal};
 use super::{Key, StatePrefix};
@@ -115,6 +116,7 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
         ordinal::MEMBER,
         ordinal::MEMBERSHIP,
         ordinal::MEDIA,
+        ordinal::ACCESS,
     ];
     kinds
         .contains(kind)
@@ -124,7 +126,7 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
 /// All rows stored under a user's id, starting with the user row. **Every kind of row that belongs
 /// to a user must be in this list**: account erasure deletes these ranges, and exports read them.
 #[must_use]
-pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 24] {
+pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 25] {
     [
         ordinal::USER,
         ordinal::ENTRY,
@@ -150,6 +152,7 @@ pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 24] {
         ordinal::SENT_FILE,
         ordinal::LOOKUPS,
         ordinal::MESSAGE_ID,
+        ordinal::ACCESS,
     ]
     .map(|kind| prefix_range(Writer::state(prefix, kind).text(user)))
 }
@@ -320,6 +323,22 @@ pub fn media_of(prefix: StatePrefix, user: &str, after: &str) -> Range<Bytes> {
         "" => full_range,
         id => successor(user_prefix().text(id))..full_range.end,
     }
+}
+
+/// The users in an access list who sort after `after`, which may be empty.
+#[must_use]
+pub fn access_list_of(
+    prefix: StatePrefix,
+    owner: &str,
+    list: AccessList,
+    after: &str,
+) -> Range<Bytes> {
+    let list_prefix = || {
+        Writer::state(prefix, ordinal::ACCESS)
+            .text(owner)
+            .u8(list as u8)
+    };
+    successor(list_prefix().text(after))..prefix_range(list_prefix()).end
 }
 
 /// The items of one topic.

@@ -36,7 +36,7 @@ fn layouts_are_frozen() {
         id: "i",
     };
     let (replica, prefix) = (STATE_PREFIX.replica, STATE_PREFIX);
-    let golden: [(Key<'_>, &str); 47] = [
+    let golden: [(Key<'_>, &str); 48] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
         (Key::Replica(replica), "03 0000000000000102"),
@@ -116,6 +116,10 @@ fn layouts_are_frozen() {
         (
             Key::AccountSettings(prefix, "u"),
             "0000000000000102 00000003 13 7500",
+        ),
+        (
+            Key::Access(prefix, "g", AccessList::Bans, "u"),
+            "0000000000000102 00000003 27 6700 02 7500",
         ),
         (
             Key::Block(prefix, "u", "b"),
@@ -225,7 +229,7 @@ struct KeyParts {
     status: Status,
 }
 
-const KIND_COUNT: u8 = 47;
+const KIND_COUNT: u8 = 48;
 
 impl KeyParts {
     fn key(&self) -> Key<'_> {
@@ -290,6 +294,7 @@ impl KeyParts {
             44 => Key::SentFile(prefix, a, hash(b), self.number),
             45 => Key::Lookups(prefix, a),
             46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
+            47 => Key::Access(prefix, a, AccessList::Bans, b),
             _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
@@ -358,6 +363,9 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::Cluster(state_prefix) => state(state_prefix, 17, vec![]),
         Key::QueueShare(state_prefix, a, b) => state(state_prefix, 18, vec![T(a), U(b)]),
         Key::AccountSettings(state_prefix, a) => state(state_prefix, 19, vec![T(a)]),
+        Key::Access(state_prefix, a, list, b) => {
+            state(state_prefix, 39, vec![T(a), N(list as u64), T(b)])
+        }
         Key::Block(state_prefix, a, b) => state(state_prefix, 20, vec![T(a), T(b)]),
         Key::FormerDevice(state_prefix, a, d) => state(state_prefix, 21, vec![T(a), N(d.0.into())]),
         Key::SignUp(state_prefix, a) => state(state_prefix, 22, vec![U(a)]),
@@ -572,7 +580,8 @@ proptest! {
                 | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u)
                 | Key::Member(_, u, _) | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _)
                 | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..) | Key::InviterShare(_, u, _)
-                | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..) => u == a,
+                | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..)
+                | Key::Access(_, u, ..) => u == a,
                 _ => false,
             };
             prop_assert_eq!(user_ranges.iter().any(|range| range.contains(&bytes)), is_user_row);

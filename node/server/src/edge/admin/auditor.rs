@@ -1,0 +1,126 @@
+//! Records the commands of administrators and service accounts in the audit log.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use roost_base::audit_log::{self, Action, AuditLog, AuditRecord, Outcome, Position};
+use roost_base::ids::UserId;
+use roost_cluster::router::client_errors;
+use roost_messaging::service_handle::ServiceHandle;
+use roost_proto::peer::{ReadLogPosition, shard_request, shard_response};
+use roost_proto::v1::{Code, Error};
+
+use super::audit_writer::AuditWriter;
+use super::{REQUEST_TIMEOUT, outcome_error};
+
+/// Timeout for writing a line to the audit log. The command fails if it expires.
+const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Handle to a node's audit log. Clones share one writer.
+#[derive(Clone)]
+pub(crate) struct Auditor {
+    services: Arc<ServiceHandle>,
+    log: AuditWriter,
+}
+
+impl Auditor {
+    pub(crate) fn start(services: Arc<ServiceHandle>) -> Self {
+        Self {
+            log: AuditWriter::start(AuditLog::new(&services.context.config.data_dir)),
+            services,
+        }
+    }
+
+    /// Writes a command to the audit log. If this fails, the caller must not execute the command.
+    pub(crate) async fn audit(
+        &self,
+        command: Action,
+        user: Option<&UserId>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let result = self.write_line(command, user, name, None).await;
+        result.map_err(|reason| audit_log_error("was not executed", &reason))
+    }
+
+    /// Executes an account change, writing one audit log line before it (the request) and one after
+    /// it (the outcome). Reports success only if both lines are written.
+    pub(crate) async fn with_audit<T>(
+        &self,
+        command: Action,
+        user: &UserId,
+        name: &str,
+        change: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.audit(command, Some(user), name).await?;
+        let result = change.await;
+        let outcome = match &result {
+            Ok(_) => Outcome::Done(self.log_position(user).await?),
+            // These errors guarantee that the command was not applied.
+            Err(error) if !error.retryable && error.code() != Code::Internal => Outcome::Rejected,
+            Err(_) => return result,
+        };
+        let write_result = self
+            .write_line(command, Some(user), name, Some(outcome))
+            .await;
+        let value = result?;
+        write_result.map_err(|reason| {
+            audit_log_error("was executed but not logged, so run it again", &reason)
+        })?;
+        Ok(value)
+    }
+
+    async fn log_position(&self, user: &UserId) -> Result<Position, Error> {
+        let router = &self.services.sessions()?.router;
+        let shard = router.shard_of(user);
+        let read = shard_request::Request::ReadLogPosition(ReadLogPosition {});
+        match router.request(shard, read, REQUEST_TIMEOUT).await {
+            Ok(shard_response::Response::LogPosition(position)) => Ok(Position {
+                cluster: router.placement().cluster_id.clone(),
+                shard: shard.0,
+                term: position.term,
+                index: position.index,
+            }),
+            Ok(_) => Err(outcome_error(None)),
+            Err(error) => Err(client_errors::from_router(&error)),
+        }
+    }
+
+    /// Appends a line to the audit log. Returns an error message if the line is not on disk within
+    /// [`AUDIT_LOG_TIMEOUT`].
+    async fn write_line(
+        &self,
+        command: Action,
+        user: Option<&UserId>,
+        name: &str,
+        outcome: Option<Outcome>,
+    ) -> Result<(), String> {
+        let context = &self.services.context;
+        let secret = &context.placement().secret;
+        let time = UNIX_EPOCH + Duration::from_millis((context.wall_clock)());
+        let line = AuditRecord {
+            time: humantime::format_rfc3339_millis(time).to_string(),
+            command,
+            account: user.map_or_else(String::new, |user| {
+                audit_log::audit_id(secret, user.as_str())
+            }),
+            name: name.to_owned(),
+            outcome,
+            replayed_at: None,
+        };
+        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, self.log.append(line)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(reason)) => reason,
+            Err(_) => "the disk is not responding".to_owned(),
+        };
+        tracing::error!(reason, ?command, "failed to write admin.log");
+        Err(reason)
+    }
+}
+
+fn audit_log_error(consequence: &str, reason: &str) -> Error {
+    let message = format!(
+        "the command {consequence}: this node cannot write admin.log ({reason}). Free up space \
+         on its disk, or use another node"
+    );
+    client_errors::retryable(Code::Unavailable, &message, 0)
+}

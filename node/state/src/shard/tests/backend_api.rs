@@ -1,0 +1,390 @@
+//! The rules that an app's backend imposes: pairs, moderation, sign-out and events.
+
+use prost::Message as _;
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::moderation::Action::{DeleteGroup, DeleteMessage, Restrict};
+use roost_proto::storage::*;
+use roost_proto::v1::service_event::Event;
+use roost_proto::v1::{
+    Code, Cursor, EphemeralEvent, GroupMember, GroupRole, Notice, Reference, Relation, Status,
+    Subscription, ephemeral_event, notice,
+};
+
+use super::app_users::{add_user, change_service, log_in};
+use super::counter_invariants::assert_counters_match_rows;
+use crate::shard::read::authorized_queries::filter_ephemeral;
+use crate::testing::shard_fixture::*;
+
+const ANN: &str = "user.ann";
+const EVE: &str = "user.eve";
+const PHONE: &str = "+4915100000001";
+const TEAM: &str = "group.app.team";
+const SHOP: &str = "shop";
+
+/// Returns a shard with restricted app users, who share a group with a service account.
+fn restricted_app() -> Shard {
+    let mut shard = Shard::new();
+    shard.limits.restricts_app_users = true;
+    for user in [ANN, EVE, PHONE] {
+        shard.add(user, "phone");
+    }
+    let webhook = Webhook {
+        url: "https://example.com".into(),
+        salt: 1,
+        wants_events: true,
+    };
+    run(
+        &mut shard,
+        change_service(SHOP, service_change::Change::Webhook(webhook)),
+    );
+    run(&mut shard, edit(adding(&[ANN, EVE, SHOP])));
+    shard
+}
+
+/// Applies a command twice, as a retry would, and delivers its effects.
+fn run(shard: &mut Shard, command: Command) {
+    shard.execute(command.clone()).unwrap();
+    shard.execute(command).unwrap();
+    shard.drain_outbox();
+    assert_counters_match_rows(shard);
+}
+
+fn adding(users: &[&str]) -> GroupEdit {
+    GroupEdit {
+        add: users.iter().map(ToString::to_string).collect(),
+        ..GroupEdit::default()
+    }
+}
+
+fn edit(edit: GroupEdit) -> Command {
+    in_group(TEAM, SHOP, Action::EditAsService(edit))
+}
+
+fn moderate(action: moderation::Action) -> Command {
+    in_group(
+        TEAM,
+        SHOP,
+        Action::Moderate(Moderation {
+            action: Some(action),
+        }),
+    )
+}
+
+fn restrict(list: AccessList, user: &str, is_listed: bool) -> Command {
+    moderate(Restrict(Restriction {
+        list: list.into(),
+        user: user.into(),
+        is_listed,
+    }))
+}
+
+fn allow_pair(shard: &mut Shard, first: &str, second: &str) {
+    for (user, peer) in [(first, second), (second, first)] {
+        let set = SetPeer {
+            user: user.into(),
+            peer: peer.into(),
+            peer_incarnation: shard.user(peer).incarnation,
+        };
+        shard.execute(Command::SetPeer(set)).unwrap();
+    }
+}
+
+fn list(shard: &Shard, owner: &str, list: AccessList) -> Vec<String> {
+    shard
+        .reader()
+        .access_list(owner, list, "", usize::MAX)
+        .unwrap()
+}
+
+fn events(shard: &Shard) -> Vec<Event> {
+    let entries = shard
+        .reader()
+        .entries(SHOP, 1, usize::MAX, u64::MAX)
+        .unwrap()
+        .entries;
+    let notices = entries
+        .into_iter()
+        .filter_map(|(_, entry)| Notice::decode(entry.envelope?.body).ok()?.notice);
+    notices
+        .filter_map(|notice| match notice {
+            notice::Notice::ServiceEvent(event) => event.event,
+            _ => None,
+        })
+        .collect()
+}
+
+#[test]
+fn restricted_user_writes_only_to_groups_services_and_peers() {
+    let mut shard = restricted_app();
+    for (from, to) in [(EVE, ANN), (EVE, PHONE), (PHONE, EVE), (EVE, "user.nobody")] {
+        assert_eq!(shard.send_one(from, to, item(1)), Err(Code::Forbidden));
+    }
+    for (from, to) in [(EVE, TEAM), (EVE, SHOP), (SHOP, EVE), (EVE, EVE)] {
+        assert_eq!(shard.send_one(from, to, item(1)), Ok(Status::Accepted));
+    }
+    allow_pair(&mut shard, ANN, EVE);
+    assert_eq!(shard.send_one(EVE, ANN, item(2)), Ok(Status::Accepted));
+}
+
+#[test]
+fn restriction_covers_typing_and_subscription_requests() {
+    let mut shard = restricted_app();
+    let [ann, eve] = [ANN, EVE].map(|user| roost_base::ids::UserId::parse(user).unwrap());
+    for is_allowed in [false, true] {
+        let event = EphemeralEvent {
+            event: Some(ephemeral_event::Event::Typing(true)),
+            ..EphemeralEvent::default()
+        };
+        let typing = roost_proto::peer::EphemeralRequest {
+            event: Some(event),
+            wants_presence: false,
+        };
+        assert_eq!(
+            filter_ephemeral(&shard.reader(), &ann, &eve, typing, true)
+                .unwrap()
+                .is_some(),
+            is_allowed
+        );
+        run(
+            &mut shard,
+            Command::Subscribe(Subscribe {
+                user: EVE.into(),
+                by_device: 1,
+                peer: ANN.into(),
+                action: Subscription::Subscribe.into(),
+            }),
+        );
+        assert_eq!(
+            shard.reader().contacts(ANN).unwrap().len(),
+            usize::from(is_allowed)
+        );
+        allow_pair(&mut shard, ANN, EVE);
+    }
+}
+
+#[test]
+fn restricted_users_cannot_form_groups() {
+    let mut shard = restricted_app();
+    run(&mut shard, create_group("group.old", PHONE, &[]));
+    run(
+        &mut shard,
+        in_group("group.old", PHONE, Action::Invite("code".into())),
+    );
+    for command in [
+        create_group("group.new", EVE, &[]),
+        create_group("group.new", PHONE, &[ANN]),
+        in_group("group.old", PHONE, Action::Edit(adding(&[ANN]))),
+        in_group("group.old", EVE, Action::Join("code".into())),
+    ] {
+        assert_eq!(shard.execute(command), Err(Code::Forbidden));
+    }
+}
+
+#[test]
+fn erasure_ends_all_pairs_but_not_those_of_the_next_account() {
+    let mut shard = restricted_app();
+    shard.limits.outbox_rows_max = 1_000;
+    let peers: Vec<_> = (0..600).map(|number| format!("user.{number}")).collect();
+    for peer in &peers {
+        shard.execute(add_user(peer, None)).unwrap();
+        allow_pair(&mut shard, EVE, peer);
+    }
+    shard.execute(remove_account(EVE)).unwrap();
+    assert!(shard.user(EVE).removed, "one step should not suffice");
+    shard
+        .execute(Command::Trim(Trim { user: EVE.into() }))
+        .unwrap();
+    shard.execute(add_user(EVE, None)).unwrap();
+    allow_pair(&mut shard, EVE, "user.7");
+    shard.drain_outbox();
+    let paired = peers
+        .iter()
+        .filter(|peer| !list(&shard, peer, AccessList::Peers).is_empty());
+    assert_eq!(paired.collect::<Vec<_>>(), ["user.7"]);
+}
+
+#[test]
+fn sign_out_and_erasure_revoke_earlier_tokens() {
+    for command in [
+        Command::RemoveAllDevices(RemoveAllDevices { user: ANN.into() }),
+        remove_account(ANN),
+    ] {
+        let mut shard = restricted_app();
+        shard.now_ms += 1_000;
+        run(&mut shard, command);
+        assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
+        run(&mut shard, add_user(ANN, None));
+        assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
+        assert_eq!(shard.user(ANN).devices, []);
+    }
+}
+
+#[test]
+fn ban_outlasts_the_account_and_the_last_member() {
+    let mut shard = restricted_app();
+    run(&mut shard, restrict(AccessList::Bans, EVE, true));
+    assert_eq!(shard.send_one(EVE, TEAM, item(1)), Err(Code::NotFound));
+    for user in [ANN, EVE, SHOP] {
+        run(&mut shard, remove_account(user));
+    }
+    run(&mut shard, add_user(EVE, None));
+    run(&mut shard, edit(adding(&[EVE])));
+    assert_eq!(shard.reader().group(TEAM).unwrap().1, []);
+    run(&mut shard, restrict(AccessList::Bans, EVE, false));
+    run(&mut shard, edit(adding(&[EVE])));
+    assert_eq!(shard.send_one(EVE, TEAM, item(2)), Ok(Status::Accepted));
+}
+
+#[test]
+fn admin_posts_to_read_only_group_unless_muted_and_cannot_change_it() {
+    let mut shard = restricted_app();
+    let roles = vec![GroupMember {
+        user: ANN.into(),
+        role: GroupRole::Admin.into(),
+        is_invited: false,
+    }];
+    let read_only = GroupEdit {
+        only_admins_post: Some(true),
+        ..GroupEdit::default()
+    };
+    run(
+        &mut shard,
+        edit(GroupEdit {
+            roles,
+            ..read_only.clone()
+        }),
+    );
+    let results = [ANN, SHOP, EVE].map(|user| shard.send_one(user, TEAM, item(1)).err());
+    assert_eq!(results, [None, None, Some(Code::Forbidden)]);
+    assert_eq!(
+        shard.execute(in_group(TEAM, ANN, Action::Edit(read_only))),
+        Err(Code::Forbidden)
+    );
+    run(&mut shard, restrict(AccessList::Mutes, ANN, true));
+    assert_eq!(shard.send_one(ANN, TEAM, item(2)), Err(Code::Forbidden));
+}
+
+#[test]
+fn deleted_message_leaves_every_queue() {
+    let mut shard = restricted_app();
+    let seq = shard.user(TEAM).next_seq;
+    assert_eq!(
+        shard.execute(moderate(DeleteMessage(seq))),
+        Err(Code::NotFound)
+    );
+    shard.send_one(EVE, TEAM, item(1)).unwrap();
+    run(&mut shard, moderate(DeleteMessage(seq)));
+    assert_eq!(shard.user(TEAM).next_seq, seq + 2, "a retry sends nothing");
+    assert!(!super::history::has_body(&shard));
+}
+
+#[test]
+fn deleted_group_leaves_no_members_or_mutes() {
+    let mut shard = restricted_app();
+    run(&mut shard, restrict(AccessList::Mutes, EVE, true));
+    run(&mut shard, moderate(DeleteGroup(true)));
+    assert_eq!(shard.reader().user(TEAM).unwrap(), None);
+    assert_eq!(shard.reader().memberships(ANN).unwrap(), []);
+    assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
+}
+
+#[test]
+fn each_departure_is_one_event() {
+    let mut shard = restricted_app();
+    run(&mut shard, edit(adding(&["user.nobody"])));
+    run(&mut shard, restrict(AccessList::Bans, EVE, true));
+    run(&mut shard, remove_account(ANN));
+    let departures = events(&shard).into_iter().map(|event| match event {
+        Event::MemberLeft(left) => [left.user, left.by],
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(departures.collect::<Vec<_>>(), [[EVE, SHOP], [ANN, ANN]]);
+}
+
+#[test]
+fn reused_id_with_other_content_is_rejected_even_after_expiry() {
+    let mut shard = restricted_app();
+    let message = |content_hash| SendItem {
+        content_hash,
+        ttl_ms: 1,
+        ..item(1)
+    };
+    for status in [Status::Accepted, Status::Expired] {
+        assert_eq!(shard.send_one(SHOP, ANN, message(1)), Ok(status));
+        assert_eq!(
+            shard.send_one(SHOP, ANN, message(2)),
+            Err(Code::AlreadyExists)
+        );
+        shard.advance_days(1);
+        run(&mut shard, expire(&[ANN]));
+    }
+    assert!(matches!(&events(&shard)[..], [Event::Receipt(it)] if it.status() == Status::Expired));
+}
+
+#[test]
+fn id_from_before_an_erasure_is_not_reported_as_delivered() {
+    let mut shard = restricted_app();
+    let message = SendItem {
+        content_hash: 1,
+        ..item(1)
+    };
+    shard.send_one(SHOP, TEAM, message.clone()).unwrap();
+    run(&mut shard, moderate(DeleteGroup(true)));
+    assert_eq!(
+        shard.send_one(SHOP, TEAM, message.clone()),
+        Ok(Status::Accepted)
+    );
+    run(&mut shard, edit(adding(&[ANN, SHOP])));
+    assert_eq!(
+        shard.send_one(SHOP, TEAM, message),
+        Err(Code::AlreadyExists)
+    );
+}
+
+#[test]
+fn edits_do_not_evade_deletion() {
+    let mut shard = restricted_app();
+    let seq = shard.user(TEAM).next_seq;
+    let edit = |position, incarnation| {
+        let target = Reference {
+            relation: Relation::Edit.into(),
+            author: EVE.into(),
+            message_ref: Some(Cursor { incarnation, seq }),
+        };
+        SendItem {
+            relates_to: Some(Box::new(target)),
+            ..item(position)
+        }
+    };
+    shard.send_one(EVE, TEAM, item(1)).unwrap();
+    assert_eq!(shard.send_one(EVE, TEAM, edit(2, 77)), Err(Code::Forbidden));
+    shard.send_one(EVE, TEAM, edit(3, 1)).unwrap();
+    run(&mut shard, moderate(DeleteMessage(seq + 1)));
+    assert_eq!(shard.send_one(EVE, TEAM, edit(4, 1)), Err(Code::Forbidden));
+}
+
+#[test]
+fn events_pass_an_idle_device_and_leave_room_for_messages() {
+    for is_webhook_up in [true, false] {
+        let mut shard = restricted_app();
+        shard.limits.queue_entries_max = 32;
+        shard.add(SHOP, "idle");
+        let first_seq = shard.user(SHOP).next_seq;
+        for _ in 0..50 {
+            let mut removal = GroupEdit::default();
+            removal.remove.push(EVE.into());
+            for change in [adding(&[EVE]), removal] {
+                run(
+                    &mut shard,
+                    in_group("group.app.other", SHOP, Action::EditAsService(change)),
+                );
+            }
+            if is_webhook_up {
+                shard.ack(SHOP, 1, shard.user(SHOP).next_seq - 1).unwrap();
+            }
+        }
+        assert_eq!(shard.user(SHOP).next_seq == first_seq + 50, is_webhook_up);
+        assert_eq!(shard.send_one(ANN, SHOP, item(1)), Ok(Status::Accepted));
+    }
+}
