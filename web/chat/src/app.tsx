@@ -6,13 +6,14 @@ import { Brand } from './components/icon'
 import { onDemand } from './components/on_demand'
 import { PrivacyNotice } from './components/privacy_notice'
 import { Conversation } from './conversation/conversation'
-import { useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
+import { CanReportContext, useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
 import { NameStep, Onboarding } from './onboarding/onboarding'
 import { ChatInfo } from './panels/chat_info'
 import { ForwardPanel } from './panels/forward'
 import { GroupReceipts, JoinGroup } from './panels/group'
 import { NewChat, NewContact, NewGroup } from './panels/new_chat'
+import { ReportPanel } from './panels/report'
 import { BlockedUsers, Devices, LinkDevice, RegistrationLock, Settings } from './panels/settings'
 import { DeleteAccount } from './panels/sign_out'
 import { usePresence } from './presence'
@@ -48,6 +49,19 @@ export function App(): ReactNode {
 }
 
 export function MainLayout(): ReactNode {
+  const canReport = useQuery(
+    'can report',
+    (roost) => roost.canReport(),
+    ({ type }) => type === 'connection',
+  )
+  return (
+    <CanReportContext value={canReport ?? false}>
+      <Panes />
+    </CanReportContext>
+  )
+}
+
+function Panes(): ReactNode {
   const route = useRoute()
   usePresence()
   const typing = useTyping()
@@ -122,6 +136,14 @@ function sidebarPanel(route: Route): ReactNode {
 
 /** Returns the panel shown next to the conversation, if any. */
 function detailsPanel(route: Route): ReactNode {
+  if (route.type === 'report')
+    return (
+      <ReportPanel
+        key={`${route.chat}/${route.sortKey}`}
+        chat={route.chat}
+        sortKey={route.sortKey}
+      />
+    )
   if (route.type === 'info') return <ChatInfo key={route.chat} chat={route.chat} />
   return route.type === 'receipts' && <GroupReceipts chat={route.chat} sortKey={route.sortKey} />
 }

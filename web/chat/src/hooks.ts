@@ -182,3 +182,6 @@ export function useTyping(): ReadonlyMap<string, string> {
 }
 
 const TYPING_TIMEOUT_MS = 8_000
+
+/** Whether the server accepts reports. */
+export const CanReportContext = createContext(false)

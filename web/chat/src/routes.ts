@@ -15,6 +15,7 @@ export type Route =
   | { type: 'signIn' }
   | { type: 'forward'; chat: string; sortKeys: number[] }
   | { type: 'receipts' | 'image'; chat: string; sortKey: number }
+  | { type: 'report'; chat: string; sortKey?: number }
   | { type: 'join'; group: string; code: string; name: string }
 
 const PANEL_NAMES = [
@@ -41,6 +42,8 @@ export const forwardPath = (chat: string, sortKeys: number[]): string =>
   `#forward/${encodeURIComponent(chat)}/${sortKeys.join()}`
 export const receiptsPath = (chat: string, sortKey: number): string =>
   `#receipts/${encodeURIComponent(chat)}/${sortKey}`
+export const reportPath = (chat: string, sortKey?: number): string =>
+  `#report/${encodeURIComponent(chat)}/${sortKey ?? ''}`
 export const imagePath = (chat: string, sortKey: number): string =>
   `#image/${encodeURIComponent(chat)}/${sortKey}`
 export const joinPath = (group: string, code: string, name: string): string =>
@@ -160,6 +163,8 @@ function parseRoute(hash: string): Route {
     return { type: name, chat: first, sortKeys: second.split(',').map(Number) }
   if ((name === 'receipts' || name === 'image') && isChat && /^\d+$/.test(second))
     return { type: name, chat: first, sortKey: Number(second) }
+  if (name === 'report' && isChat && (Number(second) || !isGroup(first)))
+    return { type: name, chat: first, sortKey: Number(second) || undefined }
   if (name === 'join' && isChat && isGroup(first))
     return { type: 'join', group: first, code: second, name: third.slice(0, 128) }
   if (name === 'sign-in' || name === 'add') return { type: 'signIn' }

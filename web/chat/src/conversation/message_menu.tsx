@@ -4,9 +4,9 @@ import { type ReactNode, use } from 'react'
 import { isGroup, type MessageView, mediaKind } from 'roost-client'
 import { ContextMenu, type MenuItem } from '../components/context_menu'
 import { IconButton } from '../components/icon'
-import { useRoost } from '../hooks'
+import { CanReportContext, useRoost } from '../hooks'
 import { strings } from '../i18n'
-import { forwardPath, navigate, receiptsPath } from '../routes'
+import { forwardPath, navigate, receiptsPath, reportPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { saveBlob } from './downloaded_files'
 import { canForward, SelectionContext } from './selection'
@@ -25,6 +25,7 @@ export function MessageMenu(props: {
   const { toggle } = use(SelectionContext)
   const { chat, sortKey, content, isOwn, reactions } = message
   const canRefer = use(CanSendContext) && message.messageRef !== undefined
+  const canReport = use(CanReportContext)
   const text = 'text' in content ? content.text : ''
   const ownReaction = reactions?.[roost.account?.user ?? '']
   const items: MenuItem[] = []
@@ -45,6 +46,8 @@ export function MessageMenu(props: {
   if (canRefer && isOwn && isGroup(chat))
     add('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))
   add('select', strings.select, () => toggle(sortKey))
+  if (canReport && !isOwn && message.author && 'text' in content)
+    add('flag', strings.report, () => navigate(reportPath(chat, sortKey)))
   items.push({ icon: 'trash', name: strings.delete, isDestructive: true, onPress: onDelete })
   const react = (emoji: string): void =>
     void roost.send(chat, {

@@ -374,6 +374,24 @@ export const de: Strings = {
     '🏁': 'Flaggen',
   },
 
+  report: 'Melden',
+  reportMessage: 'Nachricht melden',
+  reportPerson: 'Person melden',
+  reportReason: 'Grund',
+  reportReasons: {
+    spam: 'Spam',
+    fraud: 'Betrug',
+    abuse: 'Belästigung oder Hass',
+    inappropriate: 'Sexuelle Inhalte oder Gewalt',
+    other: 'Etwas anderes',
+  },
+  alsoBlock: 'Person auch blockieren',
+  reportMessageHint: 'Die Moderation erhält diese Nachricht und sieht, wer sie gemeldet hat.',
+  reportPersonHint: 'Die Moderation sieht, von wem die Meldung kommt, aber keine Nachrichten.',
+  sendReport: 'Meldung senden',
+  reportSent: 'Meldung gesendet',
+  reportSentHint: 'Danke. Die gemeldete Person wird nicht benachrichtigt.',
+
   errors: {
     NOT_FOUND: 'niemand hier hat diese Nummer',
     QUEUE_FULL: 'das Postfach ist voll',

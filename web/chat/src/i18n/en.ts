@@ -372,6 +372,25 @@ export const en = {
     '🏁': 'Flags',
   },
 
+  // Reports
+  report: 'Report',
+  reportMessage: 'Report message',
+  reportPerson: 'Report person',
+  reportReason: 'Reason',
+  reportReasons: {
+    spam: 'Spam',
+    fraud: 'Scam or fraud',
+    abuse: 'Harassment or hate',
+    inappropriate: 'Sexual or violent content',
+    other: 'Something else',
+  },
+  alsoBlock: 'Also block this person',
+  reportMessageHint: 'The moderators get this message and see who reported it.',
+  reportPersonHint: 'The moderators see who sent the report. It includes no messages.',
+  sendReport: 'Send report',
+  reportSent: 'Report sent',
+  reportSentHint: 'Thank you. The person you reported is not notified.',
+
   // Errors by protocol code. Messages that start in lowercase are appended to "Not sent: ".
   errors: {
     NOT_FOUND: 'this number is not registered',

@@ -1,6 +1,6 @@
 /** The info panel of a user or group, with the chat's settings. */
 
-import type { ReactNode } from 'react'
+import { type ReactNode, use } from 'react'
 import { type ChatView, isGroup } from 'roost-client'
 import { setBlocked } from '../chat_actions'
 import { useChatOptions } from '../chat_list/chat_options'
@@ -15,9 +15,9 @@ import {
   isTrusted,
   shortName,
 } from '../display_names'
-import { useChat, useRoost } from '../hooks'
+import { CanReportContext, useChat, useRoost } from '../hooks'
 import { strings } from '../i18n'
-import { chatPath } from '../routes'
+import { chatPath, navigate, reportPath } from '../routes'
 import { GroupInfo } from './group'
 
 export function ChatInfo({ chat }: { chat: string }): ReactNode {
@@ -36,6 +36,7 @@ export function ChatInfo({ chat }: { chat: string }): ReactNode {
 function UserInfo({ chat }: { chat: ChatView }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
+  const canReport = use(CanReportContext)
   const { id, profile } = chat
   const isBlocked = profile?.isBlocked ?? false
   const toggleBlocked = (): void => action.run(() => setBlocked(roost, id, !isBlocked))
@@ -93,6 +94,14 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
           isDestructive={!isBlocked}
           onPress={toggleBlocked}
         />
+        {canReport && (
+          <Row
+            icon="flag"
+            name={strings.report}
+            isDestructive
+            onPress={() => navigate(reportPath(id))}
+          />
+        )}
       </ul>
     </Panel>
   )

@@ -82,7 +82,8 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
   )
 }
 
-function Preview({ message }: { message: MessageView }): ReactNode {
+/** A message in the style of a quote. */
+export function Preview({ message }: { message: MessageView }): ReactNode {
   const author = useDisplayName(message.author)
   const thumbnail = useThumbnailUrl(
     message.content.type === 'file' ? message.content.file.thumbnail : undefined,

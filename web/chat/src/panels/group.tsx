@@ -1,7 +1,7 @@
 /** Group panels: name, avatar, members, roles, invite links and per-member receipts. */
 
 import { type ReactNode, useState } from 'react'
-import { type ChatView, Code, GroupRole, type Roost, ServerError } from 'roost-client'
+import { type ChatView, Code, GroupRole, isAppGroup, type Roost, ServerError } from 'roost-client'
 import { Avatar } from '../components/avatar'
 import { BirdLogo } from '../components/icon'
 import {
@@ -48,7 +48,9 @@ export function GroupInfo({
   const [usersToAdd, setUsersToAdd] = useState<string[]>()
   const [isLeaving, setLeaving] = useState(false)
   const members = useMembers(id) ?? []
-  const myRole = members.find(({ user }) => user === me)?.role ?? GroupRole.MEMBER
+  // Not even its admins can change an app group.
+  const myRole =
+    (!isAppGroup(id) && members.find(({ user }) => user === me)?.role) || GroupRole.MEMBER
   const isAdmin = myRole > GroupRole.MEMBER
   const updateGroup = (update: GroupUpdate): void =>
     action.run(async () => {
