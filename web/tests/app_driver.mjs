@@ -162,12 +162,12 @@ export class TestUser {
   }
 
   /** Signs up, and skips entering a name unless one is given. */
-  async signUp(name) {
+  async signUp(name, readPin = () => readResponse(`${this.phone} `)) {
     await this.press('No, this is my first device Sign up with your phone number.')
     await this.fill('Phone number', this.phone)
     await this.press('Send PIN')
     await this.waitForText('Enter the PIN')
-    await this.fill('PIN', await readResponse(`${this.phone} `))
+    await this.fill('PIN', await readPin())
     await this.press('Continue')
     await this.waitForText('What is your name?')
     if (name) await this.fill('Your name', name)

@@ -288,6 +288,28 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
     cluster.finish().await
 }
 
+/// The marketplace in `docs/examples` runs with the commands in its README, and prints the output
+/// shown there. A user then reports a message and a person in a browser.
+#[tokio::test]
+async fn marketplace_example_runs_as_printed() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let base_port = roost_local::free_base_port(3)?;
+    let backend_port = roost_local::free_base_port(1)? + 1;
+    let mut script = Command::new("node");
+    script
+        .env("ROOST_MODULES", javascript_modules().await?)
+        .arg("web/tests/marketplace.mjs")
+        .args([
+            &roost_chaos_tests::test_cluster::binary()?,
+            &web_app_dir()?,
+            directory.path(),
+        ])
+        .args([base_port.to_string(), backend_port.to_string()])
+        .kill_on_drop(true);
+    with_timeout(3 * STEP_TIMEOUT, "the example to finish", run(&mut script)).await??;
+    Ok(())
+}
+
 /// Builds a page with Converse.js, a third-party XMPP client.
 async fn build_converse_page(directory: &Path) -> Result<()> {
     let source = Path::new(CONVERSE_DIR);
