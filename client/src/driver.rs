@@ -20,7 +20,7 @@ use crate::options::Options;
 use crate::pending_limits::Permit;
 use crate::server_list::ServerList;
 use crate::state_machine::{Effect, State};
-use crate::suspend_aware_clock::SuspendTimer;
+use crate::suspend_aware_clock::{Moment, ServerClock, SuspendTimer};
 use crate::tls::TlsVerifier;
 use crate::{read_marks, receipts, send_queue};
 
@@ -46,6 +46,7 @@ pub(crate) enum SessionState {
     Connecting,
     Connected {
         node: String,
+        clock: ServerClock,
     },
     Terminated(Error),
 }
@@ -295,6 +296,10 @@ impl Driver {
             .session_state
             .send_replace(SessionState::Connected {
                 node: welcome.node.clone(),
+                clock: ServerClock {
+                    server_ms: welcome.server_time_ms,
+                    at: Moment::now(),
+                },
             });
         let node = welcome.node;
         let _ = self.caller.events.send(Event::Connected { node });

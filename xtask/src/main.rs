@@ -26,6 +26,7 @@ mod instruction_counts;
 mod linter_install;
 mod next_feature_level;
 mod rocksdb;
+mod sdk;
 mod system_packages;
 mod web;
 mod workspace;
@@ -72,6 +73,9 @@ fn main() -> ExitCode {
             prepare_workspace().and_then(|workspace| instruction_counts::accept(&workspace))
         }
         ["build"] => build(),
+        ["sdk"] => Workspace::locate()
+            .and_then(|workspace| sdk::build(&workspace))
+            .map(|directory| println!("{}", directory.display())),
         ["web"] => web(),
         ["image", options @ ..] => {
             Workspace::locate().and_then(|workspace| image::build(&workspace, options))

@@ -13,6 +13,9 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::{output, run};
 
+/// The location of JNA on Debian and Ubuntu.
+pub(crate) const JNA_JAR: &str = "/usr/share/java/jna.jar";
+
 /// Minimum Node.js version for the web build and the SDK, which requires `node:sqlite`.
 const MIN_NODE_VERSION: [u32; 2] = [22, 13];
 /// Versions installed from the npm registry if the system's Node.js is too old.
@@ -54,6 +57,18 @@ pub(crate) fn ensure_strace() -> Result<()> {
 /// See [`ensure`].
 pub(crate) fn ensure_python() -> Result<()> {
     ensure_command("python3", &["-c", "import ensurepip, venv"], "python3-venv")
+}
+
+/// Ensures that a Java runtime and JNA are installed, for the Kotlin bindings.
+///
+/// # Errors
+///
+/// See [`ensure`].
+pub(crate) fn ensure_java() -> Result<()> {
+    if !Path::new(JNA_JAR).exists() {
+        install(&["libjna-java"])?;
+    }
+    ensure_command("java", &["--version"], "default-jre-headless")
 }
 
 /// Returns a `PATH` value that provides `node` and `npm`. If the system's Node.js is missing or too

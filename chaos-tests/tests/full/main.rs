@@ -4,6 +4,7 @@
 
 mod backup_performance;
 mod kills;
+mod kotlin_sdk;
 mod leader_stability;
 mod openapi;
 mod push_outage;

@@ -33,6 +33,7 @@ mod media;
 mod membership;
 mod mock_app_backend;
 mod multi_device;
+mod native_sdk;
 mod proxies;
 mod purge_on_delivery;
 mod push;
