@@ -172,7 +172,7 @@ async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
 #[tokio::test]
 async fn broadcast_survives_kill() -> Result<()> {
     const USERS: usize = 999;
-    // The rate limit stretches the second half of the broadcast over 10 s.
+    // The rate limit stretches the broadcast over 10 s.
     let setup = Setup::nodes(3).toml("[session]\nmessages_per_second = 50");
     let mut cluster = TestCluster::start(setup).await?;
     let shop = api_client(&cluster, SHOP).await?;

@@ -15,7 +15,7 @@ use roost_proto::v1::{
     Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendResponse,
 };
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::session::{FrameReadError, Frames, Sessions};
@@ -23,6 +23,8 @@ use crate::session::{FrameReadError, Frames, Sessions};
 /// Maximum number of a broadcast's messages in flight. Other users' messages never wait behind more
 /// than this many.
 const BROADCAST_IN_FLIGHT_MAX: usize = 8;
+/// Time between a broadcast's messages. Without it, a broadcast takes all the CPU that it can get.
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum duration of a broadcast. The remaining recipients get a retryable error.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -111,15 +113,15 @@ impl LocalSession {
         content: &Content,
     ) -> Vec<Result<SendResponse, Error>> {
         let mut waiting: VecDeque<String> = recipients.iter().map(UserId::to_string).collect();
-        let (mut results, mut in_flight, mut resume_at) = (HashMap::new(), 0, None);
+        let (mut results, mut in_flight) = (HashMap::new(), 0);
+        let mut pace = interval(BROADCAST_INTERVAL);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let send_all = async {
             while in_flight > 0 || !waiting.is_empty() {
                 if in_flight < BROADCAST_IN_FLIGHT_MAX
                     && let Some(to) = waiting.pop_front()
                 {
-                    if let Some(time) = resume_at.take() {
-                        sleep_until(time).await;
-                    }
+                    pace.tick().await;
                     self.send_frame(In::Send(self.new_send(&to, id, content)))
                         .await;
                     in_flight += 1;
@@ -129,8 +131,7 @@ impl LocalSession {
                         Some(error)
                             if error.code() == Code::Overloaded && error.retry_after_ms > 0 =>
                         {
-                            resume_at =
-                                Some(Instant::now() + Duration::from_millis(error.retry_after_ms));
+                            pace.reset_after(Duration::from_millis(error.retry_after_ms));
                             waiting.push_back(response.to);
                         }
                         error => drop(
