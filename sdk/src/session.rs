@@ -14,6 +14,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use roost_client::{
     AttachOptions, Client, Event, Incoming, Lagged, Receipt, SendOptions, SendResult,
 };
+use tokio::task::JoinSet;
 
 use crate::shared::Shared;
 use crate::{ConnectionState, Error};
@@ -32,11 +33,12 @@ type Response = (i64, Result<SendResult, roost_client::Error>);
 
 struct Session<'a> {
     shared: &'a Arc<Shared>,
-    client: &'a Client,
+    client: Arc<Client>,
     /// The sort keys in `sends` and `queries`.
     in_flight: HashSet<i64>,
     sends: FuturesUnordered<BoxFuture<'a, Response>>,
-    queries: FuturesUnordered<BoxFuture<'a, Response>>,
+    /// Separate tasks, because a query that is not polled could block sends in the client's queue.
+    queries: JoinSet<Response>,
 }
 
 /// Maintains a session until the server ends it for good.
@@ -86,10 +88,10 @@ async fn connect_and_serve(shared: Arc<Shared>) -> Result<Infallible, Error> {
     }
     let session = Session {
         shared: &shared,
-        client: &client,
+        client: Arc::new(client),
         in_flight: HashSet::new(),
         sends: FuturesUnordered::new(),
-        queries: FuturesUnordered::new(),
+        queries: JoinSet::new(),
     };
     session.serve().await
 }
@@ -109,7 +111,7 @@ impl Session<'_> {
                 Some(event) = events.next() => self.handle_event(event.map_err(lagged)?).await?,
                 Some(batch) = receipts.next() => self.store_receipts(batch).await?,
                 Some(response) = self.sends.next() => self.store_responses(response).await?,
-                Some(response) = self.queries.next() => self.store_status(response).await?,
+                Some(response) = self.queries.join_next() => self.store_status(response?).await?,
                 () = self.shared.written.notified() => self.start_requests().await?,
                 Some(batch) = entries.next() => self.store_entries(batch).await?,
             }
@@ -141,7 +143,7 @@ impl Session<'_> {
 
     /// Sends the head of the outbox, and queries the statuses that are unknown.
     async fn start_requests(&mut self) -> Result<(), Error> {
-        let client = self.client;
+        let client = &self.client;
         let Some(now_ms) = client.server_time_ms() else {
             return Ok(());
         };
@@ -162,9 +164,10 @@ impl Session<'_> {
         }
         for (key, message, next_status) in unknown {
             if self.in_flight.insert(key) {
+                let client = Arc::clone(client);
                 let query =
                     async move { (key, client.wait_status(&message.into(), next_status).await) };
-                self.queries.push(query.boxed());
+                self.queries.spawn(query);
             }
         }
         Ok(())
@@ -205,18 +208,19 @@ impl Session<'_> {
     }
 
     async fn store_receipts(&mut self, batch: Vec<Result<Receipt, Lagged>>) -> Result<(), Error> {
-        let receipts: Vec<_> = batch
-            .into_iter()
-            .collect::<Result<_, _>>()
-            .map_err(lagged)?;
-        let revision = receipts.last().map_or(0, |receipt| receipt.revision);
-        self.shared
-            .transact(move |tx| {
-                receipts
-                    .iter()
-                    .try_for_each(|receipt| tx.apply_receipt(receipt))
+        let revision = batch
+            .iter()
+            .flatten()
+            .last()
+            .map_or(0, |receipt| receipt.revision);
+        let store = self.shared.transact(move |tx| {
+            batch.iter().try_for_each(|receipt| match receipt {
+                Ok(receipt) => tx.apply_receipt(receipt),
+                // Restarting would replay the same backlog, and fall behind again.
+                Err(Lagged(_)) => tx.mark_statuses_unknown(),
             })
-            .await?;
+        });
+        store.await?;
         self.client.ack_receipts(revision);
         Ok(())
     }
@@ -233,7 +237,7 @@ impl Session<'_> {
     }
 }
 
-/// After the restart, the server resends the receipts that were not acknowledged.
+/// A dropped event may have been `ReceiptsMissed`, which the server repeats after a restart.
 fn lagged(error: Lagged) -> Error {
     Error::Internal(error.to_string())
 }

@@ -119,7 +119,7 @@ impl Transaction<'_> {
         const KEEP: &str = "INSERT INTO receipts (status, chat, incarnation, first, last)
             VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO UPDATE SET last = max(last, ?5)";
         const IS_COVERED: &str = "chat = ?2 AND incarnation = ?3 AND seq BETWEEN ?4 AND ?5
-            AND (?4 > 0 OR status_query IS NULL AND NOT EXISTS (
+            AND (?4 > 0 OR (status_query IS NULL OR status = 'delivered') AND NOT EXISTS (
               SELECT 1 FROM receipts
               WHERE chat = ?2 AND incarnation = ?3 AND status = 'expired'
                 AND seq BETWEEN first AND last))";

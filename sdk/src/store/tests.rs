@@ -123,6 +123,8 @@ fn watermark_does_not_apply_after_missed_receipts() {
     });
     assert_eq!(statuses(&mut store), [Accepted, Expired, Delivered]);
     assert!(matches!(unknown[..], [(3, _, Status::Read)]));
+    run(&mut store, |tx| tx.apply_receipt(&receipt(Status::Read, 4)));
+    assert_eq!(statuses(&mut store), [Accepted, Expired, Read]);
 }
 
 #[test]
