@@ -209,16 +209,16 @@ async fn queue_fair_share_applies_to_every_request_kind() -> Result<()> {
     );
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
     let kinds = RequestKind::all();
-    let send = kinds.iter().find(|kind| kind.name() == "send");
     let attack = async |(number, kind)| {
         let pair = add_users(&cluster, 2 * number..2 * number + 2).await?;
         let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
         let grpc = GrpcConnection::connect(&cluster).await?;
         let mut generator = create_victim_groups(&grpc, attacker, &victim).await?;
+        flood(&grpc, attacker, &mut generator, kind).await?;
         // Follow up with messages, which use whatever remains of the attacker's share.
-        for kind in [kind].into_iter().chain(send).chain(send) {
-            flood(&grpc, attacker, &mut generator, kind).await?;
-        }
+        let mut session = grpc.open_session(hello(attacker, true)).await?;
+        (0..REQUESTS).for_each(|_| session.send(&generator.valid_send()));
+        session.finish().await?;
         anyhow::Ok(victim)
     };
     let attacks = stream::iter(kinds.iter().enumerate()).map(attack);
@@ -229,7 +229,8 @@ async fn queue_fair_share_applies_to_every_request_kind() -> Result<()> {
         let (entries, _) = queue_usage(&cluster, &victim).await?;
         ensure!(
             entries > ENTRIES_MAX / 4,
-            "the flood is too weak: only {entries} entries were queued"
+            "the {} flood is too weak: only {entries} entries were queued",
+            kind.name()
         );
         if entries > SHARE {
             violations.push(format!(

@@ -15,6 +15,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use roost_chaos_tests::test_cluster::list_files;
+use roost_proto::v1;
 
 pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS)
@@ -102,6 +103,28 @@ impl RequestGenerator {
                 frame
             }
         }
+    }
+
+    /// Generates a `ClientFrame` with a valid text message. Most sends from [`Self::request`] are
+    /// invalid in some field.
+    pub(super) fn valid_send(&mut self) -> DynamicMessage {
+        let is_group = self.rng.random_bool(self.group_ratio);
+        let recipients = if is_group { &self.groups } else { &self.users };
+        let send = v1::Send {
+            to: self.choose(&recipients.clone()),
+            id: format!("x{}", self.rng.random::<u32>()),
+            producer_id: self.rng.random(),
+            position: 1,
+            kind: v1::Kind::Text.into(),
+            body: "Hello".into(),
+            sent_at_ms: self.now_ms,
+            ..v1::Send::default()
+        };
+        let frame = Some(v1::client_frame::Frame::Send(send));
+        let mut message = DynamicMessage::new(descriptor("roost.v1.ClientFrame"));
+        let result = message.transcode_from(&v1::ClientFrame { frame });
+        result.expect("the frame should match its descriptor");
+        message
     }
 
     fn message(&mut self, descriptor: MessageDescriptor) -> DynamicMessage {
