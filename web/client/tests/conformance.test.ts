@@ -1,15 +1,16 @@
 /**
  * Runs the conformance suite in `proto/conformance.json`, which also documents the steps. The Rust
- * client runs the same suite.
+ * client and the native SDK run the same suite.
  */
 
 import assert from 'node:assert/strict'
-import { test } from 'node:test'
+import { type TestContext, test } from 'node:test'
 import suite from '../../../proto/conformance.json' with { type: 'json' }
 import type { Roost } from '../src/client.js'
 import { getText } from '../src/core/body.js'
-import { SYSTEM_CHAT } from '../src/core/store.js'
+import { type Store, SYSTEM_CHAT } from '../src/core/store.js'
 import { Code, type Send, Status } from '../src/gen/roost/v1/messaging_pb.js'
+import { actOnChat, checkChat, toEnvelope } from './conformance_store_steps.js'
 import {
   BOB,
   entry,
@@ -36,6 +37,12 @@ const parseRanges = (args: string[], name: string) =>
     )
 
 class ModelServer {
+  /** Messages that the client has sent and no step has expected yet. */
+  readonly sends: Send[] = []
+  #chat = BOB
+  #isConnected = true
+  #readMark?: bigint
+  readonly #restores: { id: bigint }[] = []
   #timeMs = 9_000_000n
   #revision = 0n
   #acknowledged = { seq: 0n, revision: 0n }
@@ -49,14 +56,15 @@ class ModelServer {
   constructor(
     private readonly server: MockServer,
     private readonly roost: Roost,
+    private readonly store: Store,
     private socket: MockSocket,
   ) {}
 
-  async step([verb, ...args]: string[]): Promise<void> {
+  async step([verb = '', ...args]: string[]): Promise<void> {
     const [name = '', arg, seq = ''] = args
     switch (verb) {
       case 'write':
-        for (const text of args) await this.roost.send(BOB, text)
+        for (const text of args) await this.roost.send(this.#chat, text)
         return
       case 'expect':
         for (const [index, text] of args.entries()) await this.#expectSend(text, BigInt(index + 1))
@@ -71,13 +79,23 @@ class ModelServer {
       }
       case 'reject':
         return this.#reject(this.#lastAttempt(name), parseError(arg))
+      case 'restore':
+        this.#restores.push({ id: BigInt(this.#restores.length) })
+        this.#readMark = undefined
+        return this.step(['disconnect'])
       case 'disconnect':
+        this.#isConnected = false
         return this.socket.onerror?.()
       case 'goodbye':
         return this.socket.emit({ case: 'goodbye', value: { error: parseError(name) } })
       case 'welcome':
         this.#timeMs = parseSeqs(args)[0] ?? this.#timeMs
-        this.socket = await this.server.welcome(this.#timeMs)
+        this.socket = await this.server.welcome(this.#timeMs, {
+          cursor: messageRef(this.#acknowledged.seq),
+          dedupWindowMs: 1_000_000n,
+          restores: this.#restores,
+        })
+        this.#isConnected = true
         return
       case 'entries': {
         const own = parseRanges(args, 'own')
@@ -88,7 +106,7 @@ class ModelServer {
         })
       }
       case 'acknowledged':
-        while (this.#acknowledged.seq < BigInt(name)) assert.equal(await this.#serve(), undefined)
+        while (this.#acknowledged.seq < BigInt(name)) await this.#serve()
         return
       case 'receipt': {
         const coverage = {
@@ -98,7 +116,7 @@ class ModelServer {
         }
         const receipt = {
           revision: ++this.#revision,
-          peer: BOB,
+          peer: this.#chat,
           status: parseStatus(name),
           incarnation: 1n,
           ...coverage,
@@ -110,24 +128,44 @@ class ModelServer {
       case 'missed':
         return this.socket.emit({ case: 'receipts', value: { missedUpTo: ++this.#revision } })
       default:
-        assert.fail(`unknown step: ${verb}`)
+        return this.#storeStep(verb, args)
     }
+  }
+
+  async #storeStep(verb: string, args: string[]): Promise<void> {
+    const [first = ''] = args
+    if (this.#isConnected) await this.settle()
+    if (verb === 'chat') this.#chat = first
+    else if (verb === 'incoming' || verb === 'notice') {
+      const entries = [{ seq: BigInt(first), envelope: toEnvelope(this.#chat, verb, args) }]
+      this.socket.emit({ case: 'entries', value: { incarnation: 1n, entries } })
+      await this.step(['acknowledged', first])
+    } else if (verb === 'marked') assert.equal(String(this.#readMark ?? '-'), first)
+    else if (['shows', 'finds', 'unread'].includes(verb)) {
+      assert.deepEqual(this.sends, [])
+      await checkChat(this.roost, this.store, this.#chat, verb, args)
+    } else await actOnChat(this.roost, this.#chat, verb, args)
   }
 
   /** Waits until all frames are stored, by sending a final receipt and awaiting its ack. */
   async settle(): Promise<void> {
-    await this.step(['receipt', 'READ'])
-    while (this.#acknowledged.revision < this.#revision)
-      assert.equal(await this.#serve(), undefined)
+    // The second round stores the responses to the first round's status queries.
+    for (let round = 0; round < 2; round++) {
+      await this.step(['receipt', 'READ'])
+      while (this.#acknowledged.revision < this.#revision) await this.#serve()
+    }
   }
 
-  async #expectSend(name: string, positionOffset: bigint): Promise<void> {
-    let send: Send | undefined
-    while (!send) send = await this.#serve()
+  async #expectSend(word: string, positionOffset: bigint): Promise<void> {
+    const [message = '', target] = word.split('@')
+    const [name = '', body = name] = message.split('=')
+    while (this.sends.length === 0) await this.#serve()
+    const send = this.sends.shift() as Send
     const previousAttempt = this.#lastAttempts.get(name) ?? send
     const latestMs = this.#timeMs + AHEAD_MAX_MS
     this.#lastAttempts.set(name, send)
-    assert.equal(new TextDecoder().decode(send.body), name)
+    assert.equal(new TextDecoder().decode(send.body), body)
+    assert.equal(send.relatesTo?.messageRef?.seq.toString(), target)
     assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + positionOffset)
     assert.equal(send.id, previousAttempt.id)
     assert.ok(
@@ -148,25 +186,26 @@ class ModelServer {
     })
   }
 
-  /**
-   * Reads one frame. Responds to it if it is an acknowledgment or status query, and returns it if
-   * it is a message.
-   */
-  async #serve(): Promise<Send | undefined> {
+  /** Reads one frame. Adds a message to `sends`, and responds to anything else. */
+  async #serve(): Promise<void> {
     const frame = await this.socket.received.next()
     if (frame.case === 'receiptAck') this.#acknowledged.revision = frame.value.revision
     if (frame.case === 'ack') {
       this.#acknowledged.seq = frame.value.cursor?.seq ?? 0n
       this.socket.emit({ case: 'ack', value: { cursor: frame.value.cursor } })
     }
-    if (frame.case !== 'send') return undefined
+    if (frame.case === 'read') {
+      const { from, upTo } = frame.value
+      this.#readMark = upTo?.seq
+      this.socket.emit({ case: 'read', value: { from, upTo } })
+    }
+    if (frame.case !== 'send') return
     const { id, to, statusOf } = frame.value
-    if (!statusOf) return frame.value
+    if (!statusOf) return void this.sends.push(frame.value)
     this.socket.emit({
       case: 'send',
       value: { id, to, status: this.#unreported.get(id) ?? Status.ACCEPTED, messageRef: statusOf },
     })
-    return undefined
   }
 
   #lastAttempt(name: string): Send {
@@ -174,15 +213,22 @@ class ModelServer {
   }
 }
 
+async function run(test: TestContext, steps: string[]): Promise<Roost> {
+  const [server, store] = [new MockServer(), await signedUpStore()]
+  const roost = await server.open(test, store)
+  const model = new ModelServer(server, roost, store, await server.welcome())
+  for (const step of steps) await model.step(step.split(' '))
+  await model.settle()
+  assert.deepEqual([await roost.pendingCount(), model.sends], [0, []])
+  return roost
+}
+
+for (const { name, steps } of suite.storeScenarios)
+  test(name, { timeout: 30_000 }, async (test) => void (await run(test, steps)))
+
 for (const { name, steps, sent = '', received = '', hasGap = false } of suite.scenarios) {
   test(name, { timeout: 30_000 }, async (test) => {
-    const server = new MockServer()
-    const roost = await server.open(test, await signedUpStore())
-    const model = new ModelServer(server, roost, await server.welcome())
-    for (const step of steps) await model.step(step.split(' '))
-    // The second round stores the responses to the first round's status queries.
-    await model.settle()
-    await model.settle()
+    const roost = await run(test, steps)
     const messages = await roost.getMessages(BOB, 100)
     const statuses = messages.flatMap(({ status }) =>
       status ? [status.type === 'rejected' ? Code[status.code] : status.type.toUpperCase()] : [],
@@ -193,6 +239,5 @@ for (const { name, steps, sent = '', received = '', hasGap = false } of suite.sc
       received,
     )
     assert.equal((await roost.getMessages(SYSTEM_CHAT, 100)).length, Number(hasGap))
-    assert.equal(await roost.pendingCount(), 0)
   })
 }

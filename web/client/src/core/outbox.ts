@@ -226,7 +226,9 @@ export async function abandonInFlight(
   }
   for (const { acceptedAtMs, to, sortKey } of acceptedMessages)
     tx.delete('accepted', [acceptedAtMs, to, sortKey])
-  for (const row of outboxRows.filter(({ sentAtMs }) => sentAtMs)) {
+  for (const sent of outboxRows.filter(({ sentAtMs }) => sentAtMs)) {
+    // Undoing a revision changes the later rows.
+    const row = (await tx.get('outbox', [sent.to, sent.sortKey])) ?? sent
     tx.delete('outbox', [row.to, row.sortKey])
     const message = await tx.get('messages', [row.to, row.sortKey])
     if (message?.status?.type === 'queued')
@@ -266,26 +268,39 @@ async function handleRejection(
       ? enqueueStatusQuery(tx, message)
       : advanceStatus(tx, message, 'expired')
   if (!original) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
-  if (relatesTo?.relation === Relation.REACTION) {
-    const by = (await getMetadata(tx, 'account'))?.user ?? ''
-    return applyRevision(tx, to, original.sortKey, {
-      relation: relatesTo.relation,
-      by,
-      text: original.reactions?.[by] ?? '',
-    })
+  const me = (await getMetadata(tx, 'account'))?.user ?? ''
+  const relation = relatesTo?.relation
+  // A later revision of the same message was applied on top, and must not restore this one.
+  for (const row of await tx.scan('outbox', { first: [to], last: [to, Infinity] })) {
+    if (row.original?.sortKey !== original.sortKey) continue
+    tx.put('outbox', { ...row, original: undo(row.original, original, relation, me) })
+    if (row.relatesTo?.relation === relation) return
   }
+  tx.put('messages', undo(message, original, relation, me))
+}
+
+/** Returns `message` without one of this user's revisions, given its state before that revision. */
+function undo(
+  message: Message,
+  original: Message,
+  relation: Relation | undefined,
+  me: string,
+): Message {
   const { content, isEdited, reply, reactions } = original
-  if (relatesTo?.relation === Relation.EDIT && message.content.type === 'deleted') return
-  // The optimistic deletion removed the local file.
-  if (content.type === 'file')
-    content.file.isDownloaded = (await tx.get('files', [to, original.sortKey])) !== undefined
-  tx.put('messages', {
-    ...message,
-    content,
-    isEdited,
-    reply,
-    reactions: message.reactions ?? reactions,
-  })
+  if (relation === Relation.DELETION) {
+    // The optimistic deletion removed the local file.
+    if (content.type === 'file') content.file.isDownloaded = false
+    return { ...message, content, reply, reactions }
+  }
+  const current = message.content
+  if (current.type === 'deleted') return message
+  if (relation === Relation.EDIT) {
+    const isFile = current.type === 'file' && content.type === 'file'
+    return { ...message, isEdited, content: isFile ? { ...current, text: content.text } : content }
+  }
+  const { [me]: _, ...others } = message.reactions ?? {}
+  const emoji = reactions?.[me]
+  return { ...message, reactions: emoji ? { ...others, [me]: emoji } : others }
 }
 
 function draftToContent(
