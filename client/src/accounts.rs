@@ -170,7 +170,8 @@ impl Accounts {
 
 /// Builds a device's `authorization` header: the username is `USER/DEVICE` and the password is the
 /// base64-encoded key.
-fn basic_auth_header(credentials: &Credentials) -> String {
+#[must_use]
+pub fn basic_auth_header(credentials: &Credentials) -> String {
     let Credentials {
         user, device, key, ..
     } = credentials;

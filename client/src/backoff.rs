@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use rand::Rng;
 
+/// A delay that doubles with each consecutive failure.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     min: Duration,
     max: Duration,
     failures: u32,
 }
 
 impl Backoff {
-    pub(crate) fn new(min: Duration, max: Duration) -> Self {
+    /// Creates a backoff whose ceiling grows from `min` to `max`.
+    #[must_use]
+    pub const fn new(min: Duration, max: Duration) -> Self {
         Self {
             min,
             max,
@@ -21,7 +24,7 @@ impl Backoff {
     }
 
     /// Resets the backoff after a success.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.failures = 0;
     }
 
@@ -32,7 +35,7 @@ impl Backoff {
 
     /// Records a failure and returns the delay: a random value between 50% and 100% of the current
     /// backoff ceiling.
-    pub(crate) fn next_delay(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         let ceiling = self
             .min
             .saturating_mul(1u32 << self.failures.min(20))

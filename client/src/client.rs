@@ -13,13 +13,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
 use crate::acks::AckTarget;
-use crate::connection::Connection;
+use crate::connection::{Connection, Dialer};
 use crate::driver::{CallerChannels, Command, ConnectMode, Driver, SessionState};
 use crate::error::{ConnectionState, Error};
 use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::{Options, SendOptions};
 use crate::pending_limits::PendingLimiter;
-use crate::server_list::ServerList;
 use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
 use crate::suspend_aware_clock::Moment;
 
@@ -98,9 +97,7 @@ impl Client {
     /// cannot be loaded. An unreachable server is not an error.
     pub fn connect(options: Options) -> Result<Self, Error> {
         options.validate()?;
-        let servers = ServerList::new(&options.servers)?;
-        let verifier = servers.load_verifier(&options.trust)?;
-        let mode = ConnectMode::Network(servers, verifier);
+        let mode = ConnectMode::Network(Dialer::new(&options.servers, &options.trust)?);
         Ok(Self::start(options, mode, &NETWORK_LAG_LIMITS))
     }
 

@@ -15,7 +15,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::error::{Error, ServerError, describe_grpc_status};
-use crate::tls::{TlsVerifier, endpoint, is_plaintext_server};
+use crate::server_list::ServerList;
+use crate::tls::{TlsVerifier, Trust, endpoint, is_plaintext_server};
 
 /// Number of frames buffered between the client's task and the transport.
 const OUTBOUND_CHANNEL_CAPACITY: usize = 64;
@@ -26,20 +27,26 @@ const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// HTTP/2 stream window: the number of unread bytes that the server may send.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-pub(crate) struct Connection {
-    pub(crate) outbound: mpsc::Sender<Box<ClientFrame>>,
-    pub(crate) inbound: BoxStream<'static, Result<ServerFrame, Status>>,
+/// The two directions of an established session.
+pub struct Connection {
+    /// Frames to the server.
+    pub outbound: mpsc::Sender<Box<ClientFrame>>,
+    /// Frames from the server.
+    pub inbound: BoxStream<'static, Result<ServerFrame, Status>>,
 }
 
 /// Reason a session could not be established or was closed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The connection failed; retry.
     Lost(String),
     /// Retry after the delay that the server specified, using the servers that it suggested.
     Redirect {
+        /// A description for developers.
         reason: String,
+        /// Addresses to try first.
         servers: Vec<String>,
+        /// Minimum delay before the next attempt.
         after: Duration,
     },
     /// Reattach without a cursor.
@@ -48,13 +55,61 @@ pub(crate) enum Failure {
     Fatal(Error),
 }
 
+/// Opens sessions with each of a list of servers in turn.
+#[derive(Clone, Debug)]
+pub struct Dialer {
+    servers: ServerList,
+    /// `None` without TLS.
+    verifier: Option<TlsVerifier>,
+}
+
+impl Dialer {
+    /// Validates the addresses and loads the trusted certificates, without connecting.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if either fails.
+    pub fn new(servers: &[String], trust: &Trust) -> Result<Self, Error> {
+        let servers = ServerList::new(servers)?;
+        let verifier = servers.load_verifier(trust)?;
+        Ok(Self { servers, verifier })
+    }
+
+    /// Opens a session with the next server, and returns that server's address with the result.
+    pub async fn dial(
+        &mut self,
+        hello: v1::Hello,
+        timeout: Duration,
+    ) -> (String, Result<(Connection, v1::Welcome), Failure>) {
+        let (primary, fallback) = (self.servers.next(), self.servers.peek());
+        let verifier = self.verifier.clone();
+        let (server, result) =
+            Connection::open_hedged(primary, fallback.clone(), verifier, hello, timeout).await;
+        if server == fallback {
+            // The fallback server has just been tried, so skip it in the rotation.
+            self.servers.next();
+        }
+        (server, result)
+    }
+
+    /// Tries these servers first; see [`Failure::Redirect`].
+    pub fn set_hints(&mut self, servers: &[String]) {
+        self.servers.set_hints(servers);
+    }
+
+    /// Returns the number of configured servers.
+    #[must_use]
+    pub fn server_count(&self) -> usize {
+        self.servers.len()
+    }
+}
+
 impl Connection {
     /// Connects to whichever of two servers responds first, and returns that server's address with
     /// the result. The second server is tried only if the first is slow: a frozen or partitioned
     /// host does not refuse connections, so waiting for it would use up the entire timeout. The
     /// slower connection is dropped after sending only its hello, so its server never attaches the
     /// session.
-    pub(crate) async fn open_hedged(
+    async fn open_hedged(
         server: String,
         fallback_server: String,
         verifier: Option<TlsVerifier>,
@@ -175,7 +230,8 @@ async fn send_hello(
     outbound.send(Box::new(hello)).await.map_err(closed)
 }
 
-pub(crate) fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
+/// Classifies the server's reason for closing a session.
+pub fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
     let rejection = goodbye.error.map(ServerError::from);
     let redirect = |reason: String, retry_after: Option<Duration>| Failure::Redirect {
         reason,

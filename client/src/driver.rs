@@ -13,15 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::acks::{self, AckTarget};
 use crate::backoff::Backoff;
-use crate::connection::{Connection, Failure, failure_from_goodbye, failure_from_status};
+use crate::connection::{Connection, Dialer, Failure, failure_from_goodbye, failure_from_status};
 use crate::error::{ConnectionState, Error};
 use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::Options;
 use crate::pending_limits::Permit;
-use crate::server_list::ServerList;
 use crate::state_machine::{Effect, State};
 use crate::suspend_aware_clock::{Moment, ServerClock, SuspendTimer};
-use crate::tls::TlsVerifier;
 use crate::{read_marks, receipts, send_queue};
 
 /// Timeout for flushing the last frames when the client closes.
@@ -69,9 +67,8 @@ pub(crate) struct CallerChannels {
 
 /// Strategy for establishing sessions.
 pub(crate) enum ConnectMode {
-    /// Connects to any of these servers, and reconnects as needed. The verifier is `None` without
-    /// TLS.
-    Network(ServerList, Option<TlsVerifier>),
+    /// Connects to any of these servers, and reconnects as needed.
+    Network(Dialer),
     /// Runs a single session over these streams.
     SingleSession(Connection),
 }
@@ -113,9 +110,7 @@ impl Driver {
         let drop_token = self.caller.drop_token.clone();
         let session_loop = async {
             match mode {
-                ConnectMode::Network(servers, verifier) => {
-                    self.keep_connected(servers, verifier).await
-                }
+                ConnectMode::Network(dialer) => self.keep_connected(dialer).await,
                 ConnectMode::SingleSession(connection) => self.connect_once(connection).await,
             }
         };
@@ -161,31 +156,15 @@ impl Driver {
     }
 
     /// Connects and reconnects until the client terminates, and returns the reason.
-    async fn keep_connected(
-        &mut self,
-        mut servers: ServerList,
-        verifier: Option<TlsVerifier>,
-    ) -> Error {
+    async fn keep_connected(&mut self, mut dialer: Dialer) -> Error {
         let mut failures = 0;
         loop {
-            let (primary, fallback) = (servers.next(), servers.peek());
             let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
-            let verifier = verifier.clone();
             // Boxed, because this future is far larger than the state of a connected client.
-            let connect = Box::pin(Connection::open_hedged(
-                primary,
-                fallback.clone(),
-                verifier,
-                hello,
-                connect_timeout,
-            ));
+            let connect = Box::pin(dialer.dial(hello, connect_timeout));
             let Some((server, connect_result)) = self.run_until(connect).await else {
                 return Error::Closed;
             };
-            if server == fallback {
-                // The fallback server has just been tried, so skip it in the rotation.
-                servers.next();
-            }
             let session_end = match connect_result {
                 Ok((connection, welcome)) => {
                     failures = 0;
@@ -205,7 +184,7 @@ impl Driver {
                 SessionEnd::Failed(Failure::BadCursor(rejection)) if self.cursor_rejected => {
                     return Error::SessionTerminated(rejection);
                 }
-                SessionEnd::Failed(failure) => self.handle_failure(failure, failures, &mut servers),
+                SessionEnd::Failed(failure) => self.handle_failure(failure, failures, &mut dialer),
             };
             if self.run_until(sleep(delay)).await.is_none() {
                 return Error::Closed;
@@ -218,12 +197,12 @@ impl Driver {
         &mut self,
         failure: Failure,
         failures: usize,
-        servers: &mut ServerList,
+        dialer: &mut Dialer,
     ) -> Duration {
         let (reason, delay) = match failure {
             // After a lost session or a failed attempt, try each of the other servers once before
             // backing off.
-            Failure::Lost(reason) if failures < servers.len() => {
+            Failure::Lost(reason) if failures < dialer.server_count() => {
                 (reason, self.options.backoff_min.mul_f64(rand::random()))
             }
             Failure::Lost(reason) => (reason, self.backoff.next_delay()),
@@ -232,7 +211,7 @@ impl Driver {
                 servers: hints,
                 after,
             } => {
-                servers.set_hints(&hints);
+                dialer.set_hints(&hints);
                 (reason, after.max(self.backoff.next_delay()))
             }
             Failure::BadCursor(rejection) => {

@@ -8,29 +8,24 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use ring::digest::{Context, SHA256};
 use roost_api::v1::{Code, File};
 use tokio::fs::OpenOptions;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tonic::body::Body;
-use tonic::codegen::Service as _;
 use tonic::codegen::http::request::Builder;
-use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
-use tonic::transport::Channel;
+use tonic::codegen::http::{Method, Response, header};
 
 use crate::accounts::AccountClient;
 use crate::display_names::sanitize_display_name;
 use crate::error::{Error, ServerError};
-use crate::rpc::RpcError;
-use crate::server_list::ServerList;
+use crate::media_connection::{AttemptError, retryable};
 use crate::thumbnail;
 
 /// Maximum number of bytes uploaded per request.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Timeout for a request, including the upload of its chunk.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Read timeout. If no data arrives for this long, the download resumes on another server.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of consecutive retries without progress.
@@ -40,13 +35,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(700);
 const FILE_ID_HEX_DIGITS: usize = 32;
 /// Maximum length of a file name, in characters.
 const NAME_CHARS_MAX: usize = 60;
-
-/// Error from one transfer attempt.
-enum AttemptError {
-    /// The attempt may succeed on another server.
-    Retryable(String),
-    Fatal(Error),
-}
 
 impl AccountClient {
     /// Uploads a file that the user or group `to` may read, and returns its descriptor. Send the
@@ -109,9 +97,10 @@ impl AccountClient {
         let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         while url_path.is_empty() || offset < size {
             let attempt = async {
-                let mut channel = self.open_channel(&mut servers).await?;
+                let mut channel = self.rpc.open_channel(&mut servers).await?;
                 if url_path.is_empty() {
                     let create_response = self
+                        .rpc
                         .send_request(&mut channel, create, Bytes::new())
                         .await?;
                     let location = create_response.headers().get(header::LOCATION);
@@ -121,7 +110,10 @@ impl AccountClient {
                         .to_owned();
                 }
                 let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
-                let response = self.send_request(&mut channel, head, Bytes::new()).await?;
+                let response = self
+                    .rpc
+                    .send_request(&mut channel, head, Bytes::new())
+                    .await?;
                 let previous_offset = std::mem::replace(&mut offset, parse_offset(&response)?);
                 if offset > previous_offset {
                     retries.reset();
@@ -134,7 +126,7 @@ impl AccountClient {
                         let request = request.header("upload-offset", offset);
                         request.header(header::CONTENT_TYPE, "application/offset+octet-stream")
                     };
-                    let response = self.send_request(&mut channel, patch, chunk).await?;
+                    let response = self.rpc.send_request(&mut channel, patch, chunk).await?;
                     offset = parse_offset(&response)?;
                     retries.reset();
                     progress(offset, size);
@@ -211,9 +203,10 @@ impl AccountClient {
         let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         loop {
             let attempt = async {
-                let mut channel = self.open_channel(&mut servers).await?;
+                let mut channel = self.rpc.open_channel(&mut servers).await?;
                 let post = |request: Builder| request.method(Method::POST).uri(&url_path);
-                self.send_request(&mut channel, post, Bytes::new())
+                self.rpc
+                    .send_request(&mut channel, post, Bytes::new())
                     .await
                     .map(drop)
             };
@@ -249,12 +242,13 @@ impl AccountClient {
         let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
         while received < file.size {
             let attempt = async {
-                let mut channel = self.open_channel(&mut servers).await?;
+                let mut channel = self.rpc.open_channel(&mut servers).await?;
                 let get = |request: Builder| {
                     let request = request.method(Method::GET).uri(&url_path);
                     request.header(header::RANGE, format!("bytes={received}-"))
                 };
                 let mut body = self
+                    .rpc
                     .send_request(&mut channel, get, Bytes::new())
                     .await?
                     .into_body();
@@ -289,70 +283,6 @@ impl AccountClient {
             return Err(ServerError::new(Code::Invalid, reason).into());
         }
         Ok(())
-    }
-
-    async fn open_channel(&self, servers: &mut ServerList) -> Result<Channel, AttemptError> {
-        let channel = self.rpc.connect(servers).await;
-        channel.map_err(|error| match error {
-            RpcError::Rejected(rejection) => AttemptError::Retryable(rejection.message),
-            error @ RpcError::Invalid(_) => AttemptError::Fatal(error.into()),
-        })
-    }
-
-    /// Sends an HTTP request. Any status other than 2xx is an error.
-    async fn send_request(
-        &self,
-        channel: &mut Channel,
-        request: impl FnOnce(Builder) -> Builder,
-        body: Bytes,
-    ) -> Result<Response<Body>, AttemptError> {
-        let request = request(Request::builder()).header("tus-resumable", "1.0.0");
-        let request = match self.rpc.authorization_header() {
-            Some(value) => request.header(header::AUTHORIZATION, value),
-            None => request,
-        };
-        let request = request.body(Body::new(Full::new(body)));
-        let request =
-            request.map_err(|error| AttemptError::Fatal(Error::Invalid(error.to_string())))?;
-        let to_retryable =
-            |error: &dyn std::error::Error| AttemptError::Retryable(error.to_string());
-        let exchange = async {
-            let ready = std::future::poll_fn(|context| channel.poll_ready(context));
-            ready.await.map_err(|error| to_retryable(&error))?;
-            channel
-                .call(request)
-                .await
-                .map_err(|error| to_retryable(&error))
-        };
-        let response = timeout(RESPONSE_TIMEOUT, exchange).await;
-        let response = response.map_err(|_| retryable("the request timed out"))??;
-        let status = response.status();
-        let code = match status {
-            status if status.is_success() => return Ok(response),
-            StatusCode::NOT_FOUND => Some(Code::NotFound),
-            StatusCode::PAYLOAD_TOO_LARGE => Some(Code::TooLarge),
-            StatusCode::INSUFFICIENT_STORAGE => Some(Code::QueueFull),
-            StatusCode::UNAUTHORIZED => Some(Code::Unauthenticated),
-            StatusCode::FORBIDDEN => Some(Code::Forbidden),
-            StatusCode::BAD_REQUEST | StatusCode::RANGE_NOT_SATISFIABLE => Some(Code::Invalid),
-            _ => None,
-        };
-        let text = response
-            .into_body()
-            .collect()
-            .await
-            .map(|body| body.to_bytes());
-        let text = text
-            .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok());
-        let text: serde_json::Value = text.unwrap_or_default();
-        let reason = text["message"].as_str().unwrap_or_default();
-        Err(match code {
-            Some(code) => {
-                AttemptError::Fatal(RpcError::Rejected(ServerError::new(code, reason)).into())
-            }
-            None => AttemptError::Retryable(format!("the server returned {status}: {reason}")),
-        })
     }
 }
 
@@ -398,10 +328,6 @@ fn validate_id(file: &File) -> Result<(), Error> {
 
 fn write_error(path: &Path, error: &std::io::Error) -> Error {
     Error::Invalid(format!("failed to write {}: {error}", path.display()))
-}
-
-fn retryable(reason: &str) -> AttemptError {
-    AttemptError::Retryable(reason.to_owned())
 }
 
 fn parse_offset(response: &Response<Body>) -> Result<u64, AttemptError> {

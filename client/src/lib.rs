@@ -36,6 +36,7 @@ mod ephemeral;
 mod error;
 mod files;
 mod inbox;
+mod media_connection;
 mod message;
 mod options;
 mod pending_limits;
@@ -74,9 +75,14 @@ pub use streams::{Entries, EphemeralEvents, Events, Lagged, Receipts};
 pub use tls::Trust;
 
 /// The raw wire protocol, for applications that do not need this library's guarantees, such as load
-/// generators.
+/// generators, or that provide them from a durable store, such as `roost-sdk`.
 pub mod wire {
     pub use roost_api::{accounts, v1};
 
+    pub use crate::accounts::basic_auth_header;
+    pub use crate::backoff::Backoff;
+    pub use crate::connection::{Connection, Dialer, Failure, failure_from_goodbye};
+    pub use crate::media_connection::MediaConnection;
+    pub use crate::suspend_aware_clock::uptime;
     pub use crate::tls::crypto_provider;
 }

@@ -3,15 +3,29 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
-const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Boottime;
-/// On Apple platforms, this clock includes time spent suspended. On other platforms, a message sent
-/// after a suspend may get a timestamp that is too early.
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Monotonic;
+/// Returns the time since an arbitrary start, including time spent suspended.
+#[cfg(unix)]
+#[must_use]
+pub fn uptime() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let time = clock_gettime(ClockId::Boottime);
+    // On Apple platforms, this clock includes time spent suspended. On other platforms, a message
+    // sent after a suspend may get a timestamp that is too early.
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let time = clock_gettime(ClockId::Monotonic);
+    time.try_into().unwrap_or_default()
+}
+
+/// Returns the time since an arbitrary start. On Windows, it includes time spent suspended.
+#[cfg(not(unix))]
+#[must_use]
+pub fn uptime() -> Duration {
+    static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+    START.get_or_init(std::time::Instant::now).elapsed()
+}
 
 /// A reading of a clock that keeps running during suspend, used to measure elapsed time. Timers use
 /// `Instant`, which stops during suspend.
@@ -20,10 +34,7 @@ pub(crate) struct Moment(Duration);
 
 impl Moment {
     pub(crate) fn now() -> Self {
-        let time = clock_gettime(SUSPEND_AWARE_CLOCK);
-        let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-        let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
-        let now = Duration::new(seconds, nanoseconds);
+        let now = uptime();
         #[cfg(test)]
         let now = now + tests::suspended_time();
         Self(now)

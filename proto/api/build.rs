@@ -12,8 +12,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let compile = |file| protox::compile([file], ["."]);
     config().compile_fds(compile("roost/accounts/v1/accounts.proto")?)?;
+    config().compile_fds(compile("roost/history/v1/history.proto")?)?;
     // Buffer size matters only for sessions, because there are so many of them. This overwrites the
-    // code that the previous call generated for the imported `messaging.proto`.
+    // code that the previous calls generated for the imported `messaging.proto`.
     config()
         .codec_path("crate::codec::SmallBuffers")
         .compile_fds(compile("roost/v1/messaging.proto")?)?;

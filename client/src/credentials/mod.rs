@@ -3,6 +3,7 @@
 use std::fmt;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
+#[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -21,7 +22,7 @@ pub use pending_device_key::NewDevice;
 const KEY_BYTES: usize = 32;
 
 /// Credentials that a device uses to authenticate. Stored in `DIR/USER/DEVICE_NAME.json` with
-/// mode 0600.
+/// mode 0600. On Windows, the file inherits the permissions of `DIR`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
@@ -261,9 +262,11 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CredentialsError> {
 fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
     let ancestors = dir.ancestors().filter(|path| !path.as_os_str().is_empty());
     let missing: Vec<&Path> = ancestors.take_while(|path| !path.exists()).collect();
-    DirBuilder::new()
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder
         .recursive(true)
-        .mode(0o700)
         .create(dir)
         .map_err(file_error(dir))?;
     for new_dir in missing {
@@ -291,11 +294,10 @@ fn write_temp_file(temp_path: &Path, content: &impl Serialize) -> Result<(), Cre
         source,
     })?;
     let write = || -> io::Result<()> {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(temp_path)?;
+        let mut options = OpenOptions::new();
+        #[cfg(unix)]
+        options.mode(0o600);
+        let mut file = options.write(true).create_new(true).open(temp_path)?;
         file.write_all(&text)?;
         file.write_all(b"\n")?;
         file.sync_all()
@@ -319,6 +321,10 @@ fn link_new(temp_path: &Path, path: &Path) -> Result<(), CredentialsError> {
 }
 
 fn sync_dir(dir: &Path) -> Result<(), CredentialsError> {
+    // Directories can be synced only on Unix.
+    if !cfg!(unix) {
+        return Ok(());
+    }
     File::open(dir)
         .and_then(|dir| dir.sync_all())
         .map_err(file_error(dir))
@@ -330,6 +336,7 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> CredentialsError {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::os::unix::fs::PermissionsExt;

@@ -135,6 +135,7 @@ fn file_matches(path: &Path, credentials: &Credentials) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs;

@@ -25,10 +25,10 @@ pub const CANARY_PREFIX: &str = "canary-";
 pub const GROUP_PREFIX: &str = "group.";
 
 /// Prefix of app user ids ([`app_ids`](crate::app_id_mapping)).
-pub const APP_USER_PREFIX: &str = "user.";
+pub const APP_USER_PREFIX: &str = roost_api::app_ids::APP_USER_PREFIX;
 
 /// Prefix of app group addresses. Only service accounts can create app groups.
-pub const APP_GROUP_PREFIX: &str = "group.app.";
+pub const APP_GROUP_PREFIX: &str = roost_api::app_ids::APP_GROUP_PREFIX;
 
 /// Error from validating an untrusted identifier.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

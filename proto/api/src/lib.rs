@@ -1,10 +1,12 @@
-//! Roost's public protocol, generated from this package's `.proto` files: sessions ([`v1`]) and
-//! accounts ([`accounts`]).
+//! Roost's public protocol, generated from this package's `.proto` files: sessions ([`v1`]),
+//! accounts ([`accounts`]) and history archives ([`history`]).
 
+pub mod app_ids;
 pub mod codec;
 pub mod status;
 
 pub use roost::accounts::v1 as accounts;
+pub use roost::history::v1 as history;
 pub use roost::v1;
 
 impl v1::Reference {
@@ -21,6 +23,11 @@ impl v1::Reference {
 mod roost {
     pub mod v1 {
         tonic::include_proto!("roost.v1");
+    }
+    pub mod history {
+        pub mod v1 {
+            tonic::include_proto!("roost.history.v1");
+        }
     }
     pub mod accounts {
         pub mod v1 {

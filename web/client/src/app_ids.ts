@@ -1,6 +1,6 @@
 /**
  * Maps an application's own user and group ids to Roost ids. See docs/APPS.md;
- * `node/base/src/app_id_mapping.rs` implements the same encoding.
+ * `proto/api/src/app_ids.rs` implements the same encoding.
  */
 
 import { sha256 } from '@noble/hashes/sha2.js'
