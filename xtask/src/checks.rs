@@ -552,13 +552,7 @@ fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
     select_suites(&mut tests, &suites).arg("--");
     if seed.is_some() {
         tests.arg("--include-ignored");
-        match crate::sdk::kotlin_home(workspace) {
-            Ok(_) => tests.env("ROOST_SDK", crate::sdk::build(workspace)?),
-            Err(error) => {
-                println!("skipped: the Kotlin test; {error}");
-                tests.args(["--skip", "kotlin_sdk"])
-            }
-        };
+        tests.env("ROOST_SDK", crate::sdk::build(workspace, &[])?);
     }
     if !has_browsers {
         println!("skipped: the browser tests; install `chromium` and `firefox-esr` to run them");

@@ -19,7 +19,7 @@ Commands:
   demo              Run the demo: kill a node with SIGKILL and verify that no message is lost
   build             Build the roost binary and print its path
   web               Build the web app and print its directory
-  sdk               Build the native SDK for the JVM and print its directory
+  sdk [TARGET...]   Build the native SDK's packages and print their directory
   test [--quick | --full] [NAME...]
                     Run the CI checks, or only the named ones. --quick runs a fast subset; --full
                     adds slow checks and random seeds. See `test --help` for the names

@@ -73,8 +73,8 @@ fn main() -> ExitCode {
             prepare_workspace().and_then(|workspace| instruction_counts::accept(&workspace))
         }
         ["build"] => build(),
-        ["sdk"] => Workspace::locate()
-            .and_then(|workspace| sdk::build(&workspace))
+        ["sdk", targets @ ..] => Workspace::locate()
+            .and_then(|workspace| sdk::build(&workspace, targets))
             .map(|directory| println!("{}", directory.display())),
         ["web"] => web(),
         ["image", options @ ..] => {

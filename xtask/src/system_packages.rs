@@ -210,7 +210,8 @@ pub(crate) fn ensure_proxies() -> Result<()> {
     install_without_services(&missing.map(|(package, _)| package).collect::<Vec<_>>())
 }
 
-fn ensure_command(command: &str, args: &[&str], package: &str) -> Result<()> {
+/// Installs `package` unless `command` runs successfully.
+pub(crate) fn ensure_command(command: &str, args: &[&str], package: &str) -> Result<()> {
     match output(Command::new(command).args(args)) {
         Ok(_) => Ok(()),
         Err(_) => install(&[package]),

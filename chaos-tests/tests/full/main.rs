@@ -4,7 +4,6 @@
 
 mod backup_performance;
 mod kills;
-mod kotlin_sdk;
 mod leader_stability;
 mod openapi;
 mod push_outage;

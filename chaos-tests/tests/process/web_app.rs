@@ -92,6 +92,7 @@ async fn run_script_with(
     browser
         .current_dir(project_root())
         .env("ROOST_MODULES", modules)
+        .env("ROOST_CLIENT_URL", cluster.local.node(1).client_url())
         .arg(format!("web/tests/{script}"))
         .arg(cluster.local.node(1).web_url() + base_path)
         .args([ANN, BOB])
@@ -141,6 +142,22 @@ fn web_app_dir() -> Result<PathBuf> {
 #[tokio::test]
 async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
     run_script("no_message_loss.mjs", &web_app_dir()?, &photo_path()).await
+}
+
+/// Each example client that `cargo xtask sdk` has built chats with the web app.
+#[tokio::test]
+#[ignore = "needs large toolchains; runs with --full"]
+async fn native_sdk_examples_chat_with_the_web_app() -> Result<()> {
+    let sdk = std::env::var_os("ROOST_SDK");
+    let sdk = sdk.context("set ROOST_SDK to the directory that `cargo xtask sdk` prints")?;
+    let mut files = fs::read_dir(sdk)?.collect::<Result<Vec<_>, _>>()?;
+    files.retain(|file| file.file_name().to_string_lossy().starts_with("chat-"));
+    ensure!(!files.is_empty(), "no example has been built");
+    for file in files {
+        println!("running {}", file.file_name().display());
+        run_script("native_sdk_example.mjs", &web_app_dir()?, &file.path()).await?;
+    }
+    Ok(())
 }
 
 /// Users can create a group, send images, react, reply, edit, delete, leave, and join through a

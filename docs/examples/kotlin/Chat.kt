@@ -13,7 +13,7 @@ fun storageKey(file: File): ByteArray {
 
 suspend fun readInput(): String? = withContext(Dispatchers.IO) { readlnOrNull() }
 
-suspend fun signUp(roost: Roost, phone: String) {
+suspend fun signUp(roost: Roost, phone: String): Account {
     val request = roost.requestPin(phone)
     println("Enter the PIN")
     while (true) {
@@ -28,16 +28,18 @@ suspend fun signUp(roost: Roost, phone: String) {
 
 fun main(args: Array<String>) = runBlocking {
     val (server, phone, chat) = args
-    Roost.open(Options("$phone.db", listOf(server), storageKey(File("$phone.key")))).use { roost ->
-        if (roost.user() == null) signUp(roost, phone)
-        println("Signed in as ${roost.user()}")
+    val key = storageKey(File("$phone.key"))
+    val options = Options("$phone.db", listOf(server), key, caFile = exportTrustStore(File(".")))
+    Roost.open(options).use { roost ->
+        val account = roost.account() ?: signUp(roost, phone)
+        println("Signed in as ${account.user}")
         val screen = launch {
-            var shown = emptySet<Message>()
+            val shown = mutableMapOf<Long, String>()
             roost.observe { getMessages(chat, 50u) }.collect { messages ->
-                for (message in messages - shown) {
-                    println("${message.author}: ${message.text} ${message.status ?: ""}".trim())
+                for (message in messages) {
+                    val line = "${message.author}: ${message.text} ${message.status ?: ""}"
+                    if (shown.put(message.sortKey, line) != line) println(line)
                 }
-                shown = messages.toSet()
             }
         }
         while (true) roost.send(chat, readInput() ?: break)

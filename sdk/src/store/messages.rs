@@ -1,126 +1,145 @@
-//! Incoming entries, and reads of chats and messages.
-
-use prost::Message as _;
-use roost_client::{Cursor, Delivery, Envelope, Incoming, Kind, Relation, Status};
-use rusqlite::Row;
+//! Stored messages: paging, search and local deletion.
 
 use super::Transaction;
-use crate::{Chat, Error, Message};
+use super::chats::ChatRow;
+use crate::text::fold;
+use crate::{DeliveryStatus, Error, Message, Result};
+
+/// Maximum length of the text in a quote or in the chat list, which bounds their memory.
+const PREVIEW_CHARS_MAX: usize = 1_000;
+
+pub(super) fn preview(text: &str) -> String {
+    text.chars().take(PREVIEW_CHARS_MAX).collect()
+}
 
 impl Transaction<'_> {
-    /// Returns the queue position up to which all entries are stored.
-    pub(crate) fn cursor(&self) -> Result<Option<Cursor>, Error> {
-        Ok(self
-            .rows(
-                "SELECT * FROM device WHERE seq IS NOT NULL",
-                [],
-                decode_cursor,
-            )?
-            .pop())
+    pub(crate) fn message(&self, chat: &str, sort_key: i64) -> Result<Option<Message>> {
+        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key = ?";
+        Ok(self.documents(SQL, (chat, sort_key))?.pop())
     }
 
-    /// Stores an item from the queue together with its cursor.
-    pub(crate) fn receive(&self, incoming: &Incoming) -> Result<(), Error> {
-        let Cursor { incarnation, seq } = incoming.cursor();
-        let defer = |envelope: Option<Vec<u8>>| {
-            self.execute(
-                "INSERT INTO deferred_entries VALUES (?, ?, ?)",
-                (incarnation, seq, envelope),
-            )
-        };
-        match incoming {
-            Incoming::Delivery(entry) | Incoming::Copy(entry) if is_text(&entry.envelope) => {
-                self.insert_text(entry)?
-            }
-            Incoming::Delivery(entry) | Incoming::Copy(entry) | Incoming::Notice(entry) => {
-                defer(Some(entry.envelope.encode_to_vec()))?
-            }
-            Incoming::Skipped { own: true, .. } => {}
-            Incoming::Skipped { own: false, .. } | Incoming::Missing { .. } => defer(None)?,
-        }
+    /// Returns the current state of a message that the app has passed in.
+    pub(crate) fn reload(&self, message: &Message) -> Result<Message> {
+        let stored = self.message(&message.chat, message.sort_key)?;
+        stored.ok_or_else(|| Error::invalid("the message is not on this device"))
+    }
+
+    pub(crate) fn put_message(&self, message: &Message) -> Result<()> {
+        const SQL: &str = "INSERT INTO messages VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT
+            DO UPDATE SET timestamp_ms = ?3, awaits_receipt = ?4, folded_text = ?5, data = ?6";
+        let Message {
+            chat,
+            sort_key,
+            timestamp_ms,
+            status,
+            text,
+            ..
+        } = message;
+        let awaits_receipt = matches!(
+            status,
+            Some(DeliveryStatus::Accepted | DeliveryStatus::Delivered)
+        );
+        let file = message
+            .file()
+            .filter(|file| !file.is_image() && !file.is_voice());
+        let text = file.map_or_else(|| fold(text), |file| fold(&format!("{text} {}", file.name)));
+        self.mark_changed(chat);
         self.execute(
-            "UPDATE device SET incarnation = ?, seq = ?",
-            (incarnation, seq),
+            SQL,
+            (
+                chat,
+                sort_key,
+                timestamp_ms,
+                awaits_receipt,
+                text,
+                serde_json::to_string(message)?,
+            ),
         )
     }
 
-    pub(crate) fn chats(&self) -> Result<Vec<Chat>, Error> {
-        const SQL: &str = "SELECT * FROM messages
-            WHERE sort_key IN (SELECT max(sort_key) FROM messages GROUP BY chat)
-            ORDER BY sort_key DESC";
-        self.rows(SQL, [], |row| {
-            Ok(Chat {
-                id: row.get("chat")?,
-                last_message: decode_message(row)?,
-            })
-        })
+    /// Stores a message as the newest in its chat, and stores the chat.
+    pub(super) fn append(&self, chat: &mut ChatRow, message: &mut Message) -> Result<()> {
+        message.sort_key = chat.next_sort_key(self.now_ms);
+        // The sender controls the timestamp and must not be able to move the chat down the list.
+        chat.timestamp_ms = chat.timestamp_ms.max(message.timestamp_ms);
+        self.put_message(message)?;
+        self.put_chat(chat)
     }
 
-    pub(crate) fn messages(
+    /// Returns the messages whose sort keys are below `before`, newest first.
+    pub(crate) fn messages_before(
         &self,
         chat: &str,
-        limit: u32,
         before: i64,
-    ) -> Result<Vec<Message>, Error> {
-        const SQL: &str = "SELECT * FROM messages WHERE chat = ? AND sort_key < ?
+        limit: u32,
+    ) -> Result<Vec<Message>> {
+        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key < ?
             ORDER BY sort_key DESC LIMIT ?";
-        let mut messages = self.rows(SQL, (chat, before, limit), decode_message)?;
-        messages.reverse();
+        self.documents(SQL, (chat, before, limit))
+    }
+
+    /// Returns the messages from a sort key on, oldest first.
+    pub(crate) fn messages_from(&self, chat: &str, first: i64, limit: u32) -> Result<Vec<Message>> {
+        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key >= ?
+            ORDER BY sort_key LIMIT ?";
+        self.documents(SQL, (chat, first, limit))
+    }
+
+    /// Returns the newest messages that contain every word of `query`.
+    pub(crate) fn search(
+        &self,
+        query: &str,
+        limit: u32,
+        chat: Option<&str>,
+    ) -> Result<Vec<Message>> {
+        const SQL: &str = "SELECT data FROM messages INDEXED BY search
+            WHERE (?1 IS NULL OR chat = ?1) AND instr(folded_text, ?2)
+              AND NOT EXISTS (SELECT 1 FROM json_each(?3) WHERE instr(folded_text, value) = 0)
+            ORDER BY timestamp_ms DESC, sort_key DESC LIMIT ?4";
+        let query = fold(query);
+        let words: Vec<_> = query.split_whitespace().collect();
+        let Some(longest) = words.iter().max_by_key(|word| word.len()) else {
+            return Ok(Vec::new());
+        };
+        self.documents(SQL, (chat, longest, serde_json::to_string(&words)?, limit))
+    }
+
+    /// Fills in the quotes, whose content is not stored with the replies.
+    pub(crate) fn with_quotes(&self, mut messages: Vec<Message>) -> Result<Vec<Message>> {
+        for Message {
+            chat,
+            sort_key,
+            reply,
+            ..
+        } in &mut messages
+        {
+            let Some(quote) = reply else { continue };
+            let quoted = match (quote.sort_key, quote.message_ref) {
+                (Some(key), _) => self.message(chat, key)?,
+                (None, Some(position)) => self.find_referenced(chat, &quote.author, position)?,
+                (None, None) => None,
+            };
+            quote.is_deleted = quote.sort_key.is_some();
+            // A sender must not be able to quote a message that had not been written yet.
+            if let Some(quoted) = quoted.filter(|quoted| quoted.sort_key < *sort_key) {
+                (quote.is_deleted, quote.file) = (quoted.is_deleted(), quoted.file().cloned());
+                (quote.sort_key, quote.message_ref) = (Some(quoted.sort_key), quoted.message_ref);
+                (quote.author, quote.text) = (quoted.author, preview(&quoted.text));
+            }
+        }
         Ok(messages)
     }
 
-    fn insert_text(&self, entry: &Delivery) -> Result<(), Error> {
-        const SQL: &str = "INSERT INTO messages
-            (chat, author, device, id, sent_at_ms, timestamp_ms, text, incarnation, seq, status)
-            VALUES (?1, ?2, ?3, ?4, ?5, ?5, ?6, ?7, ?8, iif(?9, 'queued', NULL))
-            ON CONFLICT DO NOTHING RETURNING sort_key";
-        let envelope = &entry.envelope;
-        let chat = [&envelope.group, &envelope.to]
-            .into_iter()
-            .find(|chat| !chat.is_empty());
-        let message_ref = envelope.message_ref.map_or(entry.cursor(), Cursor::from);
-        let is_copy = !envelope.to.is_empty();
-        let values = (
-            chat.unwrap_or(&envelope.from),
-            &envelope.from,
-            envelope.device,
-            &envelope.id,
-            envelope.sent_at_ms,
-            String::from_utf8_lossy(&envelope.body),
-            message_ref.incarnation,
-            message_ref.seq,
-            is_copy,
-        );
-        match self.rows(SQL, values, |row| row.get(0))?.pop() {
-            Some(key) if is_copy => self.accept(key, message_ref, Status::Accepted),
-            Some(_) | None => Ok(()),
-        }
+    /// Deletes a message on this device only. If it has not been sent yet, it never will be.
+    pub(crate) fn delete_locally(&self, message: &Message) -> Result<()> {
+        let Message { chat, sort_key, .. } = message;
+        self.delete_file(message)?;
+        self.delete_outbox_row(chat, *sort_key)?;
+        self.unindex_message(message)?;
+        self.mark_changed(chat);
+        self.execute(
+            "DELETE FROM messages WHERE chat = ? AND sort_key = ?",
+            (chat, sort_key),
+        )
     }
-}
-
-pub(super) fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
-    Ok(Cursor {
-        incarnation: row.get("incarnation")?,
-        seq: row.get("seq")?,
-    })
-}
-
-fn decode_message(row: &Row<'_>) -> rusqlite::Result<Message> {
-    Ok(Message {
-        chat: row.get("chat")?,
-        sort_key: row.get("sort_key")?,
-        author: row.get("author")?,
-        timestamp_ms: row.get("timestamp_ms")?,
-        text: row.get("text")?,
-        status: row.get("status")?,
-        rejection_code: row.get("rejection_code")?,
-    })
-}
-
-fn is_text(envelope: &Envelope) -> bool {
-    let is_revision = envelope
-        .relates_to
-        .as_ref()
-        .is_some_and(|target| target.relation() != Relation::Reply);
-    envelope.kind() == Kind::Text && !is_revision && !envelope.is_redacted
 }

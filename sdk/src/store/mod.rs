@@ -1,104 +1,216 @@
-//! The SQLite store and its rules. This module does not use the network or a clock.
+//! The SQLite store and the chat rules. This module does not use the network or a clock.
+//!
+//! Several processes can open one store, so nothing is cached between transactions.
 
-mod account;
+pub(crate) mod chats;
+pub(crate) mod device;
+pub(crate) mod files;
+mod inbox;
 mod messages;
-mod outbox;
-mod receipts;
-#[cfg(test)]
-mod tests;
+mod notices;
+pub(crate) mod outbox;
+mod profiles;
+pub(crate) mod receipts;
+mod restore;
+pub(crate) mod revisions;
 
-use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
-use rusqlite::{Connection, Params, Row};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 
-use crate::Error;
+use rusqlite::config::DbConfig;
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, OptionalExtension as _, Params, Row, TransactionBehavior};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::crypto::Key;
+use crate::{Error, Result};
+use device::Identity;
 
 /// The `user_version` of a store with `schema.sql`.
 const SCHEMA_VERSION: u32 = 1;
+/// More than the number of distinct statements.
+const CACHED_STATEMENTS_MAX: usize = 128;
+
+/// Unlike WAL mode, a rollback journal holds no file lock between transactions. iOS terminates an
+/// app that is suspended with a lock in a shared container.
+const PRAGMAS: &str = "
+    PRAGMA journal_mode = TRUNCATE; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;
+    PRAGMA secure_delete = ON; PRAGMA temp_store = MEMORY;";
 
 pub(crate) struct Store {
-    connection: Connection,
-    key: LessSafeKey,
+    pub(crate) connection: Connection,
+    key: Key,
+    /// Changes when another process commits.
+    data_version: i64,
 }
 
 /// An open transaction. The submodules implement its operations.
 pub(crate) struct Transaction<'a> {
     sql: rusqlite::Transaction<'a>,
-    key: &'a LessSafeKey,
+    key: Key,
+    /// The signed-in device at the start of the transaction.
+    pub(crate) me: Identity,
+    /// The server's time if it is known, otherwise the device's.
+    pub(crate) now_ms: i64,
+    pub(crate) changes: RefCell<Changes>,
+}
+
+/// The effects of a transaction. The functions that write rows record them.
+#[derive(Default)]
+pub(crate) struct Changes {
+    pub(crate) has_written: bool,
+    pub(crate) chats: BTreeSet<String>,
+    pub(crate) has_history_changed: bool,
+    pub(crate) needs_reload: bool,
+    /// Profiles that were read, and should be fetched again.
+    pub(crate) stale_profiles: BTreeSet<String>,
 }
 
 impl Store {
-    pub(crate) fn open(path: &str, storage_key: &[u8]) -> Result<Self, Error> {
-        let key = UnboundKey::new(&AES_256_GCM, storage_key);
-        let key = key.map_err(|_| Error::Invalid("the storage key must be 32 bytes".to_owned()))?;
-        if path.is_empty() {
-            // SQLite would open a temporary file.
-            return Err(Error::Invalid("the path must not be empty".to_owned()));
-        }
+    pub(crate) fn open(path: &str, key: Key) -> Result<Self> {
         let connection = Connection::open(path)?;
-        // Unlike WAL mode, a rollback journal holds no file lock between transactions. iOS
-        // terminates an app that is suspended with a lock in a shared container.
-        connection.execute_batch(
-            "PRAGMA journal_mode = TRUNCATE; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;",
-        )?;
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS_MAX);
+        connection.execute_batch(PRAGMAS)?;
+        if connection.pragma_query_value(None, "page_count", |row| row.get::<_, u32>(0))? == 0 {
+            // This returns the space of deleted files to the system.
+            connection.execute_batch("PRAGMA auto_vacuum = FULL")?;
+        }
         let mut store = Self {
             connection,
-            key: LessSafeKey::new(key),
+            key,
+            data_version: 0,
         };
-        store.transact(|tx| tx.initialize())?;
+        store.transact(0, |tx| tx.secrets())?;
         Ok(store)
     }
 
-    /// Runs `work` and commits durably. Also returns whether any row has changed.
+    /// Deletes all data, including the account, even if the disk is full. The next transaction of
+    /// any process creates the schema again.
+    pub(crate) fn reset(&mut self) -> Result<()> {
+        let connection = &self.connection;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, true)?;
+        let result = match connection.execute_batch("VACUUM").map_err(Error::from) {
+            Err(Error::Storage { is_full: true, .. }) => connection
+                .execute_batch("PRAGMA journal_mode = MEMORY; VACUUM")
+                .map_err(Error::from),
+            result => result,
+        };
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_RESET_DATABASE, false)?;
+        connection.execute_batch(PRAGMAS)?;
+        result
+    }
+
+    /// Runs `work` and commits durably. A transaction that changes nothing does not write.
     pub(crate) fn transact<T>(
         &mut self,
-        work: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
-    ) -> Result<(T, bool), Error> {
-        let changes = self.connection.total_changes();
-        let tx = Transaction {
-            sql: self.connection.transaction()?,
-            key: &self.key,
+        now_ms: i64,
+        work: impl FnOnce(&Transaction<'_>) -> Result<T>,
+    ) -> Result<(T, Changes)> {
+        let row_count = self.connection.total_changes();
+        // A deferred transaction would fail, rather than wait, if another process is writing.
+        let sql = self
+            .connection
+            .transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let mut tx = Transaction {
+            sql,
+            key: self.key,
+            now_ms,
+            me: Identity::default(),
+            changes: RefCell::default(),
         };
+        match tx.value("PRAGMA user_version", [])? {
+            Some(SCHEMA_VERSION) => {}
+            Some(0) => tx.create_schema()?,
+            _ => {
+                return Err(Error::storage(
+                    "the store was written by a newer SDK",
+                    false,
+                ));
+            }
+        }
+        tx.me = tx.device()?.identity();
+        let data_version = tx.value("PRAGMA data_version", [])?.unwrap_or_default();
         let value = work(&tx)?;
-        let has_changed = tx.sql.total_changes() != changes;
+        let mut changes = tx.changes.take();
+        changes.has_written = tx.sql.total_changes() != row_count;
         tx.sql.commit()?;
-        Ok((value, has_changed))
+        changes.needs_reload |=
+            std::mem::replace(&mut self.data_version, data_version) != data_version;
+        Ok((value, changes))
     }
 }
 
 impl Transaction<'_> {
-    fn initialize(&self) -> Result<(), Error> {
-        match self
-            .sql
-            .pragma_query_value(None, "user_version", |row| row.get(0))?
-        {
-            0 => {
-                self.sql.execute_batch(include_str!("schema.sql"))?;
-                self.sql
-                    .pragma_update(None, "user_version", SCHEMA_VERSION)?;
-                self.create_device()
-            }
-            SCHEMA_VERSION => Ok(()),
-            _ => Err(Error::Storage(
-                "it was written by a newer version of the SDK".to_owned(),
-            )),
-        }
+    /// Returns the free space on the store's disk in bytes, if it is known.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        fs4::available_space(std::path::Path::new(self.sql.path()?).parent()?).ok()
     }
 
-    fn execute(&self, sql: &str, params: impl Params) -> Result<(), Error> {
-        self.sql.execute(sql, params)?;
+    pub(crate) fn execute(&self, sql: &str, params: impl Params) -> Result<()> {
+        self.sql.prepare_cached(sql)?.execute(params)?;
         Ok(())
     }
 
-    fn rows<T>(
+    /// Returns the first column of the first row, unless it is null.
+    pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
+        Ok(self
+            .sql
+            .prepare_cached(sql)?
+            .query_row(params, |row| row.get(0))
+            .optional()?
+            .flatten())
+    }
+
+    /// Returns all rows as tuples.
+    pub(crate) fn rows<T>(&self, sql: &str, params: impl Params) -> Result<Vec<T>>
+    where
+        T: for<'r> TryFrom<&'r Row<'r>, Error = rusqlite::Error>,
+    {
+        let mut statement = self.sql.prepare_cached(sql)?;
+        let rows = statement.query_map(params, |row| row.try_into())?;
+        Ok(rows.collect::<Result<_, _>>()?)
+    }
+
+    /// Decodes the JSON in the first column of each row.
+    pub(crate) fn documents<T: DeserializeOwned>(
         &self,
         sql: &str,
         params: impl Params,
-        decode: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Vec<T>, Error> {
-        Ok(self
-            .sql
-            .prepare(sql)?
-            .query_map(params, decode)?
-            .collect::<Result<_, _>>()?)
+    ) -> Result<Vec<T>> {
+        let rows = self.rows::<(String,)>(sql, params)?.into_iter();
+        rows.map(|(json,)| Ok(serde_json::from_str(&json)?))
+            .collect()
+    }
+
+    pub(crate) fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>> {
+        Ok(self.key.seal("", serde_json::to_vec(value)?))
+    }
+
+    pub(crate) fn unseal<T: DeserializeOwned>(&self, sealed: Vec<u8>) -> Result<T> {
+        Ok(serde_json::from_slice(
+            &self.key.unseal("", sealed).ok_or(Error::WrongKey)?,
+        )?)
+    }
+
+    fn mark_changed(&self, chat: &str) {
+        self.changes.borrow_mut().chats.insert(chat.to_owned());
+    }
+
+    fn create_schema(&self) -> Result<()> {
+        if self
+            .value::<i64>("SELECT 1 FROM sqlite_schema", [])?
+            .is_some()
+        {
+            return Err(Error::storage("the file is not a Roost store", false));
+        }
+        self.changes.borrow_mut().needs_reload = true;
+        self.sql.execute_batch(include_str!("schema.sql"))?;
+        self.sql
+            .pragma_update(None, "user_version", SCHEMA_VERSION)?;
+        self.execute(
+            "INSERT INTO device VALUES ('{}', ?)",
+            [self.seal(&device::Secrets::default())?],
+        )
     }
 }

@@ -1,63 +1,480 @@
-//! The outbox: the messages whose status is `queued`.
+//! The outbox. A message is stored before it is sent, and its id never changes.
 
-use roost_client::{Code, Envelope};
+use roost_api::v1::{self, Code, Kind, Relation, SendResponse, Status};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Transaction;
-use crate::Error;
+use super::revisions::{RelatesTo, Revision};
+use crate::text::{is_address, is_group};
+use crate::{
+    Content, Cursor, DeliveryStatus, Error, Message, Quote, Result, base64_bytes, body, clamp,
+};
 
-/// Maximum number of messages that are handed to the client. Like the next limit, it is below the
-/// client's own, so that handing them over does not wait.
-const IN_FLIGHT_MAX: u32 = 512;
-/// Maximum number of one chat's messages that are handed to the client, so that a stalled chat does
-/// not block the others.
-const CHAT_IN_FLIGHT_MAX: u32 = 32;
+/// A send or status query that has no final response yet.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct OutboxRow {
+    pub(crate) chat: String,
+    pub(crate) sort_key: i64,
+    pub(crate) id: String,
+    pub(crate) payload: Payload,
+    pub(crate) relates_to: Option<RelatesTo>,
+    /// Server time of the first attempt. The server uses it to reject a retry that it can no longer
+    /// deduplicate.
+    pub(crate) sent_at_ms: Option<i64>,
+    /// Whether the server has accepted this row before it was restored from a backup.
+    pub(crate) is_resend: bool,
+    /// See `Send.last_removal`.
+    pub(crate) last_removal: Option<Cursor>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) enum Payload {
+    /// The current content of the message with the same sort key.
+    #[default]
+    Message,
+    /// A reaction, edit or deletion. `original` is its target before the change, for rolling back.
+    Revision {
+        text: String,
+        original: Option<Box<Message>>,
+    },
+    /// Bytes that are not displayed.
+    Data(#[serde(with = "base64_bytes")] Vec<u8>),
+    /// A query for the status of the message with this ref.
+    StatusQuery(Cursor),
+}
 
 impl Transaction<'_> {
-    /// Stores an outgoing text, and returns its sort key.
-    pub(crate) fn enqueue(&self, chat: &str, text: &str, now_ms: i64) -> Result<i64, Error> {
-        const SQL: &str = "INSERT INTO messages
-            (chat, author, device, id, timestamp_ms, text, status)
-            VALUES (?, ?, ?, ?, ?, ?, 'queued')";
-        let account = self.account()?.ok_or(Error::NotSignedIn)?;
-        let id = Uuid::new_v4().to_string();
-        self.execute(SQL, (chat, account.user, account.device, id, now_ms, text))?;
-        Ok(self.sql.last_insert_rowid())
-    }
-
-    /// Returns the next messages to send, in order, with their sort keys. A message gets its send
-    /// time here, once: the server uses it to reject a retry that it can no longer deduplicate.
-    pub(crate) fn prepare_sends(&self, server_time_ms: u64) -> Result<Vec<(i64, Envelope)>, Error> {
-        const SELECT: &str = "SELECT * FROM messages WHERE sort_key IN (
-              SELECT sort_key FROM (
-                SELECT sort_key, row_number() OVER (PARTITION BY chat ORDER BY sort_key) AS rank
-                FROM messages WHERE status = 'queued'
-              ) WHERE rank <= ?
-            ) ORDER BY sort_key LIMIT ?";
-        const UPDATE: &str =
-            "UPDATE messages SET sent_at_ms = ? WHERE sort_key = ? AND sent_at_ms IS NULL";
-        let messages = self.rows(SELECT, (CHAT_IN_FLIGHT_MAX, IN_FLIGHT_MAX), |row| {
-            let envelope = Envelope {
-                id: row.get("id")?,
-                to: row.get("chat")?,
-                body: row.get::<_, String>("text")?.into(),
-                sent_at_ms: row
-                    .get::<_, Option<u64>>("sent_at_ms")?
-                    .unwrap_or(server_time_ms),
-                ..Envelope::default()
-            };
-            Ok((row.get("sort_key")?, envelope))
-        })?;
-        for (key, _) in &messages {
-            self.execute(UPDATE, (server_time_ms, key))?;
+    /// Stores an outgoing message. For a file, the caller also stores the content and its upload.
+    pub(crate) fn enqueue(
+        &self,
+        chat: &str,
+        text: String,
+        content: Content,
+        reply_to: Option<&Message>,
+    ) -> Result<Message> {
+        self.check_can_send(chat)?;
+        let quoted = reply_to.map(|message| self.reload(message)).transpose()?;
+        if quoted.as_ref().is_some_and(|quoted| quoted.chat != chat) {
+            return Err(Error::invalid("the quoted message is in another chat"));
         }
-        Ok(messages)
+        let relates_to = quoted
+            .as_ref()
+            .map(|quoted| reference(Relation::Reply, quoted))
+            .transpose()?;
+        let mut message = Message {
+            chat: chat.to_owned(),
+            id: Uuid::new_v4().to_string(),
+            author: self.me.user.clone(),
+            is_own: true,
+            timestamp_ms: self.now_ms,
+            text,
+            content,
+            status: Some(DeliveryStatus::Queued),
+            reply: quoted.map(|quoted| Quote {
+                author: quoted.author,
+                sort_key: Some(quoted.sort_key),
+                message_ref: quoted.message_ref,
+                ..Quote::default()
+            }),
+            ..Message::default()
+        };
+        let mut chat = self.chat_row(chat)?;
+        chat.mark_read();
+        chat.has_sent_message = true;
+        // A kill must not leave the text both in the outbox and in the input field.
+        if chat.draft.trim() == message.text.trim() {
+            chat.draft.clear();
+        }
+        self.accept_chat(&mut chat)?;
+        self.append(&mut chat, &mut message)?;
+        self.put_outbox_row(&OutboxRow {
+            relates_to,
+            ..OutboxRow::of(&message)
+        })?;
+        Ok(message)
     }
 
-    /// Records that the server has permanently rejected a message.
-    pub(crate) fn reject(&self, key: i64, code: Code) -> Result<(), Error> {
-        const SQL: &str = "UPDATE messages SET status = 'rejected', rejection_code = ?
-            WHERE sort_key = ? AND status = 'queued'";
-        self.execute(SQL, (code.as_str_name(), key))
+    /// Queues a reaction, edit or deletion, and applies it until the server rejects it.
+    pub(crate) fn enqueue_revision(
+        &self,
+        target: &Message,
+        relation: Relation,
+        text: String,
+    ) -> Result<()> {
+        let target = self.reload(target)?;
+        self.check_can_send(&target.chat)?;
+        let relates_to = reference(relation, &target)?;
+        let revision = Revision {
+            relation,
+            by: &self.me.user,
+            text: &text,
+        };
+        if !revision.is_allowed(&target) {
+            return Err(Error::invalid(match relation {
+                _ if target.is_deleted() => "the message has been deleted",
+                Relation::Reaction => "a reaction must be an emoji",
+                _ => "only its author can change this message",
+            }));
+        }
+        self.apply_revision(target.clone(), &revision)?;
+        let chat = target.chat.clone();
+        self.enqueue_hidden(
+            &chat,
+            "",
+            Payload::Revision {
+                text,
+                original: Some(Box::new(target)),
+            },
+            Some(relates_to),
+        )
+    }
+
+    /// Queues a send that does not appear as a message.
+    pub(crate) fn enqueue_hidden(
+        &self,
+        chat: &str,
+        id_prefix: &str,
+        payload: Payload,
+        relates_to: Option<RelatesTo>,
+    ) -> Result<()> {
+        let mut chat = self.chat_row(chat)?;
+        let (sort_key, id) = (
+            chat.next_sort_key(self.now_ms),
+            format!("{id_prefix}{}", Uuid::new_v4()),
+        );
+        self.put_chat(&chat)?;
+        self.put_outbox_row(&OutboxRow {
+            chat: chat.id,
+            sort_key,
+            id,
+            payload,
+            relates_to,
+            ..OutboxRow::default()
+        })
+    }
+
+    /// Replaces a failed message with a new one. Calling this twice does not send it twice.
+    pub(crate) fn resend(&self, message: &Message) -> Result<()> {
+        use DeliveryStatus::{Expired, Rejected, Unknown};
+        let has_failed = |old: &Message| matches!(old.status, Some(Expired | Rejected | Unknown));
+        let Some(old) = self
+            .message(&message.chat, message.sort_key)?
+            .filter(has_failed)
+        else {
+            return Ok(());
+        };
+        if !old.has_text() || old.file().is_some_and(|file| !file.is_downloaded) {
+            return Err(Error::invalid(
+                "the message's content is not on this device",
+            ));
+        }
+        let quoted_key = old.reply.as_ref().and_then(|quote| quote.sort_key);
+        let quoted = quoted_key
+            .map(|key| self.message(&old.chat, key))
+            .transpose()?
+            .flatten();
+        let new = self.enqueue(
+            &old.chat,
+            old.text.clone(),
+            old.content.clone(),
+            quoted.as_ref(),
+        )?;
+        self.move_file(&old, &new)?;
+        self.enqueue_upload(&new)?;
+        self.delete_locally(&old)
+    }
+
+    /// Returns the number of sends that the server has not accepted yet.
+    pub(crate) fn pending_count(&self) -> Result<u32> {
+        const SQL: &str =
+            "SELECT count(*) FROM outbox WHERE data -> '$.payload.StatusQuery' ISNULL";
+        Ok(self.value(SQL, [])?.unwrap_or(0))
+    }
+
+    /// Returns the first chat after `previous` that has outbox rows.
+    pub(crate) fn next_outbox_chat(&self, previous: &str) -> Result<Option<String>> {
+        self.value("SELECT min(chat) FROM outbox WHERE chat > ?", [previous])
+    }
+
+    /// Returns those of a chat's first `limit` rows that can be sent now, in order.
+    pub(crate) fn sendable_rows(
+        &self,
+        chat: &str,
+        limit: u32,
+        is_in_flight: impl Fn(i64) -> bool,
+    ) -> Result<Vec<OutboxRow>> {
+        const KEYS: &str = "SELECT sort_key FROM outbox WHERE chat = ? ORDER BY sort_key LIMIT ?";
+        let (first_upload, mut rows) = (self.first_upload(chat)?.unwrap_or(i64::MAX), Vec::new());
+        for (key,) in self
+            .rows(KEYS, (chat, limit))?
+            .into_iter()
+            .filter(|(key,)| !is_in_flight(*key))
+        {
+            let Some(mut row) = self.outbox_row(chat, key)? else {
+                continue;
+            };
+            if let Some(reference) = &mut row.relates_to
+                && let Some(target) =
+                    self.find_referenced(chat, &reference.author, reference.message_ref)?
+            {
+                // A target that is being resent will get a new ref.
+                if target.sort_key < key && self.is_being_resent(&target)? {
+                    break;
+                }
+                reference.message_ref = target.message_ref.unwrap_or(reference.message_ref);
+            }
+            // Messages wait for earlier files, so that both sides see the same order.
+            if key >= first_upload && row.is_resend {
+                break;
+            }
+            if key < first_upload || !matches!(row.payload, Payload::Message) {
+                rows.push(row);
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Returns the frame for a row, without a producer id and position.
+    pub(crate) fn to_send(&self, row: OutboxRow) -> Result<v1::Send> {
+        let mut status_of = None;
+        let (kind, body) = match row.payload {
+            Payload::Message => {
+                body::encode(&self.message(&row.chat, row.sort_key)?.unwrap_or_default())
+            }
+            Payload::Revision { text, .. } => (Kind::Text, text.into_bytes()),
+            Payload::Data(bytes) => (Kind::Data, bytes),
+            Payload::StatusQuery(message_ref) => {
+                status_of = Some(message_ref.into());
+                (Kind::Unspecified, Vec::new())
+            }
+        };
+        let relates_to = row.relates_to.map(|target| v1::Reference {
+            relation: target.relation,
+            author: target.author,
+            message_ref: Some(target.message_ref.into()),
+        });
+        Ok(v1::Send {
+            id: row.id,
+            to: row.chat,
+            kind: kind.into(),
+            body: body.into(),
+            sent_at_ms: row.sent_at_ms.unwrap_or_default() as u64,
+            relates_to: relates_to.map(Box::new),
+            status_of,
+            last_removal: row.last_removal.map(|position| Box::new(position.into())),
+            ..v1::Send::default()
+        })
+    }
+
+    /// Stores the server's final response to a row.
+    pub(crate) fn apply_response(&self, sort_key: i64, response: &SendResponse) -> Result<()> {
+        let Some(mut row) = self.outbox_row(&response.to, sort_key)? else {
+            return Ok(());
+        };
+        let Some(message_ref) = response
+            .message_ref
+            .map(Cursor::from)
+            .filter(|_| response.status() != Status::Rejected)
+        else {
+            return self.reject(
+                row,
+                response
+                    .error
+                    .as_ref()
+                    .map_or(Code::Internal, v1::Error::code),
+            );
+        };
+        self.delete_outbox_row(&row.chat, sort_key)?;
+        if let Some(mut message) = self.message(&row.chat, sort_key)? {
+            message.message_ref = Some(message_ref);
+            // The device's clock was ahead when the message was written offline.
+            if message.timestamp_ms > self.now_ms {
+                message.timestamp_ms = self.now_ms;
+                self.update_chat(&row.chat, |chat| chat.timestamp_ms = self.now_ms)?;
+            }
+            self.resolve_status(&mut message, response.status())?;
+            self.put_message(&message)?;
+            self.index_message(&message, false)?;
+        }
+        match row.payload {
+            Payload::Data(_) | Payload::StatusQuery(_) => return Ok(()),
+            Payload::Message => {}
+            Payload::Revision { .. } => {
+                row.payload = Payload::Revision {
+                    text: String::new(),
+                    original: None,
+                }
+            }
+        }
+        let seq = clamp(response.last_removal_seq);
+        row.last_removal = is_group(&row.chat).then_some(Cursor { seq, ..message_ref });
+        self.execute(
+            "REPLACE INTO accepted VALUES (?, ?, ?, ?)",
+            (
+                &row.chat,
+                sort_key,
+                self.now_ms,
+                serde_json::to_string(&row)?,
+            ),
+        )
+    }
+
+    /// Removes a row that can never be accepted, and shows the failure.
+    pub(crate) fn reject(&self, row: OutboxRow, code: Code) -> Result<()> {
+        self.delete_outbox_row(&row.chat, row.sort_key)?;
+        match (
+            row.payload,
+            row.relates_to,
+            self.message(&row.chat, row.sort_key)?,
+        ) {
+            // The restored cluster may still have the message.
+            (Payload::Message, _, Some(message)) if row.is_resend && code == Code::IdTooOld => {
+                self.enqueue_status_query(&message)
+            }
+            (Payload::Message, _, Some(message)) if row.is_resend => {
+                self.advance_status(message, Status::Expired)
+            }
+            (Payload::Message, _, Some(message)) => self.put_message(&Message {
+                status: Some(DeliveryStatus::Rejected),
+                rejection_code: Some(code.as_str_name().to_owned()),
+                ..message
+            }),
+            (
+                Payload::Revision {
+                    original: Some(original),
+                    ..
+                },
+                Some(target),
+                _,
+            ) => self.roll_back(*original, target.relation()),
+            (
+                Payload::Message
+                | Payload::Revision { .. }
+                | Payload::Data(_)
+                | Payload::StatusQuery(_),
+                ..,
+            ) => Ok(()),
+        }
+    }
+
+    pub(crate) fn put_outbox_row(&self, row: &OutboxRow) -> Result<()> {
+        self.execute(
+            "REPLACE INTO outbox VALUES (?, ?, ?)",
+            (&row.chat, row.sort_key, serde_json::to_string(row)?),
+        )
+    }
+
+    pub(super) fn outbox_row(&self, chat: &str, sort_key: i64) -> Result<Option<OutboxRow>> {
+        const SQL: &str = "SELECT data FROM outbox WHERE chat = ? AND sort_key = ?";
+        Ok(self.documents(SQL, (chat, sort_key))?.pop())
+    }
+
+    pub(super) fn delete_outbox_row(&self, chat: &str, sort_key: i64) -> Result<()> {
+        self.mark_changed(chat);
+        self.execute(
+            "DELETE FROM outbox WHERE chat = ? AND sort_key = ?",
+            (chat, sort_key),
+        )
+    }
+
+    pub(super) fn is_being_resent(&self, message: &Message) -> Result<bool> {
+        Ok(self
+            .outbox_row(&message.chat, message.sort_key)?
+            .is_some_and(|row| row.is_resend))
+    }
+
+    /// Undoes a rejected revision, given its target before the change.
+    fn roll_back(&self, original: Message, relation: Relation) -> Result<()> {
+        // A later revision of the same message was applied on top, and must not restore this one.
+        let mut is_superseded = false;
+        for mut row in self.documents::<OutboxRow>(
+            "SELECT data FROM outbox WHERE chat = ? ORDER BY sort_key",
+            [&original.chat],
+        )? {
+            if let Payload::Revision {
+                original: Some(later),
+                ..
+            } = &mut row.payload
+                && later.sort_key == original.sort_key
+                && !is_superseded
+            {
+                self.undo(later, &original, relation);
+                is_superseded = row
+                    .relates_to
+                    .as_ref()
+                    .is_some_and(|target| target.relation() == relation);
+                self.put_outbox_row(&row)?;
+            }
+        }
+        match self.message(&original.chat, original.sort_key)? {
+            Some(mut message) if !is_superseded => {
+                self.undo(&mut message, &original, relation);
+                self.put_message(&message)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn undo(&self, message: &mut Message, original: &Message, relation: Relation) {
+        let Message {
+            content,
+            text,
+            is_edited,
+            reply,
+            mut reactions,
+            ..
+        } = original.clone();
+        match relation {
+            Relation::Deletion => {
+                (message.content, message.text) = (content, text);
+                (message.reply, message.reactions) = (reply, reactions);
+                if let Some(file) = message.file_mut() {
+                    file.is_downloaded = false;
+                }
+            }
+            _ if message.is_deleted() => {}
+            Relation::Edit => (message.text, message.is_edited) = (text, is_edited),
+            Relation::Reaction => {
+                message.reactions.remove(&self.me.user);
+                message
+                    .reactions
+                    .extend(reactions.remove_entry(&self.me.user));
+            }
+            Relation::Reply | Relation::Unspecified => {}
+        }
+    }
+
+    fn check_can_send(&self, chat: &str) -> Result<()> {
+        if self.account()?.ok_or(Error::NotSignedIn)?.is_removed {
+            return Err(Error::DeviceRemoved);
+        }
+        if !is_address(chat) {
+            return Err(Error::invalid("the chat is not the id of a user or group"));
+        }
+        Ok(())
+    }
+}
+
+impl OutboxRow {
+    pub(super) fn of(message: &Message) -> Self {
+        Self {
+            chat: message.chat.clone(),
+            sort_key: message.sort_key,
+            id: message.id.clone(),
+            ..Self::default()
+        }
+    }
+}
+
+fn reference(relation: Relation, target: &Message) -> Result<RelatesTo> {
+    match target.message_ref {
+        Some(message_ref) => Ok(RelatesTo {
+            relation: relation.into(),
+            author: target.author.clone(),
+            message_ref,
+        }),
+        None if target.is_own => Err(Error::NotSentYet),
+        None => Err(Error::invalid("a notice cannot be referred to")),
     }
 }

@@ -1,160 +1,214 @@
 //! The delivery status of outgoing messages, by the rules in `docs/PROTOCOL.md`. A status never
 //! moves backward, and never advances beyond what the server has reported.
+//!
+//! A watermark is a receipt that covers all seqs up to a given one.
 
-use roost_client::{AcceptedMessage, Cursor, Receipt, Status};
-use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ValueRef};
+use std::ops::RangeInclusive;
+
+use roost_api::v1::{self, Receipt, Receipts, Status};
 
 use super::Transaction;
-use super::messages::decode_cursor;
-use crate::{DeliveryStatus, Error};
+use super::outbox::{OutboxRow, Payload};
+use super::revisions::side;
+use crate::{Cursor, DeliveryStatus, Message, Result, clamp};
 
-/// Maximum number of messages whose status is queried at a time.
-const QUERIES_MAX: u32 = 1_024;
+/// The id and incarnation of the queue or group that a receipt refers to.
+type Queue<'a> = (&'a str, i64);
 
-/// The start of a statement that advances messages to the status `?1`, if that is allowed.
-const ADVANCE: &str = "UPDATE messages SET status = ?1
-    WHERE status IN ('accepted', iif(?1 = 'read', 'delivered', 'accepted'))";
+/// Returns the status after a receipt. A delivered message stays so even if the server loses it.
+pub(crate) fn next_status(status: DeliveryStatus, receipt: Status) -> DeliveryStatus {
+    use DeliveryStatus::{Accepted, Delivered, Expired, Read};
+    match (status, receipt) {
+        (Accepted, Status::Delivered) => Delivered,
+        (Accepted, Status::Expired) => Expired,
+        (Accepted | Delivered, Status::Read) => Read,
+        _ => status,
+    }
+}
 
 impl Transaction<'_> {
-    /// Records that the server has accepted a message, and applies the receipts that came first.
-    pub(crate) fn accept(
-        &self,
-        key: i64,
-        message_ref: Cursor,
-        status: Status,
-    ) -> Result<(), Error> {
-        const ACCEPT: &str = "UPDATE messages SET status = ?, incarnation = ?, seq = ?
-            WHERE sort_key = ? AND status = 'queued'";
-        // Explicit ranges come first, because a watermark does not apply to expired messages.
-        const RECEIPTS: &str = "SELECT receipts.status FROM messages
-            JOIN receipts USING (chat, incarnation)
-            WHERE sort_key = ? AND seq BETWEEN first AND last
-              AND (first > 0 OR status_query IS NULL)
-            ORDER BY first DESC";
-        self.execute(
-            ACCEPT,
-            (name(status), message_ref.incarnation, message_ref.seq, key),
-        )?;
-        for status in self.rows(RECEIPTS, [key], |row| row.get::<_, String>(0))? {
-            self.advance(key, &status)?;
+    pub(crate) fn apply_receipts(&self, frame: &Receipts) -> Result<()> {
+        if frame.missed_up_to > 0 {
+            self.query_pending_statuses()?;
         }
+        frame
+            .receipts
+            .iter()
+            .try_for_each(|receipt| self.apply_receipt(receipt))
+    }
+
+    /// Sets the status of an accepted message from the server's response and any earlier receipts.
+    pub(crate) fn resolve_status(&self, message: &mut Message, response: Status) -> Result<()> {
+        const SQL: &str = "SELECT first <= ?4 FROM receipts
+            WHERE chat = ?1 AND incarnation = ?2 AND status = ?3 AND last >= ?4
+            ORDER BY last LIMIT 1";
+        let Cursor { incarnation, seq } = message.message_ref.unwrap_or_default();
+        let known = message
+            .status
+            .filter(|status| !matches!(status, DeliveryStatus::Queued | DeliveryStatus::Unknown));
+        let mut status = next_status(known.unwrap_or(DeliveryStatus::Accepted), response);
+        // Expiries come first, because watermarks do not apply to expired messages.
+        for receipt in [Status::Expired, Status::Read, Status::Delivered] {
+            if self.value(SQL, (&message.chat, incarnation, receipt as i32, seq))? == Some(true) {
+                status = next_status(status, receipt);
+            }
+        }
+        (message.status, message.is_status_unknown) = (Some(status), false);
         Ok(())
     }
 
-    pub(crate) fn apply_receipt(&self, receipt: &Receipt) -> Result<(), Error> {
-        if !matches!(
-            receipt.status,
-            Status::Delivered | Status::Read | Status::Expired
-        ) {
+    pub(crate) fn advance_status(&self, message: Message, receipt: Status) -> Result<()> {
+        let status = message.status.map(|status| next_status(status, receipt));
+        if status == message.status {
             return Ok(());
         }
-        for range in &receipt.lost {
-            self.apply_range(receipt, Status::Expired, *range)?;
-        }
-        let watermark = (receipt.up_to_seq > 0).then_some((0, receipt.up_to_seq));
-        for range in receipt.ranges.iter().copied().chain(watermark) {
-            self.apply_range(receipt, receipt.status, range)?;
-        }
-        Ok(())
-    }
-
-    /// Handles missed receipts. Any of them may have reported an expiry, so watermarks stop
-    /// applying to the messages that were sent before.
-    pub(crate) fn mark_statuses_unknown(&self) -> Result<(), Error> {
-        const SQL: &str = "UPDATE messages SET status_query = 'pending'
-            WHERE status IN ('queued', 'accepted', 'delivered') AND sent_at_ms IS NOT NULL
-              AND status_query IS NULL";
-        self.execute(SQL, [])
-    }
-
-    /// Returns the messages to query, each with its sort key and the status to wait for.
-    pub(crate) fn unknown_statuses(&self) -> Result<Vec<(i64, AcceptedMessage, Status)>, Error> {
-        const SQL: &str = "SELECT * FROM messages INDEXED BY status_queries
-            WHERE status_query = 'pending' AND status IN ('accepted', 'delivered')
-            ORDER BY sort_key DESC LIMIT ?";
-        self.rows(SQL, [QUERIES_MAX], |row| {
-            let message = AcceptedMessage {
-                id: row.get("id")?,
-                to: row.get("chat")?,
-                message_ref: decode_cursor(row)?,
-            };
-            let is_delivered = DeliveryStatus::Delivered == row.get("status")?;
-            Ok((
-                row.get("sort_key")?,
-                message,
-                if is_delivered {
-                    Status::Read
-                } else {
-                    Status::Delivered
-                },
-            ))
+        self.put_message(&Message {
+            status,
+            is_status_unknown: false,
+            ..message
         })
     }
 
-    /// Records the result of a query. `status` is `None` if the server no longer knows the message.
-    pub(crate) fn resolve_status(&self, key: i64, status: Option<Status>) -> Result<(), Error> {
-        let query = match status {
-            None => Some("failed"),
-            // A read receipt may have been ignored in the meantime.
-            Some(Status::Delivered) => Some("pending"),
-            Some(_) => None,
-        };
-        self.execute(
-            "UPDATE messages SET status_query = ? WHERE sort_key = ?",
-            (query, key),
-        )?;
-        status.map_or(Ok(()), |status| self.advance(key, name(status)))
+    /// Queues a status query, which the server answers only for this device's own messages.
+    pub(super) fn enqueue_status_query(&self, message: &Message) -> Result<()> {
+        match (message.message_ref, message.queue_position) {
+            (Some(message_ref), None) if !message.is_imported => self.put_outbox_row(&OutboxRow {
+                payload: Payload::StatusQuery(message_ref),
+                ..OutboxRow::of(message)
+            }),
+            _ => Ok(()),
+        }
     }
 
-    fn advance(&self, key: i64, status: &str) -> Result<(), Error> {
-        self.execute(&format!("{ADVANCE} AND sort_key = ?2"), (status, key))
+    fn apply_receipt(&self, receipt: &Receipt) -> Result<()> {
+        const PRUNE: &str = "DELETE FROM receipts
+            WHERE chat = ? AND incarnation = ? AND status = ? AND last <= ?";
+        let status @ (Status::Delivered | Status::Read | Status::Expired) = receipt.status() else {
+            return Ok(());
+        };
+        let (queue, up_to) = (
+            (&*receipt.peer, clamp(receipt.incarnation)),
+            clamp(receipt.up_to_seq),
+        );
+        for range in &receipt.ranges {
+            self.apply_range(queue, status, seqs(range))?;
+        }
+        let delivered = self
+            .watermark(queue, Status::Delivered)?
+            .max(self.watermark(queue, Status::Read)?);
+        for range in &receipt.lost {
+            self.apply_range(
+                queue,
+                Status::Expired,
+                clamp(range.first).max(delivered + 1)..=clamp(range.last),
+            )?;
+        }
+        let watermark = self.watermark(queue, status)?;
+        if up_to <= watermark {
+            return Ok(());
+        }
+        self.for_each_sent(queue, &(watermark + 1..=up_to), |seq, message| {
+            if message.is_status_unknown
+                || receipt.lost.iter().any(|lost| seqs(lost).contains(&seq))
+            {
+                return Ok(());
+            }
+            self.advance_status(message, status)
+        })?;
+        // The watermark replaces the ranges below it, so it is always the first range.
+        self.execute(PRUNE, (queue.0, queue.1, status as i32, up_to))?;
+        self.keep_range(queue, status, &(0..=up_to))
     }
 
     fn apply_range(
         &self,
-        receipt: &Receipt,
+        queue: Queue<'_>,
         status: Status,
-        (first, last): (u64, u64),
-    ) -> Result<(), Error> {
-        const KEEP: &str = "INSERT INTO receipts (status, chat, incarnation, first, last)
-            VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT DO UPDATE SET last = max(last, ?5)";
-        const IS_COVERED: &str = "chat = ?2 AND incarnation = ?3 AND seq BETWEEN ?4 AND ?5
-            AND (?4 > 0 OR (status_query IS NULL OR status = 'delivered') AND NOT EXISTS (
-              SELECT 1 FROM receipts
-              WHERE chat = ?2 AND incarnation = ?3 AND status = 'expired'
-                AND seq BETWEEN first AND last))";
-        let values = (
-            name(status),
-            &receipt.peer,
-            receipt.incarnation,
-            first,
-            last,
-        );
-        self.execute(KEEP, values)?;
-        self.execute(&format!("{ADVANCE} AND {IS_COVERED}"), values)
+        range: RangeInclusive<i64>,
+    ) -> Result<()> {
+        let mut unmatched_count = range.end() - range.start() + 1;
+        self.for_each_sent(queue, &range, |_, message| {
+            unmatched_count -= 1;
+            self.advance_status(message, status)
+        })?;
+        if unmatched_count > 0 && *range.end() > self.watermark(queue, status)? {
+            self.keep_range(queue, status, &range)?;
+        }
+        Ok(())
+    }
+
+    fn keep_range(
+        &self,
+        (chat, incarnation): Queue<'_>,
+        status: Status,
+        range: &RangeInclusive<i64>,
+    ) -> Result<()> {
+        self.execute(
+            "REPLACE INTO receipts VALUES (?, ?, ?, ?, ?)",
+            (chat, incarnation, status as i32, range.end(), range.start()),
+        )
+    }
+
+    fn watermark(&self, (chat, incarnation): Queue<'_>, status: Status) -> Result<i64> {
+        const SQL: &str = "SELECT iif(first = 0, last, 0) FROM receipts
+            WHERE chat = ? AND incarnation = ? AND status = ? ORDER BY last LIMIT 1";
+        Ok(self
+            .value(SQL, (chat, incarnation, status as i32))?
+            .unwrap_or(0))
+    }
+
+    /// Visits this user's messages in a range, except those whose refs a restore has invalidated.
+    fn for_each_sent(
+        &self,
+        (chat, incarnation): Queue<'_>,
+        range: &RangeInclusive<i64>,
+        mut visit: impl FnMut(i64, Message) -> Result<()>,
+    ) -> Result<()> {
+        const SQL: &str = "SELECT seq, sort_key FROM message_refs
+            WHERE chat = ? AND side = ? AND incarnation = ? AND seq BETWEEN ? AND ?";
+        for (seq, sort_key) in self.rows(
+            SQL,
+            (
+                chat,
+                side(chat, true),
+                incarnation,
+                range.start(),
+                range.end(),
+            ),
+        )? {
+            if let Some(message) = self.message(chat, sort_key)?
+                && message.is_own
+                && message.message_ref == Some(Cursor { incarnation, seq })
+                && !self.is_being_resent(&message)?
+            {
+                visit(seq, message)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles missed receipts, any of which may have reported that a message expired.
+    fn query_pending_statuses(&self) -> Result<()> {
+        for (chat, sort_key) in self.rows::<(String, i64)>(
+            "SELECT chat, sort_key FROM messages WHERE awaits_receipt",
+            [],
+        )? {
+            if let Some(message) = self.message(&chat, sort_key)?
+                && !self.is_being_resent(&message)?
+            {
+                self.enqueue_status_query(&message)?;
+                if message.status == Some(DeliveryStatus::Accepted) {
+                    self.put_message(&Message {
+                        is_status_unknown: true,
+                        ..message
+                    })?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 
-impl FromSql for DeliveryStatus {
-    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
-        Ok(match value.as_str()? {
-            "queued" => Self::Queued,
-            "accepted" => Self::Accepted,
-            "delivered" => Self::Delivered,
-            "read" => Self::Read,
-            "expired" => Self::Expired,
-            "rejected" => Self::Rejected,
-            _ => return Err(FromSqlError::InvalidType),
-        })
-    }
-}
-
-fn name(status: Status) -> &'static str {
-    match status {
-        Status::Unspecified | Status::Accepted => "accepted",
-        Status::Delivered => "delivered",
-        Status::Read => "read",
-        Status::Expired => "expired",
-        Status::Rejected => "rejected",
-    }
+fn seqs(range: &v1::Range) -> RangeInclusive<i64> {
+    clamp(range.first)..=clamp(range.last)
 }

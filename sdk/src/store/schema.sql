@@ -1,53 +1,99 @@
--- Exactly one row.
-CREATE TABLE device (
-  -- The credentials as JSON, sealed with the storage key. The device number is 0 until sign-up.
-  sealed_account BLOB NOT NULL,
-  -- The queue position up to which all entries are stored.
-  incarnation INTEGER,
-  seq INTEGER
+-- A `data` column holds the whole row as JSON. The columns next to it exist for lookups.
+
+-- Exactly one row. `secrets` is sealed with the storage key.
+CREATE TABLE device (data TEXT NOT NULL, secrets BLOB NOT NULL) STRICT;
+
+CREATE TABLE chats (
+  id TEXT PRIMARY KEY,
+  needs_read_mark INTEGER NOT NULL,
+  data TEXT NOT NULL
 ) STRICT;
+CREATE INDEX read_marks ON chats (id) WHERE needs_read_mark;
+
+CREATE TABLE profiles (
+  id TEXT PRIMARY KEY,
+  -- The folded name of a contact or service account, for detecting impersonation.
+  trusted_name TEXT,
+  data TEXT NOT NULL
+) STRICT;
+CREATE INDEX trusted_names ON profiles (trusted_name);
 
 CREATE TABLE messages (
-  sort_key INTEGER PRIMARY KEY AUTOINCREMENT,
   chat TEXT NOT NULL,
-  author TEXT NOT NULL,
-  device INTEGER NOT NULL,
-  id TEXT NOT NULL,
-  -- Server time of the first send attempt.
-  sent_at_ms INTEGER,
+  sort_key INTEGER NOT NULL,
   timestamp_ms INTEGER NOT NULL,
-  text TEXT NOT NULL,
-  -- The message ref.
-  incarnation INTEGER,
-  seq INTEGER,
-  -- Null for an incoming message.
-  status TEXT,
-  rejection_code TEXT,
-  -- Set after missed receipts: 'pending' until a status query is answered, or 'failed' if the
-  -- server no longer knows the message.
-  status_query TEXT,
-  -- A message that its author resends after a restore has the same values.
-  UNIQUE (chat, author, device, id, sent_at_ms)
+  awaits_receipt INTEGER NOT NULL,
+  folded_text TEXT NOT NULL,
+  data TEXT NOT NULL,
+  PRIMARY KEY (chat, sort_key)
 ) STRICT;
-CREATE INDEX messages_by_chat ON messages (chat, sort_key);
-CREATE INDEX messages_by_status ON messages (status, chat, incarnation, seq)
-  WHERE status IS NOT NULL;
-CREATE INDEX status_queries ON messages (sort_key) WHERE status_query = 'pending';
+CREATE INDEX awaiting_receipts ON messages (chat, sort_key) WHERE awaits_receipt;
+
+-- A search scans this index. See docs/decisions/clients.md for why it does not use FTS5.
+CREATE INDEX search ON messages (timestamp_ms, sort_key, chat, folded_text);
+
+-- A message has several refs if it was resent after a restore.
+CREATE TABLE message_refs (
+  chat TEXT, side INTEGER, incarnation INTEGER, seq INTEGER,
+  sort_key INTEGER NOT NULL,
+  PRIMARY KEY (chat, side, incarnation, seq)
+) STRICT, WITHOUT ROWID;
+
+-- Reactions, edits and deletions whose message is not in `message_refs` yet.
+CREATE TABLE early_revisions (
+  chat TEXT, side INTEGER, incarnation INTEGER, seq INTEGER, author TEXT, relation INTEGER,
+  text TEXT NOT NULL,
+  awaits_response INTEGER NOT NULL,
+  PRIMARY KEY (chat, side, incarnation, seq, author, relation)
+) STRICT;
 
 -- Receipts are kept, because they can arrive before the message's ref. A watermark starts at 0.
 CREATE TABLE receipts (
-  chat TEXT NOT NULL,
-  incarnation INTEGER NOT NULL,
-  status TEXT NOT NULL,
+  chat TEXT, incarnation INTEGER, status INTEGER, last INTEGER,
   first INTEGER NOT NULL,
-  last INTEGER NOT NULL,
-  PRIMARY KEY (chat, incarnation, status, first)
+  PRIMARY KEY (chat, incarnation, status, last)
 ) STRICT, WITHOUT ROWID;
 
--- Entries that this version cannot interpret, in order. The server deletes them once they are
--- acknowledged. `envelope` is null for a gap that ends at `seq`.
-CREATE TABLE deferred_entries (
-  incarnation INTEGER NOT NULL,
-  seq INTEGER NOT NULL,
-  envelope BLOB
+-- Sends and status queries that have no final response yet.
+CREATE TABLE outbox (
+  chat TEXT, sort_key INTEGER,
+  data TEXT NOT NULL,
+  PRIMARY KEY (chat, sort_key)
+) STRICT;
+
+-- Former outbox rows without their bodies, for resending after a restore.
+CREATE TABLE accepted (
+  chat TEXT, sort_key INTEGER,
+  accepted_at_ms INTEGER NOT NULL,
+  data TEXT NOT NULL,
+  PRIMARY KEY (chat, sort_key)
+) STRICT;
+CREATE INDEX accepted_by_time ON accepted (accepted_at_ms);
+
+-- Received messages, for recognizing those that their authors resend after a restore.
+CREATE TABLE dedup (
+  sent_at_ms INTEGER, chat TEXT, author TEXT, device INTEGER, id TEXT,
+  sort_key INTEGER NOT NULL,
+  PRIMARY KEY (sent_at_ms, chat, author, device, id)
+) STRICT, WITHOUT ROWID;
+
+-- The contiguous start of each file, or all of it.
+CREATE TABLE file_chunks (
+  chat TEXT, sort_key INTEGER, start INTEGER,
+  bytes BLOB NOT NULL,
+  PRIMARY KEY (chat, sort_key, start)
+) STRICT;
+
+CREATE TABLE transfers (
+  chat TEXT, sort_key INTEGER,
+  is_upload INTEGER NOT NULL,
+  data TEXT NOT NULL,
+  PRIMARY KEY (chat, sort_key)
+) STRICT;
+
+-- `sealed` is JSON, sealed with the storage key.
+CREATE TABLE history_transfers (
+  id TEXT PRIMARY KEY,
+  is_active INTEGER NOT NULL,
+  sealed BLOB NOT NULL
 ) STRICT;

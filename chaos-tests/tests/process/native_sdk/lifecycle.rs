@@ -1,0 +1,138 @@
+//! Restarts, pauses, second processes and restores.
+
+use anyhow::{Result, ensure};
+use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::test_cluster::with_timeout;
+use roost_sdk::{ConnectionState, Options, PushService, Roost};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::{ANN, BOB, Fixture, deliver, download, find, is_delivered, messages, texts};
+use crate::STEP_TIMEOUT;
+use crate::backups::restore;
+
+/// Messages written offline arrive once and in order, even if the sender loses every response.
+#[tokio::test]
+async fn outbox_survives_restarts_without_duplicates() -> Result<()> {
+    let (fixture, ann, bob) = Fixture::start("").await?;
+    ann.pause().await?;
+    let sent: Vec<_> = (0..100).map(|number| number.to_string()).collect();
+    for text in &sent {
+        ann.send(BOB.into(), text.clone(), None).await?;
+    }
+    // The copy is the store of a process that is killed before it stores any response.
+    std::fs::copy(fixture.path(ANN), fixture.path("copy"))?;
+    for name in [ANN, "copy"] {
+        let ann = fixture.open(name).await?;
+        find(&ann, BOB, "99", is_delivered).await?;
+        ensure!(messages(&ann, BOB).await?.iter().all(is_delivered));
+    }
+    ensure!(texts(&bob, ANN).await? == sent);
+    let received = messages(&bob, ANN).await?;
+    ensure!(
+        bob.get_messages(ANN.into(), 2, Some(received[5].sort_key))
+            .await?
+            == received[3..5]
+    );
+    ensure!(bob.get_chats().await?[0].last_message.as_ref() == received.last());
+    fixture.cluster.finish().await
+}
+
+#[tokio::test]
+async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()> {
+    let (mut fixture, ann, app) = Fixture::start("").await?;
+    let extension = Roost::open(Options {
+        is_background: true,
+        ..fixture.options(BOB)
+    })
+    .await?;
+    deliver(&ann, BOB, "a").await?;
+    ensure!(!extension.sync(60_000).await?);
+    deliver(&ann, BOB, "b").await?;
+    ensure!(app.connection() == ConnectionState::Online);
+
+    app.set_push_target(PushService::Webhook, "token".into())
+        .await?;
+    app.pause().await?;
+    ann.send(BOB.into(), "c".into(), None).await?;
+    with_timeout(STEP_TIMEOUT, "a push notification", fixture.sms.next_push()).await?;
+    ensure!(extension.sync(60_000).await? && extension.connection() == ConnectionState::Paused);
+    ensure!(texts(&extension, ANN).await? == ["a", "b", "c"]);
+    app.resume();
+    deliver(&ann, BOB, "d").await?;
+    ensure!(texts(&app, ANN).await? == ["a", "b", "c", "d"]);
+    fixture.cluster.finish().await
+}
+
+/// A frame that takes seconds to arrive must not be mistaken for an empty queue.
+#[tokio::test]
+async fn sync_waits_for_a_slow_network() -> Result<()> {
+    let (fixture, ann, app) = Fixture::start("").await?;
+    app.pause().await?;
+    ann.send(BOB.into(), "x".repeat(60_000), None).await?;
+    ensure!(ann.sync(60_000).await?);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let servers = vec![listener.local_addr()?.to_string()];
+    let node = fixture
+        .cluster
+        .local
+        .node(1)
+        .client_url()
+        .replace("http://", "");
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(forward_slowly(client, node.clone()));
+        }
+    });
+    let extension = Roost::open(Options {
+        servers,
+        is_background: true,
+        ..fixture.options(BOB)
+    })
+    .await?;
+    ensure!(extension.sync(60_000).await? && messages(&extension, ANN).await?.len() == 1);
+    fixture.cluster.finish().await
+}
+
+#[tokio::test]
+async fn restore_loses_and_duplicates_nothing() -> Result<()> {
+    let (mut fixture, ann, bob) = Fixture::start("").await?;
+    deliver(&ann, BOB, "backed up").await?;
+    let backups = Backups::create(&fixture.cluster).await?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
+    let delivered = deliver(&ann, BOB, "delivered").await?;
+    bob.pause().await?;
+    ann.edit(delivered, "edited".into()).await?;
+    let bytes = fixture.send_file(&ann, 1_000).await?;
+    ensure!(ann.sync(60_000).await?);
+    for text in ["first", "second"] {
+        restore(&mut fixture.cluster, &backups, &[]).await?;
+        bob.resume();
+        [&ann, &bob].into_iter().for_each(Roost::reconnect);
+        deliver(&ann, BOB, text).await?;
+    }
+    let received = texts(&bob, ANN).await?;
+    ensure!(
+        received == ["backed up", "edited", "file", "first", "second"],
+        "{received:?}"
+    );
+    ensure!(download(&bob).await? == bytes);
+    fixture.cluster.finish().await
+}
+
+/// Forwards a connection, with at most 20 KB/s toward the client.
+async fn forward_slowly(client: TcpStream, node: String) -> Result<()> {
+    let (mut from_node, mut to_node) = TcpStream::connect(node).await?.into_split();
+    let (mut from_client, mut to_client) = client.into_split();
+    tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_node).await });
+    let mut buffer = [0; 1_000];
+    while let length @ 1.. = from_node.read(&mut buffer).await? {
+        to_client.write_all(&buffer[..length]).await?;
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,11 @@
+pluginManagement.repositories {
+    google()
+    gradlePluginPortal()
+}
+
+dependencyResolutionManagement.repositories {
+    google()
+    mavenCentral()
+}
+
+rootProject.name = "roost-sdk"

@@ -1,0 +1,279 @@
+//! Chats, messages and files. All of these calls work offline.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+
+use roost_api::v1::Relation;
+
+use super::Roost;
+use super::history::AtomicFile;
+use crate::store::chats::ChatRow;
+use crate::{Attachment, Chat, ChatPatch, Content, Error, FileData, FileMetadata, Message, Result};
+
+impl Roost {
+    /// Returns all chats: pinned ones first, then by most recent activity.
+    pub async fn get_chats(&self) -> Result<Vec<Chat>> {
+        self.read(|tx| tx.chats()).await
+    }
+
+    /// Returns the chat with a user or group, which is empty if nothing is stored yet.
+    pub async fn get_chat(&self, id: String) -> Result<Chat> {
+        self.read(move |tx| tx.chat_view(tx.chat_row(&id)?)).await
+    }
+
+    /// Returns a chat's last `limit` messages whose sort keys are below `before`, oldest first.
+    pub async fn get_messages(
+        &self,
+        chat: String,
+        limit: u32,
+        before: Option<i64>,
+    ) -> Result<Vec<Message>> {
+        let before = before.unwrap_or(i64::MAX);
+        let mut messages = self
+            .read(move |tx| tx.with_quotes(tx.messages_before(&chat, before, limit)?))
+            .await?;
+        messages.reverse();
+        Ok(messages)
+    }
+
+    /// Returns up to `limit` of a chat's messages, oldest first, starting at `sort_key`.
+    pub async fn get_messages_from(
+        &self,
+        chat: String,
+        sort_key: i64,
+        limit: u32,
+    ) -> Result<Vec<Message>> {
+        self.read(move |tx| tx.with_quotes(tx.messages_from(&chat, sort_key, limit)?))
+            .await
+    }
+
+    /// Returns the newest `limit` messages that contain every word of `query`, ignoring case and
+    /// accents. It also finds parts of words.
+    pub async fn search(
+        &self,
+        query: String,
+        limit: u32,
+        chat: Option<String>,
+    ) -> Result<Vec<Message>> {
+        self.read(move |tx| tx.with_quotes(tx.search(&query, limit, chat.as_deref())?))
+            .await
+    }
+
+    /// Stores a text, which is sent once there is a session, even after a restart. The message's
+    /// `status` reports the outcome. Also marks the chat as read, and clears an identical draft.
+    ///
+    /// # Errors
+    /// `DeviceRemoved`; `NotSentYet` for `reply_to`; `Invalid` if `chat` is not an id or
+    /// `reply_to` is in another chat.
+    pub async fn send(
+        &self,
+        chat: String,
+        text: String,
+        reply_to: Option<Message>,
+    ) -> Result<Message> {
+        self.write(move |tx| {
+            let message = tx.enqueue(&chat, text, Content::Text, reply_to.as_ref())?;
+            Ok(tx.with_quotes(vec![message])?.remove(0))
+        })
+        .await
+    }
+
+    /// Copies a file into the store, uploads it and sends it. Later messages in the chat wait for
+    /// the upload, which `Progress` events report.
+    ///
+    /// # Errors
+    /// As for `send`; `Invalid` if the file cannot be opened or is empty.
+    pub async fn send_file(
+        &self,
+        chat: String,
+        attachment: Attachment,
+        reply_to: Option<Message>,
+    ) -> Result<Message> {
+        self.write(move |tx| {
+            let Attachment {
+                path,
+                mime_type,
+                name,
+                text,
+                thumbnail,
+                width,
+                height,
+                duration_ms,
+                waveform,
+            } = attachment;
+            let path = Path::new(&path);
+            // Opening a pipe would block the store.
+            let source = path.is_file().then(|| File::open(path).ok()).flatten();
+            let source =
+                source.ok_or_else(|| Error::invalid("the attachment is not a readable file"))?;
+            let name =
+                name.unwrap_or_else(|| path.file_name().unwrap_or_default().display().to_string());
+            let file = FileMetadata {
+                name,
+                mime_type,
+                thumbnail,
+                width,
+                height,
+                duration_ms,
+                waveform,
+                ..FileMetadata::default()
+            };
+            let mut message = tx.enqueue(
+                &chat,
+                text,
+                Content::File { metadata: file },
+                reply_to.as_ref(),
+            )?;
+            tx.attach_file(&mut message, source)?;
+            Ok(tx.with_quotes(vec![message])?.remove(0))
+        })
+        .await
+    }
+
+    /// Sets the user's reaction to a message. An empty `emoji` removes it. Like an edit or
+    /// deletion, it appears at once, and is undone if the server rejects it.
+    ///
+    /// # Errors
+    /// `DeviceRemoved`; `NotSentYet`; `Invalid` if `emoji` is text or the message is deleted.
+    pub async fn react(&self, message: Message, emoji: String) -> Result<()> {
+        self.write(move |tx| tx.enqueue_revision(&message, Relation::Reaction, emoji))
+            .await
+    }
+
+    /// Replaces the text or caption of one of the user's own messages.
+    ///
+    /// # Errors
+    /// `DeviceRemoved`; `NotSentYet`; `Invalid` if the message is deleted or is another user's.
+    pub async fn edit(&self, message: Message, text: String) -> Result<()> {
+        self.write(move |tx| tx.enqueue_revision(&message, Relation::Edit, text))
+            .await
+    }
+
+    /// Deletes a message on all devices. In a group, an admin can delete any message.
+    ///
+    /// # Errors
+    /// As for `edit`.
+    pub async fn delete_for_everyone(&self, message: Message) -> Result<()> {
+        self.write(move |tx| tx.enqueue_revision(&message, Relation::Deletion, String::new()))
+            .await
+    }
+
+    /// Deletes a message on this device only. If it has not been sent yet, it never will be.
+    pub async fn delete_locally(&self, message: Message) -> Result<()> {
+        self.write(move |tx| {
+            tx.message(&message.chat, message.sort_key)?
+                .map_or(Ok(()), |message| tx.delete_locally(&message))
+        })
+        .await
+    }
+
+    /// Replaces a message whose status is rejected, expired or unknown with a new one. Does nothing
+    /// for any other status.
+    ///
+    /// # Errors
+    /// `DeviceRemoved`; `Invalid` if the message's file is not on this device.
+    pub async fn resend(&self, message: Message) -> Result<()> {
+        self.write(move |tx| tx.resend(&message)).await
+    }
+
+    /// Returns the number of outgoing messages that the server has not accepted yet.
+    pub async fn pending_count(&self) -> Result<u32> {
+        self.read(|tx| tx.pending_count()).await
+    }
+
+    /// Marks all messages of a chat as read, on all of the user's devices.
+    pub async fn mark_read(&self, chat: String) -> Result<()> {
+        self.write(move |tx| tx.update_chat(&chat, ChatRow::mark_read))
+            .await
+    }
+
+    /// Changes the local state of a chat.
+    pub async fn update_chat(&self, chat: String, patch: ChatPatch) -> Result<()> {
+        self.write(move |tx| tx.patch_chat(&chat, patch)).await
+    }
+
+    /// Deletes all messages of a chat on this device, including unsent ones.
+    pub async fn clear_chat(&self, chat: String) -> Result<()> {
+        self.empty_chat(chat, true).await
+    }
+
+    /// Clears a chat, and hides it until it has a new message.
+    pub async fn delete_chat(&self, chat: String) -> Result<()> {
+        self.empty_chat(chat, false).await
+    }
+
+    /// Queues a message's file for download, which ends with `is_downloaded` or `is_expired`.
+    /// Images and voice messages of up to 16 MiB are usually downloaded automatically.
+    ///
+    /// # Errors
+    /// `Invalid` if the message has no file.
+    pub async fn download(&self, message: Message) -> Result<()> {
+        self.write(move |tx| tx.enqueue_download(&tx.reload(&message)?))
+            .await
+    }
+
+    /// Reads a message's file into memory. Returns nothing if it is not on this device.
+    pub async fn get_file(&self, message: Message) -> Result<Option<FileData>> {
+        self.read(move |tx| {
+            let message = tx
+                .message(&message.chat, message.sort_key)?
+                .unwrap_or_default();
+            let Some(file) = message.file().filter(|file| file.is_downloaded) else {
+                return Ok(None);
+            };
+            let mut bytes = Vec::new();
+            tx.read_file(&message, 0, i64::MAX, |chunk| bytes.extend(chunk))?;
+            Ok(Some(FileData {
+                bytes,
+                mime_type: file.mime_type.clone(),
+            }))
+        })
+        .await
+    }
+
+    /// Copies a message's file to `path`, replacing any file there. Use it for large files.
+    ///
+    /// # Errors
+    /// `Invalid` if the file is not on this device.
+    pub async fn save_file(&self, message: Message, path: String) -> Result<()> {
+        self.read(move |tx| {
+            let message = tx.reload(&message)?;
+            if !message.file().is_some_and(|file| file.is_downloaded) {
+                return Err(Error::invalid("the file is not on this device"));
+            }
+            let (mut output, mut result) = (AtomicFile::create(path)?, Ok(()));
+            tx.read_file(&message, 0, i64::MAX, |chunk| {
+                if result.is_ok() {
+                    result = output.file.write_all(chunk);
+                }
+            })?;
+            result?;
+            output.commit()
+        })
+        .await
+    }
+
+    /// Deletes a chat's messages in several transactions. Those that arrive meanwhile are kept.
+    async fn empty_chat(&self, chat: String, is_listed: bool) -> Result<()> {
+        self.with_login(async move |login| {
+            let ChatRow {
+                id, sort_key_max, ..
+            } = login
+                .database
+                .transact(move |tx| tx.chat_row(&chat))
+                .await?;
+            loop {
+                let id = id.clone();
+                if login
+                    .database
+                    .transact(move |tx| tx.clear_chat_step(&id, sort_key_max, is_listed))
+                    .await?
+                {
+                    return Ok(());
+                }
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,254 @@
+//! [`Roost`], the public handle, and its lifecycle. The submodules add its other methods.
+
+mod account;
+mod chats;
+mod contacts;
+mod groups;
+mod history;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roost_api::v1::Code;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Mutex, broadcast};
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::context::{Context, Control, Login, wait_for};
+use crate::store::Transaction;
+use crate::{ConnectionState, Error, Event, Options, Result, workers};
+
+/// One device's chats and its session with the cluster. Releasing it closes both.
+///
+/// It is thread-safe and runs on its own threads. Canceling a call does not undo it. Every call can
+/// fail with `Storage`, every change with `NotSignedIn`, and every request to the server with
+/// `DeviceRemoved` or `Server`, whose code is `UNAVAILABLE` while the device is offline.
+pub struct Roost {
+    context: Arc<Context>,
+    runtime: Handle,
+    closed: CancellationToken,
+    _close_on_drop: DropGuard,
+}
+
+/// A stream of events.
+pub struct EventStream {
+    events: Mutex<broadcast::Receiver<Event>>,
+    closed: CancellationToken,
+}
+
+impl Roost {
+    /// Opens the store, and connects in the background if it has an account.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed option; `WrongKey`. An unreachable server is not an error.
+    pub async fn open(options: Options) -> Result<Self> {
+        let closed = CancellationToken::new();
+        let close_on_drop = closed.clone().drop_guard();
+        let runtime = start_runtime(closed.clone())?;
+        let context = Arc::new(runtime.spawn(async { Context::open(options) }).await??);
+        runtime.spawn(workers::supervise(Arc::clone(&context)));
+        Ok(Self {
+            context,
+            runtime,
+            closed,
+            _close_on_drop: close_on_drop,
+        })
+    }
+
+    /// Returns the state of the session.
+    pub fn connection(&self) -> ConnectionState {
+        self.context.state.borrow().clone()
+    }
+
+    /// Subscribes to events. Subscribe before you read, so that you do not miss a change.
+    pub fn subscribe(&self) -> EventStream {
+        let events = Mutex::new(self.context.database.notifier.events.subscribe());
+        EventStream {
+            events,
+            closed: self.closed.child_token(),
+        }
+    }
+
+    /// Drops the connection and opens a new one at once. Call it when the network changes.
+    pub fn reconnect(&self) {
+        self.context.control.send_modify(|_| {});
+    }
+
+    /// Disconnects, which lets the server send push notifications, and stops all background work
+    /// including `sync`. Afterward, the store is locked only during your own calls.
+    pub async fn pause(&self) -> Result<()> {
+        self.context
+            .control
+            .send_modify(|control| control.is_paused = true);
+        self.spawn(async |context| {
+            context.pause_requested.notify_waiters();
+            wait_for(&context.control, |control| {
+                !control.is_paused || control.sync_count == 0
+            })
+            .await;
+            wait_for_workers(&context).await
+        })
+        .await
+    }
+
+    /// Ends a pause, and picks up the changes that another process has made.
+    pub fn resume(&self) {
+        self.context
+            .control
+            .send_if_modified(|control| std::mem::take(&mut control.is_paused));
+    }
+
+    /// Connects even while paused, receives the waiting messages and sends the outbox. Call it for
+    /// a push notification or from a background job.
+    ///
+    /// Returns false if `timeout_ms` elapses or `pause` is called first, or if another process has
+    /// the session. That process then stores the messages, unless it was frozen without `pause`.
+    ///
+    /// # Errors
+    /// `Server` if the server has ended the session, for example with `REGISTERED_ELSEWHERE`.
+    pub async fn sync(&self, timeout_ms: u32) -> Result<bool> {
+        self.spawn(async move |context| {
+            let paused = context.pause_requested.notified();
+            context.login().await?;
+            // This also replaces a connection that died while the process was frozen.
+            context
+                .control
+                .send_modify(|control| control.sync_count += 1);
+            context.set_state(ConnectionState::Connecting);
+            let duration = Duration::from_millis(timeout_ms.into());
+            let result = tokio::select! {
+                result = timeout(duration, catch_up(&context)) => result.unwrap_or(Ok(false)),
+                () = paused => Ok(false),
+            };
+            context.control.send_if_modified(|control| {
+                control.sync_count -= 1;
+                !control.is_active()
+            });
+            wait_for_workers(&context).await.and(result)
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Transaction<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.context.database.transact(work).await
+    }
+
+    /// Runs a transaction that requires an account.
+    async fn write<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Transaction<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.read(|tx| {
+            tx.account()?
+                .ok_or(Error::NotSignedIn)
+                .and_then(|_| work(tx))
+        })
+        .await
+    }
+
+    /// Runs a future on the SDK's runtime, so that the caller can use any executor.
+    async fn spawn<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Context>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        // Boxing keeps the runtime's code from being instantiated for every call.
+        self.runtime
+            .spawn(futures::FutureExt::boxed(work(Arc::clone(&self.context))))
+            .await?
+    }
+
+    async fn with_login<T: Send + 'static, F>(&self, work: impl FnOnce(Login) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let login = self.context.login().await?;
+        let result = self.spawn(|_| work(login)).await;
+        result.map_err(|error| {
+            if error.is_device_removed() {
+                Error::DeviceRemoved
+            } else {
+                error
+            }
+        })
+    }
+}
+
+impl EventStream {
+    /// Waits for the next event. Returns nothing after `cancel`, or once the client is closed.
+    pub async fn next(&self) -> Option<Event> {
+        let event = async {
+            match self.events.lock().await.recv().await {
+                Ok(event) => Some(event),
+                Err(broadcast::error::RecvError::Lagged(_)) => Some(Event::Reload),
+                Err(broadcast::error::RecvError::Closed) => None,
+            }
+        };
+        self.closed.run_until_cancelled(event).await?
+    }
+
+    /// Ends the subscription.
+    pub fn cancel(&self) {
+        self.closed.cancel();
+    }
+}
+
+/// Starts the one thread that runs the workers and the calls to the server.
+fn start_runtime(closed: CancellationToken) -> Result<Handle> {
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Error::internal)?;
+    let (handle, thread) = (
+        runtime.handle().clone(),
+        std::thread::Builder::new().name("roost".into()),
+    );
+    thread
+        .spawn(move || runtime.block_on(closed.cancelled()))
+        .map_err(Error::internal)?;
+    Ok(handle)
+}
+
+/// Waits until the workers and their transactions have ended, unless they are meant to run.
+async fn wait_for_workers(context: &Context) -> Result<()> {
+    let stopped = wait_for(&context.state, |state| *state == ConnectionState::Paused);
+    tokio::select! {
+        () = stopped => context.database.flush().await,
+        () = wait_for(&context.control, Control::is_active) => Ok(()),
+    }
+}
+
+async fn catch_up(context: &Context) -> Result<bool> {
+    let mut changes = context.is_caught_up.subscribe();
+    loop {
+        // Every state other than `Online` also notifies this channel.
+        let is_caught_up = *changes.borrow_and_update();
+        match &*context.state.borrow() {
+            ConnectionState::Ended { code } => {
+                return match Code::from_str_name(code).unwrap_or_default() {
+                    Code::Displaced => Ok(false),
+                    code => Err(Error::server(code, "the server has ended the session")),
+                };
+            }
+            ConnectionState::StoreFailed { is_full } => {
+                return Err(Error::storage("the store cannot be written", *is_full));
+            }
+            ConnectionState::SignedOut => return Err(Error::NotSignedIn),
+            ConnectionState::Paused
+            | ConnectionState::Connecting
+            | ConnectionState::Online
+            | ConnectionState::Offline { .. } => {}
+        }
+        // A second process does not upload files, so it may be unable to empty the outbox.
+        if is_caught_up
+            && (context.is_background
+                || context.database.transact(|tx| tx.pending_count()).await? == 0)
+        {
+            return Ok(true);
+        }
+        changes.changed().await.map_err(Error::internal)?;
+    }
+}

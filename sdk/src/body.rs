@@ -1,0 +1,210 @@
+//! Encoding and decoding of message bodies. A sender can put any bytes into a body, so decoding
+//! never fails: an error would keep the device from getting past that entry.
+
+use imagesize::ImageType;
+use prost::Message as _;
+use roost_api::v1::{self, Envelope, Kind};
+
+use crate::text::safe_file_name;
+use crate::{Content, FileMetadata, Message, clamp};
+
+/// Maximum pixel counts. A small file can otherwise decode to gigabytes.
+const IMAGE_PIXELS_MAX: usize = 25_000_000;
+const THUMBNAIL_PIXELS_MAX: usize = 1024 * 1024;
+/// Larger declared dimensions are treated as unknown.
+const SIDE_PIXELS_MAX: u32 = 65_535;
+const WAVEFORM_LENGTH_MAX: usize = 64;
+
+/// Returns the content and text of a message, or `None` if it is malformed or not for display.
+pub(crate) fn decode(envelope: &Envelope) -> Option<(Content, String)> {
+    if envelope.is_redacted {
+        return Some((Content::Redacted, String::new()));
+    }
+    let body = &envelope.body[..];
+    match envelope.kind() {
+        Kind::Text => Some((Content::Text, String::from_utf8_lossy(body).into_owned())),
+        Kind::File => v1::File::decode(body).ok().map(decode_file),
+        Kind::Stanza => {
+            let v1::Stanza { text, file, .. } = v1::Stanza::decode(body).ok()?;
+            file.map(decode_file)
+                .or((!text.is_empty()).then_some((Content::Text, text)))
+        }
+        Kind::Data | Kind::Notice => None,
+        Kind::Unspecified => Some((Content::Unknown, String::new())),
+    }
+}
+
+pub(crate) fn encode(message: &Message) -> (Kind, Vec<u8>) {
+    match message.file() {
+        Some(file) => (Kind::File, encode_file(file, &message.text).encode_to_vec()),
+        None => (Kind::Text, message.text.clone().into_bytes()),
+    }
+}
+
+pub(crate) fn encode_file(file: &FileMetadata, caption: &str) -> v1::File {
+    let file = file.clone();
+    v1::File {
+        id: file.id,
+        name: file.name,
+        r#type: file.mime_type,
+        size: file.size_bytes as u64,
+        digest: file.digest.into(),
+        thumbnail: file.thumbnail.into(),
+        caption: caption.to_owned(),
+        width: file.width,
+        height: file.height,
+        duration_ms: file.duration_ms,
+        waveform: file.waveform.into(),
+    }
+}
+
+pub(crate) fn decode_file(file: v1::File) -> (Content, String) {
+    let has_size = [file.width, file.height]
+        .iter()
+        .all(|side| (1..=SIDE_PIXELS_MAX).contains(side));
+    let (width, height) = if has_size {
+        (file.width, file.height)
+    } else {
+        (0, 0)
+    };
+    let metadata = FileMetadata {
+        is_expired: !is_file_id(&file.id),
+        is_downloaded: false,
+        id: file.id,
+        name: safe_file_name(&file.name),
+        mime_type: file.r#type,
+        size_bytes: clamp(file.size),
+        digest: file.digest.into(),
+        thumbnail: safe_thumbnail(&file.thumbnail),
+        width,
+        height,
+        duration_ms: file.duration_ms,
+        waveform: file
+            .waveform
+            .into_iter()
+            .take(WAVEFORM_LENGTH_MAX)
+            .collect(),
+    };
+    (Content::File { metadata }, file.caption)
+}
+
+/// Whether an untrusted id is safe to put into a URL.
+pub(crate) fn is_file_id(id: &str) -> bool {
+    id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns a thumbnail or avatar, or nothing if it is unsupported, too large or animated.
+pub(crate) fn safe_thumbnail(bytes: &[u8]) -> Vec<u8> {
+    let has_chunk = |name: &[u8]| bytes.windows(name.len()).any(|window| window == name);
+    let is_safe = match image_format(bytes, THUMBNAIL_PIXELS_MAX) {
+        Some("jpeg") => true,
+        Some("png") => !has_chunk(b"acTL"),
+        Some("webp") => !has_chunk(b"ANIM"),
+        _ => false,
+    };
+    if is_safe { bytes.to_vec() } else { Vec::new() }
+}
+
+impl FileMetadata {
+    pub(crate) fn is_image(&self) -> bool {
+        matches!(
+            self.mime_type.strip_prefix("image/"),
+            Some("jpeg" | "png" | "gif" | "webp")
+        )
+    }
+
+    pub(crate) fn is_voice(&self) -> bool {
+        self.mime_type.starts_with("audio/") && !self.waveform.is_empty()
+    }
+
+    /// Corrects the type and extension that the sender has declared for an image, given the start
+    /// of its content. An image that is unsafe to decode becomes a plain file.
+    pub(crate) fn verify_image(&mut self, head: &[u8]) {
+        let Some(format) = image_format(head, IMAGE_PIXELS_MAX) else {
+            self.mime_type = "application/octet-stream".to_owned();
+            return;
+        };
+        self.mime_type = format!("image/{format}");
+        let extension = format!(".{}", format.replace("jpeg", "jpg"));
+        if !self
+            .name
+            .to_lowercase()
+            .replace(".jpeg", ".jpg")
+            .ends_with(&extension)
+        {
+            self.name += &extension;
+        }
+    }
+}
+
+fn image_format(bytes: &[u8], pixels_max: usize) -> Option<&'static str> {
+    let format = match imagesize::image_type(bytes).ok()? {
+        ImageType::Jpeg if has_well_formed_segments(bytes) => "jpeg",
+        ImageType::Png => "png",
+        ImageType::Gif if frames_fit(bytes) == Some(true) => "gif",
+        ImageType::Webp => "webp",
+        _ => return None,
+    };
+    let size = imagesize::blob_size(bytes).ok()?;
+    (1..=pixels_max)
+        .contains(&size.width.saturating_mul(size.height))
+        .then_some(format)
+}
+
+/// Whether a JPEG has only well-formed segments before its frame header (ITU-T T.81, annex B).
+/// Decoders differ in how they skip anything else, and could then find other dimensions.
+fn has_well_formed_segments(bytes: &[u8]) -> bool {
+    let mut offset = 2;
+    while let Some(&[0xff, marker, high, low, ..]) = bytes.get(offset..) {
+        match marker {
+            0xc0..=0xc2 => return true,
+            0xc4 | 0xdb..=0xfe => offset += 2 + usize::from(u16::from_be_bytes([high, low])),
+            _ => return false,
+        }
+    }
+    false
+}
+
+/// Whether every frame of a GIF fits within its declared dimensions, or `None` if it is truncated.
+/// Decoders enlarge the image to fit a frame (GIF89a, sections 18 to 20).
+fn frames_fit(bytes: &[u8]) -> Option<bool> {
+    let byte = |offset: usize| bytes.get(offset).copied().map(usize::from);
+    let word = |offset| Some(byte(offset)? + 256 * byte(offset + 1)?);
+    let fits = |offset, side| Some(word(offset)? + word(offset + 4)? <= side);
+    let color_table = |flags: usize| (flags >> 7) * (6 << (flags & 7));
+    let mut offset = 13 + color_table(byte(10)?);
+    loop {
+        offset += match *bytes.get(offset)? {
+            b'!' => 2,
+            b',' if fits(offset + 1, word(6)?)? && fits(offset + 3, word(8)?)? => {
+                11 + color_table(byte(offset + 9)?)
+            }
+            other => return Some(other == b';'),
+        };
+        while byte(offset)? > 0 {
+            offset += 1 + byte(offset)?;
+        }
+        offset += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_cannot_hide_its_size() {
+        let format = |text: String| {
+            image_format(&hex::decode(text.replace(' ', "")).ok()?, IMAGE_PIXELS_MAX)
+        };
+        let gif =
+            |side| format!("474946383961 01000100000000 2c00000000 {side}{side} 00020144003b");
+        let [small, large] =
+            ["0010", "3e80"].map(|side| format!("ffc0000b08 {side}{side} 01011100"));
+        assert_eq!(format(gif("0100")), Some("gif"));
+        assert_eq!(format(gif("803e")), None);
+        assert_eq!(format(format!("ffd8 ffe00002 {small}")), Some("jpeg"));
+        assert_eq!(format(format!("ffd8 ffe00002 {large}")), None);
+        assert_eq!(format(format!("ffd8 ffd0000f {large} {small}")), None);
+    }
+}

@@ -1,0 +1,256 @@
+//! Merges archive parts into the store. Messages are identified by their refs, so an archive can
+//! overlap with the messages that this device has, and can be imported repeatedly.
+
+use roost_api::history::{self as wire, Part, message};
+use roost_api::v1::{Relation, Status};
+use serde::{Deserialize, Serialize};
+
+use crate::store::Transaction;
+use crate::store::chats::{ChatRow, ReadPosition};
+use crate::store::receipts::next_status;
+use crate::store::revisions::Revision;
+use crate::text::{is_address, is_emoji, is_group};
+use crate::{ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, body, clamp};
+
+/// The progress of an import.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Importer {
+    /// Imported messages are placed before those that this device stores after this time.
+    started_at_ms: i64,
+    /// Whether this device has seen all receipts and read marks since the export. That is true for
+    /// a transfer, but not for a file.
+    is_current: bool,
+    chat: String,
+    /// The sort key of the last imported message. Each message is placed below the previous one, so
+    /// the order is preserved even if the two devices' clocks differ.
+    ceiling: i64,
+}
+
+impl Importer {
+    pub(crate) fn new(started_at_ms: i64, is_current: bool) -> Self {
+        Self {
+            started_at_ms,
+            is_current,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn import_part(&mut self, tx: &Transaction<'_>, part: Part) -> Result<()> {
+        if part.user != tx.me.user {
+            return Err(ArchiveProblem::User.into());
+        }
+        for contact in part.contacts {
+            tx.update_profile(&contact.user, |profile| {
+                if !std::mem::replace(&mut profile.is_contact, true) {
+                    profile.contact_name = contact.name;
+                }
+            })?;
+        }
+        for archived in part.chats.into_iter().filter(|chat| is_address(&chat.id)) {
+            let mut chat = tx.chat_row(&archived.id)?;
+            if self.chat != chat.id {
+                self.merge_settings(tx, &mut chat, &archived)?;
+                (self.chat, self.ceiling) = (archived.id, self.started_at_ms * 1000);
+            }
+            // The other device may have received a message before this device got its response.
+            let unconfirmed: Vec<(String,)> = tx.rows(
+                "SELECT data ->> 'id' FROM outbox WHERE chat = ?",
+                [&chat.id],
+            )?;
+            for message in archived.messages {
+                let is_unconfirmed = message.author == tx.me.user
+                    && unconfirmed.iter().any(|(id,)| *id == message.id);
+                if message.message_ref.is_some() && !is_unconfirmed {
+                    self.import_message(tx, &mut chat, message)?;
+                }
+            }
+            tx.put_chat(&chat)?;
+        }
+        Ok(())
+    }
+
+    /// Copies a chat's settings. Choices that the user has made on this device take precedence.
+    fn merge_settings(
+        &self,
+        tx: &Transaction<'_>,
+        chat: &mut ChatRow,
+        archived: &wire::Chat,
+    ) -> Result<()> {
+        chat.is_pinned.get_or_insert(archived.is_pinned);
+        chat.is_muted.get_or_insert(archived.is_muted);
+        chat.is_archived.get_or_insert(archived.is_archived);
+        chat.has_left.get_or_insert(archived.has_left);
+        chat.has_sent_message |= archived.has_sent_message;
+        if !archived.added_by.is_empty() {
+            chat.added_by
+                .get_or_insert_with(|| archived.added_by.clone());
+        }
+        // An empty chat does not show that the user has accepted anything.
+        if archived.is_message_request || !archived.messages.is_empty() {
+            *chat.is_message_request.get_or_insert(true) &= archived.is_message_request;
+        }
+        chat.timestamp_ms = chat
+            .timestamp_ms
+            .max(clamp(archived.timestamp_ms).min(tx.now_ms));
+        if self.is_current && (chat.unread > 0 || tx.is_chat_empty(&chat.id)?) {
+            chat.unread = chat.unread.max(archived.unread);
+        }
+        tx.update_profile(&chat.id, |profile| {
+            if is_group(&profile.id) && profile.name.is_empty() {
+                profile.name.clone_from(&archived.name);
+            }
+        })
+    }
+
+    fn import_message(
+        &mut self,
+        tx: &Transaction<'_>,
+        chat: &mut ChatRow,
+        archived: wire::Message,
+    ) -> Result<()> {
+        let (status, offset, chunk) = (
+            archived.status(),
+            clamp(archived.file_offset),
+            archived.file_chunk.clone(),
+        );
+        let mut message = stored_message(tx, &chat.id, archived);
+        match self.place(tx, &mut message)? {
+            Some(stored) => update(tx, &stored, &message, status)?,
+            None => self.insert(tx, chat, &mut message)?,
+        }
+        self.ceiling = self.ceiling.min(message.sort_key);
+        tx.index_message(&message, true)?;
+        let message = tx.reload(&message)?;
+        if let Some(file) = message
+            .file()
+            .filter(|file| !file.is_downloaded && !chunk.is_empty())
+            && tx.append_to_file(&message, offset, &chunk)? >= file.size_bytes
+        {
+            tx.complete_file(message)?;
+        }
+        Ok(())
+    }
+
+    /// Assigns a message its sort key, and returns this device's copy if there is one.
+    fn place(&self, tx: &Transaction<'_>, message: &mut Message) -> Result<Option<Message>> {
+        if let Some(stored) = tx.find_copy(message)? {
+            message.sort_key = stored.sort_key;
+            return Ok(Some(stored));
+        }
+        message.sort_key = message.sort_key.min(self.ceiling);
+        while let Some(stored) = tx.message(&message.chat, message.sort_key)? {
+            // A message's ref changes if it is resent after a restore.
+            if (&stored.id, &stored.author) == (&message.id, &message.author)
+                && message.message_ref.is_some()
+            {
+                return Ok(Some(stored));
+            }
+            message.sort_key -= 1;
+        }
+        Ok(None)
+    }
+
+    fn insert(
+        &self,
+        tx: &Transaction<'_>,
+        chat: &mut ChatRow,
+        message: &mut Message,
+    ) -> Result<()> {
+        message.is_status_unknown |=
+            !self.is_current && message.status == Some(DeliveryStatus::Accepted);
+        if message.is_own && !message.is_status_unknown {
+            tx.resolve_status(message, Status::Accepted)?;
+        }
+        chat.sort_key_max = chat.sort_key_max.max(message.sort_key);
+        if chat.unread > 0 && !message.is_own && message.message_ref.is_some() {
+            chat.last_incoming = chat.last_incoming.or(ReadPosition::of(message));
+        }
+        tx.put_message(message)
+    }
+}
+
+/// Applies the changes that are certain to be newer than this device's copy.
+fn update(
+    tx: &Transaction<'_>,
+    stored: &Message,
+    archived: &Message,
+    status: Status,
+) -> Result<()> {
+    if matches!(status, Status::Delivered | Status::Read) {
+        tx.advance_status(stored.clone(), status)?;
+    }
+    let relation = if archived.is_deleted() {
+        Relation::Deletion
+    } else if archived.has_text() && archived.is_edited && !stored.is_edited {
+        Relation::Edit
+    } else {
+        return Ok(());
+    };
+    tx.apply_revision(
+        tx.reload(stored)?,
+        &Revision {
+            relation,
+            by: &stored.author,
+            text: &archived.text,
+        },
+    )
+}
+
+/// Returns the stored form of a message. Its sort key is still the exporting device's.
+fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message) -> Message {
+    let status = next_status(DeliveryStatus::Accepted, archived.status());
+    let (content, text) = match archived.content {
+        Some(message::Content::Text(text)) => (Content::Text, text),
+        Some(message::Content::File(file)) => body::decode_file(file),
+        Some(message::Content::Deleted(deleted)) => (
+            Content::Deleted {
+                is_by_self: deleted.is_by_owner,
+            },
+            String::new(),
+        ),
+        Some(message::Content::GroupChange(wire::GroupChange {
+            name,
+            only_admins_post,
+            added,
+            removed,
+        })) => {
+            archived.queue_position = archived.message_ref.take();
+            (
+                Content::GroupChanged {
+                    name,
+                    only_admins_post,
+                    added,
+                    removed,
+                },
+                String::new(),
+            )
+        }
+        None => (Content::Unknown, String::new()),
+    };
+    let is_own = archived.author == tx.me.user && archived.message_ref.is_some();
+    archived.reactions.retain(|_, emoji| is_emoji(emoji));
+    Message {
+        chat: chat.to_owned(),
+        sort_key: clamp(archived.stored_at_us),
+        id: archived.id,
+        author: archived.author,
+        is_own,
+        timestamp_ms: clamp(archived.timestamp_ms).min(tx.now_ms),
+        text,
+        content,
+        status: is_own.then_some(status),
+        rejection_code: None,
+        is_status_unknown: archived.is_status_unknown,
+        not_delivered_to: archived.not_delivered_to,
+        is_edited: archived.is_edited,
+        is_imported: true,
+        reply: archived.reply.map(|reply| Quote {
+            author: reply.author,
+            message_ref: reply.message_ref.map(Into::into),
+            ..Quote::default()
+        }),
+        reactions: archived.reactions,
+        message_ref: archived.message_ref.map(Into::into),
+        queue_position: archived.queue_position.map(Into::into),
+    }
+}

@@ -1,0 +1,228 @@
+//! Chats: their settings, unread counts and read marks.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use super::Transaction;
+use super::messages::preview;
+use crate::text::{is_address, is_group, needs_consent};
+use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
+
+/// Approximate size that one transaction deletes when a chat is cleared. Its journal needs as much
+/// free space.
+const CLEAR_STEP_BYTES: i64 = 2 << 20;
+/// Size that each message counts for in addition to its content.
+const MESSAGE_BYTES: i64 = 4 << 10;
+
+/// The stored state of a chat; see [`Chat`]. An archive supplies the settings that are `None`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ChatRow {
+    pub(crate) id: String,
+    pub(crate) timestamp_ms: i64,
+    /// The highest sort key ever used, even if its message has been deleted.
+    pub(crate) sort_key_max: i64,
+    pub(crate) unread: u32,
+    /// Total size of the files in unread messages.
+    pub(crate) unread_bytes: i64,
+    pub(crate) last_incoming: Option<ReadPosition>,
+    /// The position up to which the user has read.
+    pub(crate) read_position: Option<ReadPosition>,
+    /// Whether the server has confirmed `read_position`.
+    pub(crate) is_read_confirmed: bool,
+    pub(crate) draft: String,
+    pub(crate) is_pinned: Option<bool>,
+    pub(crate) is_muted: Option<bool>,
+    pub(crate) is_archived: Option<bool>,
+    pub(crate) is_message_request: Option<bool>,
+    pub(crate) has_left: Option<bool>,
+    pub(crate) added_by: Option<String>,
+    pub(crate) only_admins_post: bool,
+    pub(crate) has_sent_message: bool,
+    /// Whether the chat is listed even while it is empty.
+    pub(crate) is_listed: Option<bool>,
+}
+
+/// The position of an incoming message, as needed to report it as read.
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReadPosition {
+    /// Zero for a mark that only accepts a group.
+    pub(crate) queue_position: Cursor,
+    pub(crate) group_ref: Option<Cursor>,
+}
+
+impl ReadPosition {
+    pub(crate) fn of(message: &Message) -> Option<Self> {
+        let group_ref = message.message_ref.filter(|_| is_group(&message.chat));
+        Some(Self {
+            queue_position: message.queue_position?,
+            group_ref,
+        })
+    }
+}
+
+impl ChatRow {
+    /// Allocates a sort key. Keys are times in microseconds, but never decrease.
+    pub(crate) fn next_sort_key(&mut self, now_ms: i64) -> i64 {
+        self.sort_key_max = (self.sort_key_max + 1).max(now_ms.saturating_mul(1000));
+        self.sort_key_max
+    }
+
+    pub(crate) fn mark_read(&mut self) {
+        if std::mem::take(&mut self.unread) > 0 {
+            (self.read_position, self.is_read_confirmed) = (self.last_incoming, false);
+        }
+    }
+
+    /// Turns a previously unseen group into a message request.
+    pub(super) fn require_consent(&mut self) {
+        if needs_consent(&self.id) && self.sort_key_max == 0 {
+            self.is_message_request.get_or_insert(true);
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// Returns the stored chat, or a new one.
+    pub(crate) fn chat_row(&self, id: &str) -> Result<ChatRow> {
+        let row = self
+            .documents("SELECT data FROM chats WHERE id = ?", [id])?
+            .pop();
+        Ok(row.unwrap_or_else(|| ChatRow {
+            id: id.to_owned(),
+            ..ChatRow::default()
+        }))
+    }
+
+    pub(crate) fn chat_rows(&self) -> Result<Vec<ChatRow>> {
+        self.documents("SELECT data FROM chats ORDER BY id", [])
+    }
+
+    pub(crate) fn put_chat(&self, chat: &ChatRow) -> Result<()> {
+        const SQL: &str = "INSERT INTO chats VALUES (?1, ?2, ?3)
+            ON CONFLICT DO UPDATE SET needs_read_mark = ?2, data = ?3 WHERE data != ?3";
+        let needs_read_mark = chat.read_position.is_some()
+            && !chat.is_read_confirmed
+            && chat.is_message_request != Some(true);
+        self.execute(
+            SQL,
+            (&chat.id, needs_read_mark, serde_json::to_string(chat)?),
+        )?;
+        // Otherwise, an app that marks a chat as read on every change would loop forever.
+        if self.sql.changes() > 0 {
+            self.mark_changed(&chat.id);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn update_chat(&self, id: &str, change: impl FnOnce(&mut ChatRow)) -> Result<()> {
+        let mut chat = self.chat_row(id)?;
+        change(&mut chat);
+        self.put_chat(&chat)
+    }
+
+    pub(crate) fn patch_chat(&self, id: &str, patch: ChatPatch) -> Result<()> {
+        if !is_address(id) && id != SYSTEM_CHAT {
+            return Err(Error::invalid("the chat is not the id of a user or group"));
+        }
+        let mut chat = self.chat_row(id)?;
+        if patch.is_message_request == Some(false) {
+            self.accept_chat(&mut chat)?;
+        }
+        chat.draft = patch.draft.unwrap_or(chat.draft);
+        chat.is_pinned = patch.is_pinned.or(chat.is_pinned);
+        chat.is_muted = patch.is_muted.or(chat.is_muted);
+        chat.is_archived = patch.is_archived.or(chat.is_archived);
+        chat.is_message_request = patch.is_message_request.or(chat.is_message_request);
+        self.put_chat(&chat)
+    }
+
+    /// Records that the user wants a chat's messages. The caller stores `chat`.
+    pub(super) fn accept_chat(&self, chat: &mut ChatRow) -> Result<()> {
+        let was_request = chat.is_message_request.replace(false) == Some(true);
+        if was_request {
+            self.download_withheld(chat)?;
+        }
+        if !is_group(&chat.id) {
+            return self.update_profile(&chat.id, |profile| profile.is_contact = true);
+        }
+        // The server learns from a read mark that a group was accepted.
+        if was_request {
+            chat.read_position.get_or_insert_default();
+            chat.is_read_confirmed = false;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn pending_read_marks(&self) -> Result<Vec<ChatRow>> {
+        self.documents("SELECT data FROM chats WHERE needs_read_mark", [])
+    }
+
+    pub(crate) fn chats(&self) -> Result<Vec<Chat>> {
+        let mut chats = Vec::new();
+        for row in self.chat_rows()? {
+            if row.is_listed == Some(true)
+                || !row.draft.is_empty()
+                || !self.is_chat_empty(&row.id)?
+            {
+                chats.push(self.chat_view(row)?);
+            }
+        }
+        chats.sort_by_key(|chat| Reverse((chat.is_pinned, chat.timestamp_ms)));
+        Ok(chats)
+    }
+
+    pub(crate) fn chat_view(&self, row: ChatRow) -> Result<Chat> {
+        Ok(Chat {
+            profile: self.profile_view(self.profile(&row.id)?)?,
+            last_message: self
+                .with_quotes(self.messages_before(&row.id, i64::MAX, 1)?)?
+                .pop()
+                .map(|message| Message {
+                    text: preview(&message.text),
+                    ..message
+                }),
+            id: row.id,
+            timestamp_ms: row.timestamp_ms,
+            unread: row.unread,
+            draft: row.draft,
+            is_pinned: row.is_pinned == Some(true),
+            is_muted: row.is_muted == Some(true),
+            is_archived: row.is_archived == Some(true),
+            is_message_request: row.is_message_request == Some(true),
+            added_by: row.added_by,
+            has_left: row.has_left == Some(true),
+            only_admins_post: row.only_admins_post,
+        })
+    }
+
+    pub(crate) fn is_chat_empty(&self, id: &str) -> Result<bool> {
+        Ok(self
+            .value::<i64>("SELECT 1 FROM messages WHERE chat = ?", [id])?
+            .is_none())
+    }
+
+    /// Deletes some of a chat's messages up to a sort key. Returns true once none remain.
+    pub(crate) fn clear_chat_step(&self, id: &str, up_to: i64, is_listed: bool) -> Result<bool> {
+        let mut bytes = 0;
+        while let Some(message) = self.messages_before(id, up_to + 1, 1)?.pop() {
+            if bytes >= CLEAR_STEP_BYTES {
+                return Ok(false);
+            }
+            bytes += MESSAGE_BYTES + message.text.len() as i64 + self.stored_size(&message)?;
+            self.delete_locally(&message)?;
+        }
+        if self.is_chat_empty(id)? {
+            self.update_chat(id, |chat| {
+                // Messages that were deleted unread are not reported as read.
+                (chat.unread, chat.is_listed) = (0, Some(is_listed));
+                if !is_listed {
+                    chat.draft.clear();
+                    (chat.is_pinned, chat.is_archived) = (Some(false), Some(false));
+                }
+            })?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,183 @@
+//! The device's account, secrets and position in its queue.
+
+use roost_client::Credentials;
+use serde::{Deserialize, Serialize};
+
+use super::Transaction;
+use crate::crypto::Key;
+use crate::text::is_address;
+use crate::{Account, AccountChange, Content, Cursor, Error, Result};
+
+/// Minimum size of a jump: the range of seqs that the server skips after a recovery or restore.
+pub(super) const JUMP_SEQS_MIN: u64 = 1 << 31;
+/// Maximum number of jumps that a device remembers.
+const JUMPS_MAX: usize = 16;
+
+/// One sign-in of a device. All fields are empty while it is signed out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) user: String,
+    pub(crate) device: u32,
+    sign_in_id: u64,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DeviceState {
+    pub(crate) account: Account,
+    /// Random, because device numbers repeat when an account is deleted and created again.
+    sign_in_id: u64,
+    /// The position up to which all entries are stored.
+    pub(crate) cursor: Option<Cursor>,
+    /// The cursor of the removed device that used this store before.
+    pub(super) previous_cursor: Option<Cursor>,
+    /// The last seq before each jump, newest first; see `Attach.received_seqs`.
+    pub(crate) seqs_before_jumps: Vec<i64>,
+    /// The id and backup time of each restore of the cluster, as of the last session.
+    pub(super) restores: Vec<(u64, i64)>,
+    /// Set while the contact list must be fetched. Each notice about it changes the value, which
+    /// invalidates a fetch in progress.
+    pub(crate) contacts_fetch: Option<u64>,
+    /// The devices that have recently asked for this device's chats, and when.
+    pub(crate) history_requests: Vec<(u32, i64)>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Secrets {
+    pub(crate) credentials: Option<Credentials>,
+    /// The key of the device being added. A retry must use the same key.
+    pending_key: Option<Key>,
+    /// The secret in the last QR code, and the time at which it expires.
+    pub(crate) link_secret: Option<(Key, i64)>,
+}
+
+impl DeviceState {
+    pub(super) fn identity(&self) -> Identity {
+        Identity {
+            user: self.account.user.clone(),
+            device: self.account.device,
+            sign_in_id: self.sign_in_id,
+        }
+    }
+
+    pub(super) fn set_cursor(&mut self, cursor: Cursor) {
+        if let Some(old) = self.cursor.replace(cursor)
+            && old.incarnation == cursor.incarnation
+            && old.seq.abs_diff(cursor.seq) >= JUMP_SEQS_MIN
+        {
+            self.seqs_before_jumps.insert(0, old.seq);
+            self.seqs_before_jumps.truncate(JUMPS_MAX);
+        }
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn device(&self) -> Result<DeviceState> {
+        Ok(self
+            .documents("SELECT data FROM device", [])?
+            .pop()
+            .unwrap_or_default())
+    }
+
+    pub(crate) fn update_device(&self, change: impl FnOnce(&mut DeviceState)) -> Result<()> {
+        let old = self.device()?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return Ok(());
+        }
+        self.changes.borrow_mut().needs_reload |= new.account != old.account;
+        self.execute("UPDATE device SET data = ?", [serde_json::to_string(&new)?])
+    }
+
+    pub(crate) fn secrets(&self) -> Result<Secrets> {
+        self.unseal(
+            self.value("SELECT secrets FROM device", [])?
+                .unwrap_or_default(),
+        )
+    }
+
+    pub(crate) fn update_secrets<T>(&self, change: impl FnOnce(&mut Secrets) -> T) -> Result<T> {
+        let mut secrets = self.secrets()?;
+        let value = change(&mut secrets);
+        self.execute("UPDATE device SET secrets = ?", [self.seal(&secrets)?])?;
+        Ok(value)
+    }
+
+    pub(crate) fn account(&self) -> Result<Option<Account>> {
+        Ok(Some(self.device()?.account).filter(|account| !account.user.is_empty()))
+    }
+
+    pub(crate) fn credentials(&self) -> Result<Credentials> {
+        self.secrets()?.credentials.ok_or(Error::NotSignedIn)
+    }
+
+    /// Returns the key for a device that is being added to `user`'s account.
+    pub(crate) fn begin_sign_in(&self, user: &str) -> Result<Key> {
+        // Only the server can normalize a number. `complete_sign_in` then checks the result.
+        self.check_can_sign_in(if is_address(user) {
+            user
+        } else {
+            &self.me.user
+        })?;
+        self.update_secrets(|secrets| *secrets.pending_key.get_or_insert(Key(rand::random())))
+    }
+
+    /// Stores new credentials. If they replace those of a removed device, the chats are kept.
+    pub(crate) fn complete_sign_in(&self, credentials: Credentials) -> Result<Account> {
+        if self.secrets()?.credentials.as_ref() == Some(&credentials) {
+            return Ok(self.device()?.account);
+        }
+        self.check_can_sign_in(&credentials.user)?;
+        if self.account()?.is_some() {
+            self.execute("DELETE FROM history_transfers", [])?;
+            self.abandon_in_flight()?;
+            let (change, device) = (AccountChange::SignedInAgain, String::new());
+            self.add_system_notice(
+                Content::AccountChanged { change, device },
+                self.now_ms,
+                true,
+            )?;
+        }
+        let Credentials {
+            user,
+            device,
+            device_name,
+            ..
+        } = credentials.clone();
+        self.update_device(|state| {
+            *state = DeviceState {
+                account: Account {
+                    user,
+                    device,
+                    device_name,
+                    ..Account::default()
+                },
+                sign_in_id: rand::random(),
+                previous_cursor: state.cursor.or(state.previous_cursor),
+                restores: std::mem::take(&mut state.restores),
+                contacts_fetch: Some(0),
+                ..DeviceState::default()
+            };
+        })?;
+        self.update_secrets(|secrets| {
+            *secrets = Secrets {
+                credentials: Some(credentials),
+                ..Secrets::default()
+            }
+        })?;
+        Ok(self.device()?.account)
+    }
+
+    fn check_can_sign_in(&self, user: &str) -> Result<()> {
+        match self.account()? {
+            Some(account) if account.user != user => Err(Error::invalid(
+                "this store belongs to another user: sign out first",
+            )),
+            Some(account) if !account.is_removed => {
+                Err(Error::invalid("this device is already signed in"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}

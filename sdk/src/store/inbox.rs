@@ -1,0 +1,199 @@
+//! Applies queue entries to the store. Applying a frame again has no effect.
+
+use roost_api::v1::{Entries, Envelope, Kind, Relation, Status};
+
+use super::Transaction;
+use super::chats::ReadPosition;
+use super::device::JUMP_SEQS_MIN;
+use super::revisions::{RelatesTo, Revision};
+use crate::text::is_group;
+use crate::{Cursor, DeliveryStatus, Message, Quote, Result, body, clamp};
+
+impl Transaction<'_> {
+    /// Stores a frame's entries together with the new cursor. Returns the entries that are new to
+    /// this device and are not history.
+    pub(crate) fn apply_entries<'a>(&self, frame: &'a Entries) -> Result<Vec<&'a Envelope>> {
+        let (device, incarnation) = (self.device()?, clamp(frame.incarnation));
+        let seq_of = |cursor: Option<Cursor>| {
+            cursor
+                .filter(|cursor| cursor.incarnation == incarnation)
+                .map_or(0, |cursor| cursor.seq)
+        };
+        let mut last_seq = seq_of(device.cursor);
+        let stored_seq = last_seq.max(seq_of(device.previous_cursor));
+        let mut new_entries = Vec::new();
+        for entry in &frame.entries {
+            let (seq, is_history) = (clamp(entry.seq), entry.seq <= frame.history_seq);
+            // A message to oneself is also delivered to the device that sent it.
+            if let Some(envelope) = &entry.envelope
+                && seq > last_seq.max(stored_seq)
+                && (&envelope.from, envelope.device) != (&self.me.user, self.me.device)
+            {
+                self.apply_entry(envelope, Cursor { incarnation, seq }, is_history)?;
+                new_entries.extend((!is_history).then_some(envelope));
+            }
+            last_seq = last_seq.max(seq);
+        }
+        for range in &frame.skipped {
+            last_seq = last_seq.max(clamp(range.last));
+            let is_own = frame.own.iter().any(|own| own.first == range.first);
+            if clamp(range.last) > stored_seq && !is_own && !frame.are_gaps_short_lived {
+                self.handle_gap(range.last.saturating_sub(range.first) >= JUMP_SEQS_MIN)?;
+            }
+        }
+        self.update_device(|device| {
+            device.set_cursor(Cursor {
+                incarnation,
+                seq: last_seq,
+            })
+        })?;
+        Ok(new_entries)
+    }
+
+    fn apply_entry(&self, envelope: &Envelope, position: Cursor, is_history: bool) -> Result<()> {
+        let mut message = Message {
+            id: envelope.id.clone(),
+            // The sender controls the timestamp, so it must not be in the future.
+            timestamp_ms: match clamp(envelope.sent_at_ms) {
+                0 => self.now_ms,
+                sent_at_ms => sent_at_ms.min(self.now_ms),
+            },
+            queue_position: Some(position),
+            is_imported: is_history,
+            ..Message::default()
+        };
+        if envelope.kind() == Kind::Notice {
+            return self.apply_notice(&envelope.body, message);
+        }
+        let mut chats = [&envelope.group, &envelope.to, &envelope.from].into_iter();
+        let Some(chat) = chats.find(|chat| !chat.is_empty()) else {
+            return Ok(());
+        };
+        let decoded = body::decode(envelope);
+        let is_displayable = decoded.is_some();
+        (message.content, message.text) = decoded.unwrap_or_default();
+        let target = envelope
+            .relates_to
+            .as_deref()
+            .and_then(RelatesTo::from_wire);
+        if let Some(target) = target.as_ref().filter(|target| target.is_revision()) {
+            let relation = target.relation();
+            // A redacted edit is followed by the edit or deletion that replaces it.
+            if relation == Relation::Edit && !(is_displayable && message.has_text()) {
+                return Ok(());
+            }
+            return self.handle_revision(
+                chat,
+                target,
+                &Revision {
+                    relation,
+                    by: &envelope.from,
+                    text: &message.text,
+                },
+            );
+        }
+        if !is_displayable {
+            return Ok(());
+        }
+        if let Some(RelatesTo {
+            author,
+            message_ref,
+            ..
+        }) = target.filter(|target| target.relation() == Relation::Reply)
+        {
+            // Prefer the stored author, because the sender can name anyone.
+            let quoted = self.find_referenced(chat, &author, message_ref)?;
+            message.reply = Some(Quote {
+                sort_key: quoted.as_ref().map(|quoted| quoted.sort_key),
+                author: quoted.map_or(author, |quoted| quoted.author),
+                message_ref: Some(message_ref),
+                ..Quote::default()
+            });
+        }
+        (message.chat, message.author) = (chat.clone(), envelope.from.clone());
+        message.is_own = message.author == self.me.user;
+        message.message_ref = Some(envelope.message_ref.map_or(position, Into::into));
+        self.store_once(envelope, message)
+    }
+
+    fn store_once(&self, envelope: &Envelope, message: Message) -> Result<()> {
+        const FIND: &str = "SELECT sort_key FROM dedup
+            WHERE sent_at_ms = ? AND chat = ? AND author = ? AND device = ? AND id = ?";
+        let Envelope {
+            from, device, id, ..
+        } = envelope;
+        let (sent_at_ms, chat) = (clamp(envelope.sent_at_ms), message.chat.clone());
+        if let Some(sort_key) = self.value(FIND, (sent_at_ms, &chat, from, device, id))? {
+            return self.handle_resent(sort_key, &message);
+        }
+        // An archive can overtake a message, and the server's history includes what was sent from
+        // this store before it signed in again.
+        let sort_key = match self.find_copy(&message)? {
+            Some(stored) if stored.is_imported || message.is_own => stored.sort_key,
+            Some(_) | None => self.store_new(message)?,
+        };
+        self.execute(
+            "INSERT INTO dedup VALUES (?, ?, ?, ?, ?, ?)",
+            (sent_at_ms, chat, from, device, id, sort_key),
+        )
+    }
+
+    fn store_new(&self, mut message: Message) -> Result<i64> {
+        let mut chat = self.chat_row(&message.chat)?;
+        if message.is_own {
+            self.resolve_status(&mut message, Status::Accepted)?;
+            self.accept_chat(&mut chat)?;
+            // The device that wrote the message reports how far the user had read.
+            (chat.unread, chat.has_sent_message) = (0, true);
+        } else {
+            let is_first = chat.last_incoming.is_none() && !chat.has_sent_message;
+            if is_first && !is_group(&chat.id) && self.is_stranger(&chat.id)? {
+                chat.is_message_request = Some(true);
+            }
+            chat.require_consent();
+            self.expire_author_profile(&message.author)?;
+            let earlier_bytes = if chat.unread > 0 {
+                chat.unread_bytes
+            } else {
+                0
+            };
+            chat.unread_bytes =
+                earlier_bytes.saturating_add(message.file().map_or(0, |file| file.size_bytes));
+            chat.unread = chat.unread.saturating_add(1);
+            chat.last_incoming = ReadPosition::of(&message);
+        }
+        self.append(&mut chat, &mut message)?;
+        self.maybe_download(&chat, &message)?;
+        self.index_message(&message, false)?;
+        Ok(message.sort_key)
+    }
+
+    /// Gives a message the new ref with which its author has resent it after a restore. The old ref
+    /// stays in the index, so that existing references still resolve.
+    fn handle_resent(&self, sort_key: i64, resent: &Message) -> Result<()> {
+        let mut chat = self.chat_row(&resent.chat)?;
+        if !resent.is_own {
+            let was_read = chat.unread == 0 && chat.read_position == chat.last_incoming;
+            chat.last_incoming = ReadPosition::of(resent);
+            if was_read {
+                (chat.read_position, chat.is_read_confirmed) = (chat.last_incoming, false);
+            }
+            self.put_chat(&chat)?;
+        }
+        // A message that was deleted locally stays deleted.
+        let Some(mut message) = self.message(&chat.id, sort_key)? else {
+            return Ok(());
+        };
+        let old_ref = std::mem::replace(&mut message.message_ref, resent.message_ref);
+        message.queue_position = resent.queue_position;
+        if message.is_own && old_ref != message.message_ref {
+            message
+                .status
+                .take_if(|status| *status == DeliveryStatus::Expired);
+            self.resolve_status(&mut message, Status::Accepted)?;
+        }
+        self.apply_reupload(&chat, &mut message, resent)?;
+        self.put_message(&message)?;
+        self.index_message(&message, false)
+    }
+}

@@ -1,0 +1,273 @@
+//! Lookup of messages by their refs, and revisions: reactions, edits and deletions.
+
+use roost_api::v1::{self, Relation};
+use serde::{Deserialize, Serialize};
+
+use super::Transaction;
+use crate::text::{is_emoji, is_group};
+use crate::{Content, Cursor, Message, Result};
+
+/// Maximum number of early revisions per chat. The oldest are dropped.
+const EARLY_REVISIONS_MAX: u32 = 4_096;
+
+/// A reference to an earlier message.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct RelatesTo {
+    pub(crate) relation: i32,
+    pub(crate) author: String,
+    pub(crate) message_ref: Cursor,
+}
+
+/// A reaction, edit or deletion.
+pub(crate) struct Revision<'a> {
+    pub(crate) relation: Relation,
+    pub(crate) by: &'a str,
+    pub(crate) text: &'a str,
+}
+
+/// The queue that a message ref points into.
+enum Side {
+    /// This user's queue, or a group.
+    Incoming = 0,
+    /// The other user's queue.
+    Outgoing = 1,
+    /// This user's queue, for a change to a group.
+    Notice = 2,
+}
+
+/// A key of `message_refs`: chat, side, incarnation and seq.
+type RefKey<'a> = (&'a str, u8, i64, i64);
+
+impl RelatesTo {
+    pub(super) fn from_wire(reference: &v1::Reference) -> Option<Self> {
+        Some(Self {
+            relation: reference.relation,
+            author: reference.author.clone(),
+            message_ref: reference.message_ref?.into(),
+        })
+    }
+
+    pub(super) fn relation(&self) -> Relation {
+        self.relation.try_into().unwrap_or_default()
+    }
+
+    pub(super) fn is_revision(&self) -> bool {
+        match self.relation() {
+            Relation::Reaction | Relation::Edit | Relation::Deletion => true,
+            Relation::Reply | Relation::Unspecified => false,
+        }
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn find_referenced(
+        &self,
+        chat: &str,
+        author: &str,
+        position: Cursor,
+    ) -> Result<Option<Message>> {
+        self.find_by_key(self.resolve(chat, author, position)?)
+    }
+
+    /// Returns the stored message that has the same ref and id.
+    pub(crate) fn find_copy(&self, message: &Message) -> Result<Option<Message>> {
+        let stored = ref_key(message)
+            .map(|key| self.find_by_key(key))
+            .transpose()?;
+        Ok(stored.flatten().filter(|stored| stored.id == message.id))
+    }
+
+    /// Indexes a stored message by its ref, and applies the revisions that arrived before it.
+    /// `is_archived` is set for a message from an archive.
+    pub(crate) fn index_message(&self, message: &Message, is_archived: bool) -> Result<()> {
+        // Incarnation 0 cannot be resolved while the chat is empty.
+        const TAKE: &str = "DELETE FROM early_revisions
+            WHERE chat = ? AND side = ? AND incarnation IN (0, ?) AND seq = ?
+            RETURNING author, relation, text, awaits_response";
+        let Some(key @ (chat, side, incarnation, seq)) = ref_key(message) else {
+            return Ok(());
+        };
+        // After a restore, an archived ref may belong to another message, which keeps it.
+        let sql = if is_archived {
+            "INSERT OR IGNORE INTO message_refs VALUES (?, ?, ?, ?, ?)"
+        } else {
+            "REPLACE INTO message_refs VALUES (?, ?, ?, ?, ?)"
+        };
+        self.execute(sql, (chat, side, incarnation, seq, message.sort_key))?;
+        for (by, relation, text, awaits_response) in
+            self.rows::<(String, i32, String, bool)>(TAKE, key)?
+        {
+            // Otherwise, a sender could delete a message before it is written.
+            if is_archived || awaits_response && message.is_own {
+                let relation = relation.try_into().unwrap_or_default();
+                self.apply_revision(
+                    self.reload(message)?,
+                    &Revision {
+                        relation,
+                        by: &by,
+                        text: &text,
+                    },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn unindex_message(&self, message: &Message) -> Result<()> {
+        const SQL: &str = "DELETE FROM message_refs
+            WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ?";
+        let Some(key) = ref_key(message) else {
+            return Ok(());
+        };
+        if message.is_deleted() {
+            self.keep_revision(
+                key,
+                &Revision {
+                    relation: Relation::Deletion,
+                    by: &message.author,
+                    text: "",
+                },
+                false,
+            )?;
+        }
+        self.execute(SQL, key)
+    }
+
+    /// Applies an incoming revision, or keeps it if its message may still arrive.
+    pub(super) fn handle_revision(
+        &self,
+        chat: &str,
+        target: &RelatesTo,
+        revision: &Revision<'_>,
+    ) -> Result<()> {
+        let key = self.resolve(chat, &target.author, target.message_ref)?;
+        if let Some(message) = self.find_by_key(key)? {
+            return self.apply_revision(message, revision);
+        }
+        let awaits_response = target.author == self.me.user
+            && self
+                .value::<i64>("SELECT 1 FROM outbox WHERE chat = ?", [chat])?
+                .is_some();
+        let is_transferring = self
+            .value::<i64>("SELECT 1 FROM history_transfers WHERE is_active", [])?
+            .is_some();
+        // Deletions are always kept, so that an old archive does not bring a message back.
+        if awaits_response || is_transferring || revision.relation == Relation::Deletion {
+            self.keep_revision(key, revision, awaits_response)?;
+        }
+        Ok(())
+    }
+
+    /// Applies a revision to a stored message, if its sender is allowed to make it.
+    pub(crate) fn apply_revision(
+        &self,
+        mut message: Message,
+        revision: &Revision<'_>,
+    ) -> Result<()> {
+        let &Revision { relation, by, text } = revision;
+        if !revision.is_allowed(&message) {
+            return Ok(());
+        }
+        match relation {
+            Relation::Reaction if text.is_empty() => drop(message.reactions.remove(by)),
+            Relation::Reaction => drop(message.reactions.insert(by.to_owned(), text.to_owned())),
+            Relation::Edit => {
+                if !message.has_text() {
+                    message.content = Content::Text;
+                }
+                (message.text, message.is_edited) = (text.to_owned(), true);
+            }
+            Relation::Deletion => {
+                self.delete_file(&message)?;
+                message.content = Content::Deleted {
+                    is_by_self: by == self.me.user,
+                };
+                (message.text, message.reactions, message.reply) = Default::default();
+            }
+            Relation::Reply | Relation::Unspecified => {}
+        }
+        self.put_message(&message)
+    }
+
+    fn keep_revision(
+        &self,
+        (chat, side, incarnation, seq): RefKey<'_>,
+        revision: &Revision<'_>,
+        awaits_response: bool,
+    ) -> Result<()> {
+        const ERASE: &str = "DELETE FROM early_revisions
+            WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ? AND author = ?";
+        const INSERT: &str = "REPLACE INTO early_revisions VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
+        const PRUNE: &str = "DELETE FROM early_revisions WHERE rowid IN (
+            SELECT min(rowid) FROM early_revisions WHERE chat = ? HAVING count(*) > ?)";
+        let &Revision {
+            relation,
+            by,
+            mut text,
+        } = revision;
+        if relation == Relation::Deletion {
+            text = "";
+            self.execute(ERASE, (chat, side, incarnation, seq, by))?;
+        }
+        self.execute(
+            INSERT,
+            (
+                chat,
+                side,
+                incarnation,
+                seq,
+                by,
+                relation as i32,
+                text,
+                awaits_response,
+            ),
+        )?;
+        self.execute(PRUNE, (chat, EARLY_REVISIONS_MAX))
+    }
+
+    /// Returns the key for a reference, in which incarnation 0 means the current one.
+    fn resolve<'a>(&self, chat: &'a str, author: &str, position: Cursor) -> Result<RefKey<'a>> {
+        const SQL: &str = "SELECT max(incarnation) FROM message_refs WHERE chat = ? AND side = ?";
+        let side = side(chat, author == self.me.user);
+        let incarnation = match position.incarnation {
+            0 => self.value(SQL, (chat, side))?.unwrap_or(0),
+            incarnation => incarnation,
+        };
+        Ok((chat, side, incarnation, position.seq))
+    }
+
+    fn find_by_key(&self, key: RefKey<'_>) -> Result<Option<Message>> {
+        const SQL: &str = "SELECT data FROM message_refs JOIN messages USING (chat, sort_key)
+            WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ?";
+        Ok(self.documents(SQL, key)?.pop())
+    }
+}
+
+impl Revision<'_> {
+    pub(super) fn is_allowed(&self, message: &Message) -> bool {
+        let is_allowed = match self.relation {
+            Relation::Reaction => is_emoji(self.text),
+            Relation::Edit => self.by == message.author,
+            // In a group, the server checks that the sender is the author or an admin.
+            Relation::Deletion => self.by == message.author || is_group(&message.chat),
+            Relation::Reply | Relation::Unspecified => false,
+        };
+        is_allowed && !message.is_deleted()
+    }
+}
+
+pub(super) fn side(chat: &str, is_own: bool) -> u8 {
+    (if is_own && !is_group(chat) {
+        Side::Outgoing
+    } else {
+        Side::Incoming
+    }) as u8
+}
+
+fn ref_key(message: &Message) -> Option<RefKey<'_>> {
+    let (side, position) = match message.message_ref {
+        Some(position) => (side(&message.chat, message.is_own), position),
+        None => (Side::Notice as u8, message.queue_position?),
+    };
+    Some((&message.chat, side, position.incarnation, position.seq))
+}

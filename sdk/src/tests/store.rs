@@ -1,0 +1,173 @@
+//! Properties of the SQLite store that the conformance scenarios do not cover.
+
+use prost::Message as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use roost_api::v1;
+
+use super::{KEY, NOW_MS, frame, text_from_bob};
+use crate::crypto::Key;
+use crate::history::export::Exporter;
+use crate::history::import::Importer;
+use crate::store::Store;
+use crate::store::chats::ChatRow;
+use crate::{Content, Error};
+
+fn receive(store: &mut Store, seq: u64, text: &str) {
+    store.run(|tx| {
+        tx.apply_entries(&frame([(seq, text_from_bob(seq, text))]))
+            .map(drop)
+    });
+}
+
+#[test]
+fn full_disk_leaves_the_cursor_unchanged() {
+    let mut store = Store::signed_in(":memory:", 1);
+    store
+        .connection
+        .execute_batch("PRAGMA max_page_count = 1")
+        .unwrap();
+    let frame = frame([(1, text_from_bob(1, &"x".repeat(50_000)))]);
+    assert!(matches!(
+        store.transact(0, |tx| tx.apply_entries(&frame)),
+        Err(Error::Storage { is_full: true, .. })
+    ));
+    assert_eq!(store.run(|tx| tx.device()).cursor, None);
+}
+
+#[test]
+fn secrets_and_deleted_text_are_not_in_the_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let contains = |text| String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains(text);
+    let mut store = Store::signed_in(path, 1);
+    assert!(matches!(
+        Store::open(path, Key([8; 32])),
+        Err(Error::WrongKey)
+    ));
+    assert!(!contains("AQEBAQEB"), "the device key is readable");
+    receive(&mut store, 1, "zqx");
+    receive(&mut store, 2, "jwk");
+    let messages = store.messages("bob");
+    store.run(|tx| tx.delete_locally(&messages[0]));
+    assert!(!contains("zqx") && contains("jwk"));
+    store.reset().unwrap();
+    assert_eq!(store.run(|tx| tx.account()), None);
+    assert_eq!(store.run(|tx| tx.value("PRAGMA auto_vacuum", [])), Some(1));
+    assert!(!contains("jwk") && !contains("bob"));
+}
+
+#[test]
+fn two_processes_store_each_entry_once() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let (mut app, mut extension) = (Store::signed_in(path, 1), Store::open(path, KEY).unwrap());
+    receive(&mut extension, 1, "a");
+    receive(&mut extension, 2, "b");
+    assert!(app.transact(0, |_| Ok(())).unwrap().1.needs_reload);
+    receive(&mut app, 1, "a");
+    assert_eq!(app.run(|tx| tx.device()).cursor.unwrap().seq, 2);
+    assert_eq!(app.messages("bob").len(), 2);
+    app.reset().unwrap();
+    assert_eq!(extension.run(|tx| tx.account()), None);
+}
+
+#[test]
+fn order_survives_clock_jumps() {
+    let mut store = Store::signed_in(":memory:", 1);
+    let times = [NOW_MS, 0, 4_000_000_000_000, NOW_MS];
+    for time in times {
+        store
+            .transact(time, |tx| {
+                tx.enqueue("bob", time.to_string(), Content::Text, None)
+            })
+            .unwrap();
+    }
+    assert!(
+        store
+            .messages("bob")
+            .iter()
+            .map(|message| message.timestamp_ms)
+            .eq(times)
+    );
+}
+
+#[test]
+fn marking_a_read_chat_causes_no_event() {
+    let mut store = Store::signed_in(":memory:", 1);
+    receive(&mut store, 1, "a");
+    let mut mark_read = || {
+        store
+            .transact(0, |tx| tx.update_chat("bob", ChatRow::mark_read))
+            .unwrap()
+            .1
+    };
+    assert_eq!([mark_read().chats.len(), mark_read().chats.len()], [1, 0]);
+}
+
+/// A failed transaction would stop the device at that entry forever.
+#[test]
+fn no_entry_can_block_the_queue_or_an_archive() {
+    let (mut store, mut rng) = (Store::signed_in(":memory:", 1), StdRng::seed_from_u64(0));
+    for seq in 1..2_000 {
+        let frame = frame([(seq, hostile_envelope(&mut rng, seq))]);
+        store.run(|tx| tx.apply_entries(&frame).and_then(|_| tx.chats()));
+    }
+
+    let part = store.run(|tx| Exporter::default().next_part(tx));
+    Store::signed_in(":memory:", 2).run(|tx| Importer::new(NOW_MS, true).import_part(tx, part));
+}
+
+fn hostile_envelope(rng: &mut StdRng, seq: u64) -> v1::Envelope {
+    let texts = [
+        "",
+        "\0a\0bcd",
+        "👍",
+        "\"*(",
+        "..",
+        "\u{202e}é\u{ffff}",
+        "image/png",
+        "bob",
+        "ann",
+        &"a".repeat(32),
+    ];
+    let [id, name, r#type, text, author] =
+        std::array::from_fn(|_| texts.choose(rng).unwrap().to_string());
+    let [size, sent_at_ms, incarnation, seq] =
+        std::array::from_fn(|_| *[0, 1, 1, seq - 1, 1 << 63, u64::MAX].choose(rng).unwrap());
+    let magic: &[&[u8]] = &[
+        b"\xff\xd8\xff",
+        b"\x89PNG",
+        b"GIF89a",
+        b"RIFF\0\0\0\0WEBPVP8X",
+    ];
+    let thumbnail = [*magic.choose(rng).unwrap(), &rng.random::<[u8; 32]>()]
+        .concat()
+        .into();
+    let file = v1::File {
+        id,
+        name,
+        r#type,
+        size,
+        thumbnail,
+        ..v1::File::default()
+    }
+    .encode_to_vec();
+    let reference = v1::Reference {
+        relation: rng.random_range(-1..7),
+        author,
+        message_ref: Some(v1::Cursor { incarnation, seq }),
+    };
+    v1::Envelope {
+        kind: *[1, 1, 2, 4, 5, 5, 99].choose(rng).unwrap(),
+        body: if rng.random() {
+            file.into()
+        } else {
+            text.into()
+        },
+        sent_at_ms,
+        relates_to: Some(Box::new(reference)),
+        ..text_from_bob(rng.random_range(0..200), "")
+    }
+}

@@ -1,0 +1,89 @@
+//! Chats and profiles.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Message, base64_bytes};
+
+/// A conversation with a user or group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chat {
+    /// The id of the user or group, or `~roost` for the chat with account notices.
+    pub id: String,
+    /// The cached profile of the user or group.
+    pub profile: Profile,
+    /// The newest message, with the first 1,000 characters of its text.
+    pub last_message: Option<Message>,
+    /// Time of the last activity, in milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// Number of unread messages.
+    pub unread: u32,
+    /// Text that the user has typed but not sent.
+    pub draft: String,
+    /// Whether the chat is listed first.
+    pub is_pinned: bool,
+    /// Whether the app should not alert the user.
+    pub is_muted: bool,
+    /// Whether the app should list the chat separately.
+    pub is_archived: bool,
+    /// Whether a stranger started the chat. Read receipts and automatic downloads are withheld
+    /// until the user accepts it or writes to it.
+    pub is_message_request: bool,
+    /// The stranger who added the user to the group.
+    pub added_by: Option<String>,
+    /// Whether the user is no longer a member of the group.
+    pub has_left: bool,
+    /// Whether only admins may post in the group.
+    pub only_admins_post: bool,
+}
+
+/// Changes to the local state of a chat. Unset fields stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChatPatch {
+    /// Text that the user has typed but not sent.
+    pub draft: Option<String>,
+    /// Whether the chat is listed first.
+    pub is_pinned: Option<bool>,
+    /// Whether the app should not alert the user.
+    pub is_muted: Option<bool>,
+    /// Whether the app should list the chat separately.
+    pub is_archived: Option<bool>,
+    /// False accepts a message request.
+    pub is_message_request: Option<bool>,
+}
+
+/// The cached profile and contact state of a user or group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Profile {
+    /// The id of the user or group.
+    pub id: String,
+    /// The name that they have chosen; may be empty.
+    pub name: String,
+    /// This user's own name for them; may be empty.
+    pub contact_name: String,
+    /// An image of at most 1,024 x 1,024 pixels, or empty.
+    #[serde(with = "base64_bytes")]
+    pub avatar: Vec<u8>,
+    /// Whether a contact or service account has the same name. If so, also show the id.
+    pub is_name_ambiguous: bool,
+    /// Time at which one of their devices last went offline; 0 unless `is_subscribed`.
+    pub last_seen_ms: i64,
+    /// Time at which the profile was fetched; 0 if it is outdated.
+    pub fetched_at_ms: i64,
+    /// Whether this user has messaged them, accepted their request, or added them as a contact.
+    pub is_contact: bool,
+    /// Whether this user has blocked them.
+    pub is_blocked: bool,
+    /// Whether this user can see their presence.
+    pub is_subscribed: bool,
+    /// Whether they can see this user's presence.
+    pub is_subscriber: bool,
+    /// Whether this user's request to see their presence is pending.
+    pub is_pending_out: bool,
+    /// Whether their request to see this user's presence is pending.
+    pub is_pending_in: bool,
+    /// For the user's own profile: whether only contacts can see it.
+    pub contacts_only: bool,
+    /// For the user's own profile: whether it is hidden from `find_contacts`.
+    pub is_unlisted: bool,
+}

@@ -1,0 +1,104 @@
+//! Options, connection states and events.
+
+use serde::{Deserialize, Serialize};
+
+use super::base64_bytes;
+
+/// Options for opening a client.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Options {
+    /// The SQLite file, which is created if it does not exist. Its directory must exist.
+    pub path: String,
+    /// The nodes' client ports: `https://host:port`, or `http://host:port` without TLS. A loopback
+    /// address defaults to `http://`.
+    pub servers: Vec<String>,
+    /// 32 random bytes from the platform's key store, which encrypt the stored secrets.
+    #[serde(with = "base64_bytes")]
+    pub storage_key: Vec<u8>,
+    /// A PEM file with the certificate authorities to trust instead of the platform's.
+    pub ca_file: Option<String>,
+    /// Set this in a second process, such as a notification extension. The client then connects
+    /// only during `sync`, never displaces the app's session, and does not transfer files.
+    #[serde(default)]
+    pub is_background: bool,
+}
+
+/// The state of the session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+pub enum ConnectionState {
+    /// This device has no account.
+    SignedOut,
+    /// The app has called `pause`.
+    Paused,
+    /// The client is connecting, and no attempt has failed yet.
+    Connecting,
+    /// The session is established.
+    Online,
+    /// The network has failed. The client keeps retrying.
+    Offline {
+        /// A description for developers.
+        reason: String,
+    },
+    /// The store cannot be written. Messages wait on the server, and the client keeps retrying.
+    StoreFailed {
+        /// Whether the disk is full.
+        is_full: bool,
+    },
+    /// The server has ended the session. The client tries again after `reconnect` or a sign-in.
+    Ended {
+        /// A protocol error code, such as `REGISTERED_ELSEWHERE`, `SUSPENDED` or `DISPLACED`.
+        code: String,
+    },
+}
+
+/// A notification for subscribers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+pub enum Event {
+    /// Chats, their messages or their profiles have changed.
+    Changed {
+        /// The ids of the users and groups.
+        chats: Vec<String>,
+    },
+    /// Anything may have changed, because the account has changed, another process has written to
+    /// the store, or the subscriber has fallen behind.
+    Reload,
+    /// The connection state has changed.
+    Connection {
+        /// The new state.
+        state: ConnectionState,
+    },
+    /// A user has started or stopped typing. The second event can be lost, so use a timeout.
+    Typing {
+        /// The user or group.
+        chat: String,
+        /// The user who is typing.
+        user: String,
+        /// False if they have stopped.
+        is_typing: bool,
+    },
+    /// A contact's presence has changed.
+    Presence {
+        /// The contact.
+        user: String,
+        /// Whether any of their devices is online.
+        is_online: bool,
+    },
+    /// A file's upload or download has advanced.
+    Progress {
+        /// The message's chat.
+        chat: String,
+        /// The message's sort key.
+        sort_key: i64,
+        /// From 0 to 1.
+        fraction: f64,
+    },
+    /// The export or import of an archive file has advanced.
+    ArchiveProgress {
+        /// From 0 to 1.
+        fraction: f64,
+    },
+    /// A history transfer has changed.
+    History,
+}

@@ -1,0 +1,274 @@
+//! Messages and their content.
+
+use std::collections::HashMap;
+
+use roost_api::v1;
+use serde::{Deserialize, Serialize};
+
+use super::base64_bytes;
+
+/// A stored message or system event.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Message {
+    /// The id of the user or group.
+    pub chat: String,
+    /// Identifies and orders the messages within a chat on this device. Never changes.
+    pub sort_key: i64,
+    /// The id that the sending device chose.
+    pub id: String,
+    /// The sender's user id. Empty for an account notice.
+    pub author: String,
+    /// Whether this user sent the message, from any device.
+    pub is_own: bool,
+    /// Time at which the message was written, in milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// The text, or a file's caption. Empty for other content.
+    pub text: String,
+    /// The kind of message, and its details.
+    pub content: Content,
+    /// Set only for this user's own messages.
+    pub status: Option<DeliveryStatus>,
+    /// For a rejected message, the protocol error code.
+    pub rejection_code: Option<String>,
+    /// Whether the message may have expired unnoticed, because this device missed receipts.
+    pub is_status_unknown: bool,
+    /// Group members who did not get the message because their queues were full.
+    pub not_delivered_to: Vec<String>,
+    /// Whether the author has edited the text.
+    pub is_edited: bool,
+    /// Whether the message is history, for which the app should not alert the user.
+    pub is_imported: bool,
+    /// The message that this one replies to.
+    pub reply: Option<Quote>,
+    /// Emoji by user id.
+    pub reactions: HashMap<String, String>,
+    /// Position in the recipient's queue or in the group, once the server has accepted it.
+    pub message_ref: Option<Cursor>,
+    /// Position in this user's queue. Unset for messages that this device has sent.
+    pub queue_position: Option<Cursor>,
+}
+
+/// A position in a user's queue or in a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cursor {
+    /// Increases when the account or group is deleted and created again.
+    pub incarnation: i64,
+    /// The sequence number.
+    pub seq: i64,
+}
+
+/// The kind of a message, and its details.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+pub enum Content {
+    /// Only the message's `text`.
+    #[default]
+    Text,
+    /// An image, voice message or other file.
+    File {
+        /// The file's metadata.
+        metadata: FileMetadata,
+    },
+    /// The message was deleted for everyone.
+    Deleted {
+        /// Whether this user deleted it.
+        is_by_self: bool,
+    },
+    /// The message was edited or deleted before it arrived. The edit or deletion follows.
+    Redacted,
+    /// A kind of message that only a newer client can display.
+    Unknown,
+    /// The message's author has changed the group.
+    GroupChanged {
+        /// The name, if the group was renamed.
+        name: Option<String>,
+        /// Set if the change restricts posting to admins or lifts that restriction.
+        only_admins_post: Option<bool>,
+        /// New members.
+        added: Vec<String>,
+        /// Former members.
+        removed: Vec<String>,
+    },
+    /// Messages have expired or were evicted before this device received them.
+    Gap {
+        /// Whether the server was rolled back, so that messages may or may not be missing.
+        is_rollback: bool,
+    },
+    /// A security-relevant change to the user's account.
+    AccountChanged {
+        /// The change.
+        change: AccountChange,
+        /// The name of the device concerned. Empty if an administrator made the change.
+        device: String,
+    },
+}
+
+/// A security-relevant change to the user's account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AccountChange {
+    /// A device was added.
+    DeviceAdded,
+    /// A device was removed.
+    DeviceRemoved,
+    /// The registration lock was set or changed.
+    LockSet,
+    /// The registration lock was removed.
+    LockRemoved,
+    /// This device has signed in again, and lacks the messages that arrived in between.
+    SignedInAgain,
+}
+
+/// The metadata of a message's file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileMetadata {
+    /// The file's id on the server. Empty until the upload is complete.
+    pub id: String,
+    /// The name, without path separators or characters that could disguise the extension.
+    pub name: String,
+    /// The media type, such as `image/jpeg`.
+    pub mime_type: String,
+    /// The size of the content.
+    pub size_bytes: i64,
+    /// SHA-256 of the content.
+    #[serde(with = "base64_bytes")]
+    pub digest: Vec<u8>,
+    /// A small image to display until the file is downloaded, or empty.
+    #[serde(with = "base64_bytes")]
+    pub thumbnail: Vec<u8>,
+    /// Width in pixels; 0 if unknown.
+    pub width: u32,
+    /// Height in pixels; 0 if unknown.
+    pub height: u32,
+    /// Length of audio or video; 0 if unknown.
+    pub duration_ms: u32,
+    /// For a voice message, up to 64 amplitudes from 0 to 255.
+    #[serde(with = "base64_bytes")]
+    pub waveform: Vec<u8>,
+    /// Whether the content is on this device.
+    pub is_downloaded: bool,
+    /// Whether the server no longer has the file.
+    pub is_expired: bool,
+}
+
+/// A file to send. It is sent unchanged, so the app must strip a photo's GPS metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    /// The file, which is copied into the store.
+    pub path: String,
+    /// The media type, such as `image/jpeg`.
+    pub mime_type: String,
+    /// The name that recipients see. Defaults to the last component of `path`.
+    pub name: Option<String>,
+    /// The caption.
+    #[serde(default)]
+    pub text: String,
+    /// A JPEG of a few kilobytes that recipients see before the download.
+    #[serde(default, with = "base64_bytes")]
+    pub thumbnail: Vec<u8>,
+    /// Width in pixels.
+    #[serde(default)]
+    pub width: u32,
+    /// Height in pixels.
+    #[serde(default)]
+    pub height: u32,
+    /// Length of audio or video.
+    #[serde(default)]
+    pub duration_ms: u32,
+    /// For a voice message, up to 64 amplitudes from 0 to 255.
+    #[serde(default, with = "base64_bytes")]
+    pub waveform: Vec<u8>,
+}
+
+/// The content of a message's file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileData {
+    /// The content.
+    #[serde(with = "base64_bytes")]
+    pub bytes: Vec<u8>,
+    /// The media type.
+    pub mime_type: String,
+}
+
+/// The current state of a quoted message. Deleting that message also empties the quote.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quote {
+    /// The quoted message's author.
+    pub author: String,
+    /// Its sort key, if it is or was on this device.
+    pub sort_key: Option<i64>,
+    /// Its position on the server.
+    pub message_ref: Option<Cursor>,
+    /// The first 1,000 characters of its text or caption.
+    pub text: String,
+    /// Its file.
+    pub file: Option<FileMetadata>,
+    /// Whether it has been deleted.
+    pub is_deleted: bool,
+}
+
+/// The progress of an outgoing message. It never moves backward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeliveryStatus {
+    /// Stored on this device.
+    Queued,
+    /// Fsynced on a majority of replicas.
+    Accepted,
+    /// Stored on one of the recipient's devices.
+    Delivered,
+    /// Read by the recipient.
+    Read,
+    /// Its time to live ended before it was delivered.
+    Expired,
+    /// Permanently rejected by the server.
+    Rejected,
+    /// This device was removed from its account before the server responded.
+    Unknown,
+}
+
+impl Message {
+    pub(crate) fn file(&self) -> Option<&FileMetadata> {
+        match &self.content {
+            Content::File { metadata: file } => Some(file),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn file_mut(&mut self) -> Option<&mut FileMetadata> {
+        match &mut self.content {
+            Content::File { metadata: file } => Some(file),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn has_text(&self) -> bool {
+        matches!(self.content, Content::Text | Content::File { .. })
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        matches!(self.content, Content::Deleted { .. })
+    }
+}
+
+/// Converts a number from the wire. A sender can choose any value, and SQLite's are signed. The
+/// limit leaves room for sums.
+pub(crate) fn clamp(value: u64) -> i64 {
+    value.min(1 << 60) as i64
+}
+
+impl From<v1::Cursor> for Cursor {
+    fn from(cursor: v1::Cursor) -> Self {
+        Self {
+            incarnation: clamp(cursor.incarnation),
+            seq: clamp(cursor.seq),
+        }
+    }
+}
+
+impl From<Cursor> for v1::Cursor {
+    fn from(cursor: Cursor) -> Self {
+        Self {
+            incarnation: cursor.incarnation as u64,
+            seq: cursor.seq as u64,
+        }
+    }
+}

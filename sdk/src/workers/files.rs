@@ -1,0 +1,226 @@
+//! Uploads and downloads the files of messages. Both resume after the last complete chunk.
+
+use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use roost_api::v1::Code;
+use roost_client::wire::Backoff;
+use tokio::time::{Instant, sleep_until};
+
+use super::BACKOFF;
+use super::media::{Media, permanent_code};
+use crate::context::{Context, Login};
+use crate::store::Transaction;
+use crate::store::files::{Transfer, TransferKind};
+use crate::{Error, Event, FileMetadata, Message, Result};
+
+const CONCURRENT_TRANSFERS_MAX: usize = 4;
+/// Downloads wait rather than leave less space than this for messages.
+const FREE_BYTES_MIN: u64 = 16 << 20;
+/// Delay before the list of transfers is read again after a failure of the store.
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// One attempt at a transfer.
+struct Attempt<'a> {
+    login: &'a Login,
+    media: Media,
+    transfer: Transfer,
+}
+
+pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
+    let mut written = login.database.notifier.written.subscribe();
+    let (mut attempts, mut active) = (FuturesUnordered::new(), HashSet::new());
+    let mut retries: HashMap<(String, i64), (Backoff, Instant)> = HashMap::new();
+    loop {
+        if active.is_empty() {
+            context.wait_until_online().await;
+        }
+        let limit = (CONCURRENT_TRANSFERS_MAX + retries.len()) as u32;
+        let ready = login
+            .database
+            .transact(move |tx| tx.ready_transfers(limit))
+            .await;
+        let now = Instant::now();
+        let list_retry = ready.is_err().then_some(now + LIST_RETRY_DELAY);
+        for transfer in ready.into_iter().flatten() {
+            let key = (transfer.chat.clone(), transfer.sort_key);
+            let is_due = retries.get(&key).is_none_or(|(_, time)| *time <= now);
+            if is_due && active.len() < CONCURRENT_TRANSFERS_MAX && active.insert(key.clone()) {
+                let attempt = Attempt {
+                    login,
+                    media: Media::new(login, &transfer.owner),
+                    transfer,
+                };
+                attempts.push(async move { (key, attempt.run().await) });
+            }
+        }
+        let retry_at = retries
+            .values()
+            .map(|(_, time)| *time)
+            .filter(|time| *time > now)
+            .chain(list_retry)
+            .min();
+        tokio::select! {
+            Some((key, result)) = attempts.next() => {
+                active.remove(&key);
+                let (mut backoff, _) = retries.remove(&key).unwrap_or((BACKOFF, now));
+                if result.is_err() {
+                    let time = Instant::now() + backoff.next_delay();
+                    retries.insert(key, (backoff, time));
+                }
+            }
+            _ = written.changed() => {}
+            () = sleep_until(retry_at.unwrap_or(now)), if retry_at.is_some() => {}
+        }
+    }
+}
+
+impl Attempt<'_> {
+    /// Fails if the transfer must be retried.
+    async fn run(mut self) -> Result<()> {
+        let kind = self.transfer.kind;
+        let result = match kind {
+            TransferKind::Upload => self.upload().await,
+            TransferKind::Download => self.download().await,
+            TransferKind::Release | TransferKind::Cancel => self.clean_up().await,
+        };
+        let Err(error) = result else { return Ok(()) };
+        let code = permanent_code(&error, kind == TransferKind::Upload).ok_or(error)?;
+        self.transact(move |tx, transfer, message| tx.fail_transfer(transfer, message, code))
+            .await
+    }
+
+    async fn upload(&mut self) -> Result<()> {
+        let file = self.metadata().await?;
+        let mut offset = match self.media.offset(&self.transfer.id).await {
+            Err(error) if error.final_code() == Some(Code::NotFound) => {
+                self.start_upload(&file).await.map(|()| 0)?
+            }
+            result => result?,
+        };
+        while offset < file.size_bytes {
+            let chunk = self
+                .transact(move |tx, _, message| tx.read_chunk(&message, offset))
+                .await?;
+            if chunk.is_empty() {
+                return Err(Error::server(
+                    Code::Invalid,
+                    "the file is no longer on this device",
+                ));
+            }
+            offset = self.media.upload(&self.transfer.id, offset, chunk).await?;
+            self.report(offset, &file);
+        }
+        self.transact(|tx, transfer, mut message| {
+            if let Some(file) = message.file_mut() {
+                file.id.clone_from(&transfer.id);
+                tx.put_message(&message)?;
+            }
+            tx.delete_transfer(transfer)
+        })
+        .await
+    }
+
+    async fn start_upload(&mut self, file: &FileMetadata) -> Result<()> {
+        let digest = hex::encode(&file.digest);
+        let metadata = [
+            ("to", &*self.transfer.chat),
+            ("filetype", &file.mime_type),
+            ("sha256", &digest),
+        ];
+        let id = self.media.create(file.size_bytes, &metadata).await?;
+        let started = Transfer {
+            id: id.clone(),
+            ..self.transfer.clone()
+        };
+        match self
+            .transact(|tx, _, _| tx.put_transfer(&started).map(|()| started))
+            .await
+        {
+            Ok(started) => self.transfer = started,
+            // The upload would count toward the user's quota until it expires.
+            Err(error) => return self.media.delete(&id).await.and(Err(error)),
+        }
+        Ok(())
+    }
+
+    async fn download(&mut self) -> Result<()> {
+        let file = self.metadata().await?;
+        let mut offset = self
+            .transact(|tx, _, message| tx.stored_size(&message))
+            .await?;
+        while offset < file.size_bytes {
+            // Deleting the file later needs as much space again, for the journal.
+            let needed = (2 * file.size_bytes - offset) as u64 + FREE_BYTES_MIN;
+            if self
+                .transact(|tx, _, _| Ok(tx.free_bytes()))
+                .await?
+                .is_some_and(|free| free < needed)
+            {
+                return Err(Error::storage("the download would fill the disk", true));
+            }
+            let chunk = self
+                .media
+                .download(&self.transfer.id, offset, file.size_bytes)
+                .await?;
+            offset = self
+                .transact(move |tx, _, message| tx.append_to_file(&message, offset, &chunk))
+                .await?;
+            self.report(offset, &file);
+        }
+        let is_intact = self
+            .transact(|tx, _, message| tx.complete_file(message))
+            .await?;
+        is_intact
+            .then_some(())
+            .ok_or_else(|| Error::server(Code::NotFound, "the file does not match its message"))
+    }
+
+    async fn clean_up(&mut self) -> Result<()> {
+        if self.transfer.kind == TransferKind::Release {
+            self.media.release(&self.transfer.id).await?;
+        } else {
+            self.media.delete(&self.transfer.id).await?;
+        }
+        self.transact(|tx, transfer, _| tx.delete_transfer(transfer))
+            .await
+    }
+
+    async fn metadata(&self) -> Result<FileMetadata> {
+        self.transact(|_, _, message| Ok(message.file().cloned().unwrap_or_default()))
+            .await
+    }
+
+    /// Runs a transaction, unless the transfer has been replaced, for example by a deletion. A
+    /// release or cancellation may outlive its message, and then gets an empty one.
+    async fn transact<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Transaction<'_>, &Transfer, Message) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let transfer = self.transfer.clone();
+        let result = self.login.database.transact(move |tx| {
+            if tx.transfer(&transfer.chat, transfer.sort_key)?.as_ref() != Some(&transfer) {
+                return Err(Error::invalid("the transfer has been replaced"));
+            }
+            work(
+                tx,
+                &transfer,
+                tx.message(&transfer.chat, transfer.sort_key)?
+                    .unwrap_or_default(),
+            )
+        });
+        result.await
+    }
+
+    fn report(&self, offset: i64, file: &FileMetadata) {
+        let (chat, sort_key) = (self.transfer.chat.clone(), self.transfer.sort_key);
+        self.login.database.emit(Event::Progress {
+            chat,
+            sort_key,
+            fraction: offset as f64 / file.size_bytes as f64,
+        });
+    }
+}

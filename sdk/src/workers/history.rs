@@ -1,0 +1,140 @@
+//! Moves the parts of history transfers through the server's file storage.
+
+use std::convert::Infallible;
+
+use roost_api::v1::Code;
+use tokio::time::sleep;
+
+use super::BACKOFF;
+use super::media::{Media, permanent_code};
+use crate::context::{Context, Login};
+use crate::crypto::Key;
+use crate::history::transfer::{PENDING_PARTS_MAX, TransferRow};
+use crate::history::{PART_BYTES_MAX, seal_part};
+use crate::store::Transaction;
+use crate::store::files::CHUNK_BYTES;
+use crate::{Error, HistoryState, Result};
+
+pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
+    let (mut written, mut backoff) = (login.database.notifier.written.subscribe(), BACKOFF);
+    loop {
+        context.wait_until_online().await;
+        if move_parts(login).await.is_ok() {
+            backoff.reset();
+            // Moving a part is itself a write.
+            drop(written.changed().await);
+        } else {
+            sleep(backoff.next_delay()).await;
+        }
+    }
+}
+
+/// Moves at most one part of each transfer.
+async fn move_parts(login: &Login) -> Result<()> {
+    for row in login.database.transact(TransferRow::all).await? {
+        let (HistoryState::Transferring, Some(key)) = (row.view.state, row.key) else {
+            continue;
+        };
+        let has_room = !row.exporter.is_done && row.pending_parts.len() < PENDING_PARTS_MAX;
+        let result = match (row.view.is_sender, row.pending_parts.front()) {
+            (true, _) if has_room => send_part(login, &row, key).await,
+            (false, Some((file_id, _))) => receive_part(login, &row, file_id).await,
+            _ => continue,
+        };
+        let Err(error) = result else { continue };
+        let code = permanent_code(&error, row.view.is_sender);
+        if code.is_none() && !matches!(error, Error::Storage { is_full: true, .. }) {
+            return Err(error);
+        }
+        change(login, &row, move |tx, row| {
+            row.view.error_code = code.map(|code| code.as_str_name().to_owned());
+            row.view.is_store_full = code.is_none();
+            row.abort(tx, HistoryState::Failed)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn send_part(login: &Login, row: &TransferRow, key: Key) -> Result<()> {
+    let (mut exporter, index) = (row.exporter.clone(), row.next_index());
+    let export = login.database.transact(move |tx| {
+        let part = exporter.next_part(tx)?;
+        Ok((seal_part(&key, index, &part), part.progress, exporter))
+    });
+    let (sealed, progress, exporter) = export.await?;
+    let mut media = Media::new(login, &login.me.user);
+    let id = media
+        .create(
+            sealed.len() as i64,
+            &[("filetype", "application/octet-stream")],
+        )
+        .await?;
+    let upload_id = id.clone();
+    let is_needed = change(login, row, |tx, row| {
+        row.upload_id
+            .replace(upload_id)
+            .map_or(Ok(()), |abandoned| tx.cancel_upload(abandoned))?;
+        row.save(tx)
+    });
+    if !is_needed.await? {
+        return media.delete(&id).await;
+    }
+    let mut offset = 0;
+    while let Some(chunk) = sealed
+        .get(offset as usize..)
+        .and_then(|rest| rest.chunks(CHUNK_BYTES).next())
+    {
+        offset = media.upload(&id, offset, chunk.to_vec()).await?;
+    }
+    change(login, row, move |tx, row| {
+        if row.upload_id != Some(id) {
+            return Err(Error::invalid("another process has replaced the upload"));
+        }
+        row.announce_part(tx, exporter, progress)
+    })
+    .await
+    .map(drop)
+}
+
+async fn receive_part(login: &Login, row: &TransferRow, id: &str) -> Result<()> {
+    let (mut media, mut sealed) = (Media::new(login, &login.me.user), Vec::new());
+    let size = media.offset(id).await?;
+    if size > PART_BYTES_MAX as i64 {
+        return Err(Error::server(Code::TooLarge, "the part is too large"));
+    }
+    while (sealed.len() as i64) < size {
+        sealed.extend_from_slice(&media.download(id, sealed.len() as i64, size).await?);
+    }
+    change(login, row, |tx, row| row.store_part(tx, sealed))
+        .await
+        .map(drop)
+}
+
+/// Changes a transfer, unless it has ended or another process has moved this part. Returns whether
+/// it was changed.
+async fn change(
+    login: &Login,
+    row: &TransferRow,
+    change: impl FnOnce(&Transaction<'_>, &mut TransferRow) -> Result<()> + Send + 'static,
+) -> Result<bool> {
+    let part_index = |row: &TransferRow| {
+        if row.view.is_sender {
+            row.next_index()
+        } else {
+            row.stored_parts
+        }
+    };
+    let (id, index) = (row.view.id.clone(), part_index(row));
+    let result = login
+        .database
+        .transact(move |tx| match TransferRow::get(tx, &id)? {
+            Some(mut row)
+                if row.view.state == HistoryState::Transferring && part_index(&row) == index =>
+            {
+                change(tx, &mut row).map(|()| true)
+            }
+            Some(_) | None => Ok(false),
+        });
+    result.await
+}

@@ -1,0 +1,44 @@
+// Links a device, takes over the native SDK's chats, checks them, and hands them back: in ARCHIVE,
+// or else in a transfer whose digits it prints.
+//
+//     node native_sdk_history.mjs URL STORE ANN BOB CODE SECRET [ARCHIVE PASSPHRASE]
+
+import assert from 'node:assert/strict'
+import { readFileSync, writeFileSync } from 'node:fs'
+import { setTimeout } from 'node:timers/promises'
+import { getText, open } from 'roost-client/node'
+
+const [, , url, store, ann, bob, code, secret, archive, passphrase] = process.argv
+const roost = await open(store, [url])
+await roost.linkDevice(ann, code, 'web')
+const history = await roost.history()
+
+async function waitForTransfer(role, state) {
+  for (let attempt = 0; attempt < 1200; attempt++) {
+    const transfers = await roost.getHistoryTransfers()
+    const transfer = transfers.find((each) => each.role === role && each.state === state)
+    if (transfer) return transfer
+    await setTimeout(50)
+  }
+  assert.fail(`the ${role} did not reach the state ${state}`)
+}
+
+if (archive) await history.importFile(new Blob([readFileSync(archive)]), passphrase)
+else await history.request(secret).then(() => waitForTransfer('receiver', 'done'))
+
+const messages = await roost.getMessages(bob, 10)
+assert.deepEqual(
+  messages.map(({ content }) => getText(content)),
+  ['edited', '', 'reply', 'file', 'last'],
+)
+assert.deepEqual([messages[0].reactions, messages[2].reply.text], [{ [bob]: '👍' }, 'edited'])
+
+if (archive) writeFileSync(archive, await (await history.exportFile(passphrase)).bytes())
+else {
+  await history.approve((await waitForTransfer('sender', 'requested')).id)
+  const { id, digits } = await waitForTransfer('sender', 'verifying')
+  console.log(digits)
+  await history.confirm(id)
+  await waitForTransfer('sender', 'done')
+}
+roost.close()
