@@ -91,7 +91,11 @@ fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result<Command> {
         // One device in each run uses the TypeScript SDK.
         web::build(workspace)?;
     }
-    let binaries = demo::build(workspace, &["roost", "chaos"], &FEATURES)?;
+    let binaries = demo::build(
+        workspace,
+        &["roost", "chaos", "native-sdk-device"],
+        &FEATURES,
+    )?;
     let mut chaos = Command::new(binaries.join("chaos"));
     chaos.args(options).env("ROOST_BIN", binaries.join("roost"));
     if !options.contains(&"--list") {

@@ -331,7 +331,7 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
 /// Whether messages to this user have accurate timestamps and can serve as latency samples. The SDK
 /// workload's messages do not, because its events are recorded with a delay.
 pub(super) fn has_accurate_timestamps(to: &str) -> bool {
-    !SdkWorkload::USERS.contains(&to)
+    !SdkWorkload::USERS.as_flattened().contains(&to)
 }
 
 #[derive(Debug, Default)]

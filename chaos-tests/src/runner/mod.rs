@@ -232,7 +232,8 @@ async fn run_workloads(
         xmpp_pair,
         group_members,
         media,
-        sdk,
+        web_sdk,
+        native_sdk,
         ..
     } = participants;
     let history = ctx.cluster.history.clone();
@@ -304,7 +305,8 @@ async fn run_workloads(
                 .await
                 .context("media workload")
         },
-        async { sdk.run(stop_rx.clone()).await.context("SDK workload") },
+        async { web_sdk.run(stop_rx.clone()).await.context("TypeScript SDK") },
+        async { native_sdk.run(stop_rx.clone()).await.context("native SDK") },
         sign_ups,
         faults
     );
@@ -315,12 +317,13 @@ async fn run_workloads(
             .context("the workload failed")?;
         bail!("the workload stopped unexpectedly");
     }
-    let (_, _, xmpp_messages, group_messages, files, sdk_stats, ..) = result?;
+    let (_, _, xmpp_messages, group_messages, files, web_stats, native_stats, ..) = result?;
     log_progress(&format!(
         "delivered {xmpp_messages} XMPP messages, {group_messages} group messages and {files} \
          messages with files"
     ));
-    log_progress(&sdk_stats.to_string());
+    log_progress(&format!("the TypeScript SDK {web_stats}"));
+    log_progress(&format!("the native SDK {native_stats}"));
     log_progress(
         "the workload has stopped sending; waiting for every device to receive every message",
     );

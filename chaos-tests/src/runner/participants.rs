@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail};
 use roost_client::{AccountClient, Accounts, Credentials, Trust};
 
 use crate::test_cluster::TestCluster;
-use crate::workload::{MediaUser, MediaWorkload, SdkWorkload, XmppPair};
+use crate::workload::{MediaUser, MediaWorkload, SdkKind, SdkWorkload, XmppPair};
 use crate::xmpp_client::Account;
 
 /// Number of users in the main workload.
@@ -20,7 +20,8 @@ pub(super) struct Participants {
     pub(super) xmpp_pair: XmppPair,
     pub(super) group_members: GroupMembers,
     pub(super) media: MediaWorkload,
-    pub(super) sdk: SdkWorkload,
+    pub(super) web_sdk: SdkWorkload,
+    pub(super) native_sdk: SdkWorkload,
 }
 
 impl Participants {
@@ -56,7 +57,8 @@ pub(super) async fn add_participants(
         xmpp_pair: add_xmpp_pair(cluster, nodes, seed).await?,
         group_members: add_group(cluster).await?,
         media: add_media_users(cluster, seed).await?,
-        sdk: SdkWorkload::add(cluster, seed).await?,
+        web_sdk: SdkWorkload::add(cluster, SdkKind::TypeScript, seed).await?,
+        native_sdk: SdkWorkload::add(cluster, SdkKind::Native, seed).await?,
     })
 }
 

@@ -11,7 +11,7 @@
 //! misbehave by resending messages, reading slowly, or crashing before they ack. Additional
 //! workloads cover expiry and full queues ([`OfflineUsers`]), read marks ([`ReadReceiptWorkload`]),
 //! sign-up and lost devices ([`SignUpWorkload`]), XMPP ([`XmppPair`]), groups ([`GroupWorkload`]),
-//! files ([`MediaWorkload`]) and the TypeScript SDK ([`SdkWorkload`]).
+//! files ([`MediaWorkload`]) and the two SDKs ([`SdkWorkload`]).
 
 mod group;
 mod media;
@@ -36,7 +36,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 pub use read_receipts::ReadReceiptWorkload;
 use roost_client::Credentials;
-pub use sdk::SdkWorkload;
+pub use sdk::{SdkKind, SdkWorkload};
 pub use sign_up::SignUpWorkload;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

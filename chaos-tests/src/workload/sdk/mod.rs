@@ -1,5 +1,4 @@
-//! The TypeScript SDK, running under Node.js, chats with a peer that uses the Rust client. Both
-//! send continuously.
+//! A device that uses an SDK chats with a peer that uses the Rust client. Both send continuously.
 //!
 //! A message or receipt counts only once it is in the SDK's store. The SDK's process is killed
 //! periodically, but only after it has made progress. Otherwise, a restart could hide the fact that
@@ -42,6 +41,15 @@ const READS_BEFORE_KILL_MAX: usize = 20;
 /// the store writes or the send.
 const KILL_DELAY_MAX_MS: u64 = 20;
 
+/// The SDK under test.
+#[derive(Clone, Copy, Debug)]
+pub enum SdkKind {
+    /// The SDK for browsers and Node.js.
+    TypeScript,
+    /// `roost-sdk`.
+    Native,
+}
+
 /// The two users of the SDK workload.
 pub struct SdkWorkload {
     history: History,
@@ -61,20 +69,20 @@ pub struct SdkStats {
 }
 
 impl SdkWorkload {
-    /// The SDK's user and its peer.
-    pub const USERS: [&str; 2] = ["+15559401", "+15559402"];
+    /// The user of each kind of SDK, and its peer.
+    pub const USERS: [[&str; 2]; 2] = [["+15559401", "+15559402"], ["+15559403", "+15559404"]];
 
     /// Adds the users to the cluster.
     ///
     /// # Errors
     /// Fails if the cluster rejects the request or has no certificate.
-    pub async fn add(cluster: &TestCluster, seed: u64) -> Result<Self> {
-        let [user, peer] = Self::USERS;
+    pub async fn add(cluster: &TestCluster, kind: SdkKind, seed: u64) -> Result<Self> {
+        let [user, peer] = Self::USERS[kind as usize];
         let device = cluster.add_device(user, "bot").await?;
         Ok(Self {
             history: cluster.history.clone(),
             servers: cluster.servers(),
-            launcher: SdkLauncher::new(cluster, &device, peer)?,
+            launcher: SdkLauncher::new(kind, cluster, &device, peer)?,
             device,
             peer: cluster.add_device(peer, "phone").await?,
             seed,
@@ -293,7 +301,7 @@ impl fmt::Display for SdkStats {
         } = self;
         write!(
             f,
-            "the SDK sent {sent} messages, received {received}, and was killed {kills} times"
+            "sent {sent} messages, received {received}, and was killed {kills} times"
         )
     }
 }

@@ -1,5 +1,5 @@
-//! Runs the SDK in a Node.js process. `web/tests/chaos_sdk_device.mjs` is on the other end of its
-//! stdin and stdout.
+//! Runs an SDK in a child process: `web/tests/chaos_sdk_device.mjs` under Node.js, or the
+//! `native-sdk-device` binary.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
+use super::SdkKind;
 use crate::history::MessageRef;
 use crate::test_cluster::{TestCluster, with_timeout};
 use crate::workload::DELIVERY_TIMEOUT;
@@ -58,6 +59,7 @@ pub(super) enum SendStatus {
 
 /// Starts SDK processes for one device, each with the same configuration.
 pub(super) struct SdkLauncher {
+    kind: SdkKind,
     certificate: PathBuf,
     settings: String,
 }
@@ -65,6 +67,7 @@ pub(super) struct SdkLauncher {
 impl SdkLauncher {
     /// Creates a launcher for the device in `credentials`, which has a single chat.
     pub(super) fn new(
+        kind: SdkKind,
         cluster: &TestCluster,
         credentials: &Credentials,
         chat: &str,
@@ -73,26 +76,41 @@ impl SdkLauncher {
             bail!("the nodes do not have a TLS certificate");
         };
         let nodes = cluster.local.nodes().iter();
-        let nodes: Vec<String> = nodes.map(roost_local::Node::web_url).collect();
-        let path = cluster.directory().join("sdk.log");
-        let settings =
-            json!({ "path": path, "nodes": nodes, "credentials": credentials, "chat": chat });
+        let nodes: Vec<String> = match kind {
+            SdkKind::TypeScript => nodes.map(roost_local::Node::web_url).collect(),
+            SdkKind::Native => cluster.local.client_urls(),
+        };
+        let settings = json!({
+            "path": cluster.directory().join(format!("{kind:?}.db")),
+            "nodes": nodes,
+            "certificate": certificate,
+            "credentials": credentials,
+            "chat": chat,
+        });
         Ok(Self {
+            kind,
             certificate,
             settings: settings.to_string(),
         })
     }
 
     pub(super) fn start(&self) -> Result<SdkProcess> {
-        let mut child = Command::new("node")
-            .args(["--no-warnings", SCRIPT])
+        let (program, args): (PathBuf, &[&str]) = match self.kind {
+            SdkKind::TypeScript => ("node".into(), &["--no-warnings", SCRIPT]),
+            SdkKind::Native => (
+                std::env::current_exe()?.with_file_name("native-sdk-device"),
+                &[],
+            ),
+        };
+        let mut child = Command::new(&program)
+            .args(args)
             .env("NODE_EXTRA_CA_CERTS", &self.certificate)
             .env("ROOST_DEVICE", &self.settings)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .context("failed to start Node.js")?;
+            .with_context(|| format!("failed to start {}", program.display()))?;
         Ok(SdkProcess {
             input: child.stdin.take().context("stdin is not piped")?,
             output: BufReader::new(child.stdout.take().context("stdout is not piped")?).lines(),
@@ -114,18 +132,18 @@ impl SdkProcess {
     pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));
         let result = self.input.write_all(line.as_bytes()).await;
-        result.context("Node.js has exited")
+        result.context("the device has exited")
     }
 
     /// Reads the response to [`SdkProcess::send_request`].
     pub(super) async fn read_snapshot(&mut self) -> Result<StoreSnapshot> {
         let line = with_timeout(
             DELIVERY_TIMEOUT,
-            "a response from Node.js",
+            "a response from the device",
             self.output.next_line(),
         )
         .await??;
-        let line = line.context("Node.js has exited; build the SDK with `cargo xtask web`")?;
+        let line = line.context("the device has exited; `cargo xtask chaos` builds it")?;
         Ok(serde_json::from_str(&line)?)
     }
 
