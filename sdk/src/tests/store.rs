@@ -12,7 +12,7 @@ use crate::history::export::Exporter;
 use crate::history::import::Importer;
 use crate::store::Store;
 use crate::store::chats::ChatRow;
-use crate::{Content, Error};
+use crate::{Content, Error, Options, Roost};
 
 fn receive(store: &mut Store, seq: u64, text: &str) {
     store.run(|tx| {
@@ -169,5 +169,22 @@ fn hostile_envelope(rng: &mut StdRng, seq: u64) -> v1::Envelope {
         sent_at_ms,
         relates_to: Some(Box::new(reference)),
         ..text_from_bob(rng.random_range(0..200), "")
+    }
+}
+
+#[tokio::test]
+async fn remote_server_never_defaults_to_plaintext() {
+    for (server, is_valid) in [
+        ("example.com:443", false),
+        ("http://example.com:1", true),
+        ("[::1]:1", true),
+    ] {
+        let options = Options {
+            path: ":memory:".into(),
+            servers: vec![server.into()],
+            storage_key: KEY.0.into(),
+            ..Options::default()
+        };
+        assert_eq!(Roost::open(options).await.is_ok(), is_valid, "{server}");
     }
 }

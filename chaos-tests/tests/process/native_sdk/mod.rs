@@ -42,7 +42,7 @@ impl Fixture {
             let request = roost.request_pin(phone.into(), None).await?;
             let sms = with_timeout(STEP_TIMEOUT, "the PIN", fixture.sms.next()).await?;
             roost
-                .sign_up(request, sms.pin().into(), "phone".into(), None)
+                .sign_up(request, sms.pin().into(), "My phone".into(), None)
                 .await?;
         }
         Ok((fixture, ann, bob))
