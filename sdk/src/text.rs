@@ -12,6 +12,8 @@ const EMOJI_LENGTH_MAX: usize = 32;
 /// A longer file name is shortened to its head and tail, so that file systems accept it.
 const NAME_BYTES_MAX: usize = 240;
 const NAME_TAIL_BYTES: usize = 40;
+/// Maximum length of the text in a quote or in the chat list, which bounds their memory.
+const PREVIEW_CHARS_MAX: usize = 1_000;
 
 pub(crate) fn is_group(id: &str) -> bool {
     id.starts_with("group.")
@@ -64,6 +66,10 @@ pub(crate) fn is_emoji(text: &str) -> bool {
         };
     }
     text.encode_utf16().count() <= EMOJI_LENGTH_MAX
+}
+
+pub(crate) fn preview(text: &str) -> String {
+    text.chars().take(PREVIEW_CHARS_MAX).collect()
 }
 
 /// Removes case and accents, for searching and for comparing names.

@@ -5,8 +5,7 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::Transaction;
-use super::messages::preview;
-use crate::text::{is_address, is_group, needs_consent};
+use crate::text::{is_address, is_group, needs_consent, preview};
 use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
 
 /// Approximate size that one transaction deletes when a chat is cleared. Its journal needs as much

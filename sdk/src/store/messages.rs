@@ -2,15 +2,8 @@
 
 use super::Transaction;
 use super::chats::ChatRow;
-use crate::text::fold;
+use crate::text::{fold, preview};
 use crate::{DeliveryStatus, Error, Message, Result};
-
-/// Maximum length of the text in a quote or in the chat list, which bounds their memory.
-const PREVIEW_CHARS_MAX: usize = 1_000;
-
-pub(super) fn preview(text: &str) -> String {
-    text.chars().take(PREVIEW_CHARS_MAX).collect()
-}
 
 impl Transaction<'_> {
     pub(crate) fn message(&self, chat: &str, sort_key: i64) -> Result<Option<Message>> {
