@@ -171,6 +171,47 @@ async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
     fixture.cluster.finish().await
 }
 
+#[tokio::test]
+async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
+    let (fixture, ann, _bob) = Fixture::start("").await?;
+    deliver(&ann, BOB, "before").await?;
+    // The file is large enough for clearing to take two transactions.
+    let (bytes, path) = (
+        fixture.send_file(&ann, 3_000_000).await?,
+        fixture.path("saved"),
+    );
+    let message = find(&ann, BOB, "file", is_downloaded).await?;
+    ann.save_file(message.clone(), path.clone()).await?;
+    ensure!(std::fs::read(path)? == bytes);
+    let is_listed = async || anyhow::Ok(ann.get_chats().await?.iter().any(|chat| chat.id == BOB));
+    ann.clear_chat(BOB.into()).await?;
+    ensure!(texts(&ann, BOB).await?.is_empty() && is_listed().await?);
+    ensure!(ann.get_file(message).await?.is_none());
+    ann.delete_chat(BOB.into()).await?;
+    ensure!(!is_listed().await? && ann.get_contacts().await?[0].id == BOB);
+    deliver(&ann, BOB, "after").await?;
+    ensure!(is_listed().await?);
+    fixture.cluster.finish().await
+}
+
+#[tokio::test]
+async fn invites_and_account_management_work() -> Result<()> {
+    let (fixture, ann, bob) = Fixture::start("").await?;
+    let group = ann.create_group("Hiking".into(), Vec::new()).await?.id;
+    bob.join_group(group.clone(), ann.create_group_invite(group.clone()).await?)
+        .await?;
+    ensure!(ann.get_group(group).await?.members.len() == 2);
+    bob.rename_device("My-phone".into(), "Old phone".into())
+        .await?;
+    bob.set_registration_lock("123456".into(), None).await?;
+    let list = bob.list_devices().await?;
+    ensure!(list.has_registration_lock && list.devices[0].name == "Old-phone");
+    bob.delete_account(Some("123456".into())).await?;
+    ensure!(bob.account().await?.is_none() && bob.get_chats().await?.is_empty());
+    ensure!(ann.find_contacts(vec![BOB.into()], None).await?.is_empty());
+    fixture.cluster.finish().await
+}
+
 fn photo() -> Attachment {
     Attachment {
         path: format!("{SAMPLE_MEDIA_DIR}/coffee.jpg"),
