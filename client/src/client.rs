@@ -179,7 +179,7 @@ impl Client {
             .wait_for(|session_state| !matches!(session_state, SessionState::Connecting))
             .await;
         match session_state.as_deref() {
-            Ok(SessionState::Connected { node, .. }) => Ok(node.clone()),
+            Ok(SessionState::Connected { node }) => Ok(node.clone()),
             Ok(SessionState::Terminated(error)) => Err(error.clone()),
             Ok(SessionState::Connecting) | Err(_) => Err(Error::Closed),
         }
@@ -194,16 +194,6 @@ impl Client {
         match session_state.as_deref() {
             Ok(SessionState::Terminated(error)) => error.clone(),
             _ => Error::Closed,
-        }
-    }
-
-    /// Returns the server's current time in milliseconds since the Unix epoch, or `None` if there
-    /// is no session. It does not depend on this machine's wall clock.
-    #[must_use]
-    pub fn server_time_ms(&self) -> Option<u64> {
-        match &*self.session_state.borrow() {
-            SessionState::Connected { clock, .. } => Some(clock.at(Moment::now())),
-            SessionState::Connecting | SessionState::Terminated(_) => None,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, 
 use crate::options::Options;
 use crate::pending_limits::Permit;
 use crate::state_machine::{Effect, State};
-use crate::suspend_aware_clock::{Moment, ServerClock, SuspendTimer};
+use crate::suspend_aware_clock::SuspendTimer;
 use crate::{read_marks, receipts, send_queue};
 
 /// Timeout for flushing the last frames when the client closes.
@@ -44,7 +44,6 @@ pub(crate) enum SessionState {
     Connecting,
     Connected {
         node: String,
-        clock: ServerClock,
     },
     Terminated(Error),
 }
@@ -275,10 +274,6 @@ impl Driver {
             .session_state
             .send_replace(SessionState::Connected {
                 node: welcome.node.clone(),
-                clock: ServerClock {
-                    server_ms: welcome.server_time_ms,
-                    at: Moment::now(),
-                },
             });
         let node = welcome.node;
         let _ = self.caller.events.send(Event::Connected { node });

@@ -102,12 +102,9 @@ impl SendResult {
 /// it into a [`SendResult`] to pass it to [`Client::wait_status`](crate::Client::wait_status).
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AcceptedMessage {
-    /// The message id.
-    pub id: String,
-    /// The recipient.
-    pub to: String,
-    /// See [`SendResult::message_ref`].
-    pub message_ref: Cursor,
+    id: String,
+    to: String,
+    message_ref: Cursor,
 }
 
 impl SendResult {
