@@ -21,6 +21,8 @@ use crate::test_cluster::{list_files, poll_until};
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Keyword that identifies a corruption report in the node's log.
 const LOG_KEYWORD: &str = "corrupt";
+/// Logged by a node once it has replaced its corrupt store with an empty one.
+const REBUILD_MESSAGE: &str = "rebuilding the node";
 /// The part of a table file's properties that names its column family.
 const STATE_TABLE_MARKER: &[u8] = b"namestate";
 
@@ -183,9 +185,19 @@ impl Fault for DiskCorruption {
     }
 
     fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
-        // The node repairs itself and needs at most a restart. The caller waits until the cluster
-        // is healthy.
-        Box::pin(async move { ctx.start(&[self.node]) })
+        // The node repairs itself after a restart. It reports the corruption shortly before it
+        // exits, and still looks healthy in between, so wait for the rebuild to begin.
+        Box::pin(async move {
+            poll_until(DETECTION_TIMEOUT, "the rebuild to begin", async || {
+                ctx.start(&[self.node])?;
+                let new_log = ctx.cluster.log(self.node)?.split_off(self.log_offset);
+                Ok(
+                    (self.corrupted_files.is_empty() || new_log.contains(REBUILD_MESSAGE))
+                        .then_some(()),
+                )
+            })
+            .await
+        })
     }
 }
 
