@@ -675,10 +675,43 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     test_cluster.finish().await
 }
 
-/// Backups written by earlier versions remain readable.
+/// Records a backup with a file, a queued message and a receipt that was just relayed.
+async fn record_golden_backup(golden: &Path) -> Result<()> {
+    let cluster = TestCluster::start(setup()).await?;
+    let backups = Backups::create(&cluster).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    upload(&cluster, &ann, 1_000).await?;
+    for text in ["delivered", "queued"] {
+        send(&cluster, &ann, BOB, text).await?;
+    }
+    receive(&cluster, &bob, &[], "delivered").await?;
+    backups
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli_runner::OK)?;
+    let copy = Command::new("cp")
+        .args(["-R", &backups.location])
+        .arg(golden)
+        .status()
+        .await?;
+    ensure!(copy.success(), "failed to copy the backup");
+    fs::copy(&backups.key_file, golden.join("sample.key"))?;
+    cluster.finish().await
+}
+
+/// A backup written by an earlier version restores to a working cluster. The backup is recorded if
+/// its directory is missing.
 #[tokio::test]
 async fn restores_golden_backup() -> Result<()> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
+    if !golden.exists() {
+        record_golden_backup(&golden).await?;
+        anyhow::bail!(
+            "recorded {}; commit it and run the test again",
+            golden.display()
+        );
+    }
     let mut cluster = TestCluster::prepare(setup(), |config| config)?;
     let backups = Backups {
         location: golden.display().to_string(),
@@ -691,7 +724,16 @@ async fn restores_golden_backup() -> Result<()> {
         "{}",
         output.stdout
     );
-    cluster.queued_entries(BOB).await?;
+    // Let the shards relay and trim their restored outboxes, which fails if a counter is wrong.
+    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    ensure!(
+        cluster.queued_entries(BOB).await? > 0,
+        "the queued message is missing"
+    );
+    let carol = cluster.add_device(CAROL, "phone").await?;
+    for user in [ANN, BOB] {
+        send(&cluster, &carol, user, "after the restore").await?;
+    }
     cluster.finish().await
 }
 
