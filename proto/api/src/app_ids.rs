@@ -65,7 +65,7 @@ fn encode(prefix: &str, id: &str) -> Option<String> {
         result.expect("writing to a String cannot fail");
     }
     if encoded.len() > ENCODED_BYTES_MAX {
-        encoded = format!("{prefix}_9{:.40x}", Sha256::digest(id));
+        encoded = format!("{prefix}_9{:.40}", hex::encode(Sha256::digest(id)));
     }
     (1..=ID_BYTES_MAX).contains(&id.len()).then_some(encoded)
 }

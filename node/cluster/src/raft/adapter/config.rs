@@ -27,7 +27,7 @@ pub(crate) fn config(timing: &Timing, shard: &str) -> Config {
         install_snapshot_timeout: to_millis(timing.snapshot_chunk_timeout),
         // The log store also limits the size of an append in bytes.
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // openraft 0.9.25 sends a snapshot only if a follower needs purged entries, never because
+        // openraft 0.9.26 sends a snapshot only if a follower needs purged entries, never because
         // of lag. This setting affects only a blocking `add_learner`, which is not used.
         replication_lag_threshold: u64::MAX,
         // A snapshot is a view of the current state, so there is nothing to build in advance.
