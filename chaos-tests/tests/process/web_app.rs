@@ -144,6 +144,27 @@ async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
     run_script("no_message_loss.mjs", &web_app_dir()?, &photo_path()).await
 }
 
+/// With `roost dev`, two users sign up and chat without looking at the terminal.
+#[tokio::test]
+async fn development_cluster_shows_the_pin() -> Result<()> {
+    let modules = javascript_modules().await?;
+    let (directory, base_port) = (tempfile::tempdir()?, roost_local::free_base_port(3)?);
+    let web = format!("--web={}", web_app_dir()?.display());
+    let cluster = crate::dev_cluster::start(directory.path(), base_port, &[&web]).await?;
+    let status = Command::new("node")
+        .current_dir(project_root())
+        .env("ROOST_MODULES", modules)
+        .arg("web/tests/development_pin.mjs")
+        .args([&format!("http://127.0.0.1:{}", base_port + 301), ANN, BOB])
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .status();
+    let status = with_timeout(3 * STEP_TIMEOUT, "the browser script to finish", status).await??;
+    ensure!(status.success(), "{status}");
+    drop(cluster);
+    crate::dev_cluster::wait_for_nodes_to_exit(base_port).await
+}
+
 /// Each example client that `cargo xtask sdk` has built chats with the web app.
 #[tokio::test]
 #[ignore = "needs large toolchains; runs with --full"]

@@ -66,8 +66,7 @@ pub(crate) struct Args {
     /// otherwise pass it with --ca.
     #[arg(long)]
     tls: bool,
-    /// Serve the web app from this directory [default: `web` next to this binary, as built by
-    /// `cargo xtask web`].
+    /// Serve the web app from this directory [default: the one installed with this binary].
     #[arg(long, value_name = "DIR")]
     web: Option<PathBuf>,
     /// URL or path of your app's JSON Web Key Set, so that its users can log in with tokens.
@@ -182,6 +181,9 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
         [web]
         static_dir = static_dir
         origins = origins
+
+        [sms]
+        reveal_pins = true
 
         [app]
         jwks = jwks
@@ -311,8 +313,9 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
         let web_urls = web_urls.join(" and ");
         writeln!(
             out,
-            "\nThe web app is at {web_urls} (PINs are printed here). You can sign in as a \
-             different user at each address in the same browser."
+            "\nThe web app is at {web_urls}.\n\
+             Sign up with a different number at each address, such as +4915100000001 and \
+             +4915100000002.\nThe page shows the PIN, so never expose this cluster to other hosts."
         )?;
     }
     writeln!(

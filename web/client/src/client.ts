@@ -95,6 +95,8 @@ export interface PinRequest {
   user: string
   /** Random bytes that tie the PIN to this request. */
   secret: Uint8Array
+  /** The PIN itself, if the server is a development cluster started with `roost dev`. */
+  developmentPin?: string
 }
 
 type TransactionFn = (tx: WriteTransaction, account: Account) => Promise<void>
@@ -200,8 +202,8 @@ export class Roost {
    */
   async requestPin(phone: string, country = ''): Promise<PinRequest> {
     const secret = randomBytes(32)
-    const { user } = await this.accounts.requestPin({ phone, secret, country })
-    return { user, secret }
+    const { user, developmentPin } = await this.accounts.requestPin({ phone, secret, country })
+    return { user, secret, ...(developmentPin && { developmentPin }) }
   }
 
   /**

@@ -404,6 +404,9 @@ section! {
         per_day_max: u64 = 1000, within 1..=1_000_000_000;
         /// App name shown in the SMS.
         app_name: String = "Roost".to_owned();
+        /// For development only: returns each PIN to the client that requested it, so anyone can
+        /// sign in as any user. `roost dev` sets it. Requires a node that only this host can reach.
+        reveal_pins: bool = false;
     }
 }
 

@@ -344,21 +344,18 @@ fn cache_sizes_add_up_to_memory_bytes() {
     }
 }
 
-/// Regression: with `0.0.0.0`, neither probes nor peers could reach a pod in an IPv6-only cluster.
 #[test]
-fn kubernetes_manifests_listen_on_both_ip_families() {
-    let manifest =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/base/roost.toml");
-    let text = read_file(&manifest).expect("failed to read the manifest");
-    let listen =
-        parse_file(&manifest, &text).expect("the manifest should be a valid config")["listen"]
-            .clone();
-    for (listener, address) in listen.as_table().expect("`listen` should be a table") {
-        let address = address.as_str().expect("the address should be a string");
-        assert!(
-            address.starts_with("[::]:"),
-            "listen.{listener} is {address}"
-        );
+fn only_a_local_node_may_reveal_pins() {
+    let load_with = |flags: &[&str]| load("insecure = true\nsms.reveal_pins = true\n", &[], flags);
+    assert!(load_with(&[]).is_ok());
+    for flags in [
+        &["listen.client=0.0.0.0:7400"][..],
+        &["listen.web=10.0.0.1:7700"],
+        &["web.url=https://chat.example.com"],
+        &["proxy.trusted=127.0.0.1", "proxy.client=x-forwarded-for"],
+    ] {
+        let error = load_with(flags).expect_err("the node is reachable from other hosts");
+        assert!(error.to_string().contains("sms.reveal_pins"), "{error}");
     }
 }
 

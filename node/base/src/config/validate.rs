@@ -230,6 +230,15 @@ impl Config {
             "sms.app_name",
             "must be 1 to 32 bytes of text",
         )?;
+        let listeners = [self.listen.client, self.listen.web, self.listen.peer];
+        let is_local = listeners.iter().all(|address| address.ip().is_loopback())
+            && self.proxy.trusted.is_empty()
+            && Url::parse(&self.web.url).map_or(true, |url| is_loopback(&url));
+        require(
+            is_local || !sms.reveal_pins,
+            "sms.reveal_pins",
+            "lets anyone sign in as any user, so it requires loopback addresses and no proxy",
+        )?;
         if sms.provider == SmsProvider::Off {
             return Ok(());
         }

@@ -8,11 +8,11 @@ use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
     LinkDeviceRequest, Registration, RequestPinRequest, RequestPinResponse, VerifyPinRequest,
 };
-use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, command};
+use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, command, outcome};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::PIN_TTL_MS;
 
-use super::{Accounts, invalid, phone};
+use super::{Accounts, invalid, phone, unexpected_response};
 use crate::limiter::Caller;
 
 impl Accounts {
@@ -52,17 +52,22 @@ impl Accounts {
             network: network.hash,
             call_id: rand::random(),
         });
-        match self
-            .propose(Caller::Network(network), &phone, command)
-            .await
-        {
+        let (caller, shard) = (Caller::Network(network), self.router.shard_of(&phone));
+        let development_pin = match self.limiter.propose(caller, shard, command).await {
+            Ok(outcome::Outcome::Pin(pin)) if self.sms.reveal_pins => {
+                let id = pin_request_id(&request.secret);
+                self.secret().pin(phone.as_str(), &id, pin.requested_ms)
+            }
+            Ok(outcome::Outcome::Pin(_)) => String::new(),
+            Ok(_) => return Err(unexpected_response()),
             // An earlier call with the same secret already sent the PIN.
-            Err(error) if error.code() == Code::AlreadyExists => {}
-            result => result?,
-        }
+            Err(error) if error.code() == Code::AlreadyExists => String::new(),
+            Err(error) => return Err(error),
+        };
         Ok(RequestPinResponse {
             user: phone.to_string(),
             valid_ms: PIN_TTL_MS,
+            development_pin,
         })
     }
 

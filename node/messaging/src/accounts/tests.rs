@@ -37,6 +37,9 @@ fn accepting_shard() -> Arc<MockPeers> {
                     is_pin_verified: false,
                 }))
             }
+            command::Command::RequestPin(_) => {
+                outcome_response(outcome::Outcome::Pin(Default::default()))
+            }
             _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
         }
     }))
@@ -66,6 +69,7 @@ async fn shard_never_sees_pin_or_secret() {
     };
     let response = accounts.request_pin(&connection, request).await.unwrap();
     assert_eq!(response.user, ANN);
+    assert_eq!(response.development_pin, "");
     for pin in ["00000", " 00000 ", "00001"] {
         let request = VerifyPinRequest {
             user: ANN.to_owned(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roost_base::config::is_loopback;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts;
@@ -93,8 +94,16 @@ impl Accounts for AccountsService {
         request: Request<RequestPinRequest>,
     ) -> Result<Response<RequestPinResponse>, Status> {
         let (connection, accounts) = self.begin_call(&request)?;
-        let call = accounts.request_pin(&connection, request.into_inner());
-        to_response(call.await)
+        let is_local = is_local_request(request.metadata());
+        let mut result = accounts
+            .request_pin(&connection, request.into_inner())
+            .await;
+        if let Ok(response) = &mut result
+            && !is_local
+        {
+            response.development_pin.clear();
+        }
+        to_response(result)
     }
 
     async fn verify_pin(
@@ -349,4 +358,36 @@ fn parse_credential(metadata: &MetadataMap) -> Result<Credential, Status> {
 
 fn to_response<T>(result: Result<T, v1::Error>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| to_status(&error))
+}
+
+/// Whether a request shows no sign of a tunnel or a foreign web page. Such a page can reach a
+/// loopback port through DNS rebinding, but cannot hide its origin.
+fn is_local_request(metadata: &MetadataMap) -> bool {
+    let is_foreign = metadata.get("origin").is_some_and(|origin| {
+        let url = origin.to_str().unwrap_or_default().parse();
+        !url.is_ok_and(|url| is_loopback(&url))
+    });
+    !(is_foreign || metadata.contains_key("forwarded") || metadata.contains_key("x-forwarded-for"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::metadata::MetadataValue;
+
+    use super::*;
+
+    #[test]
+    fn foreign_pages_and_tunnels_are_not_local() {
+        for (header, value, expected) in [
+            ("origin", "http://127.0.0.1:7701", true),
+            ("origin", "http://localhost:8080", true),
+            ("origin", "http://rebound.example:7701", false),
+            ("origin", "null", false),
+            ("x-forwarded-for", "192.0.2.1", false),
+        ] {
+            let mut metadata = MetadataMap::new();
+            metadata.insert(header, MetadataValue::from_static(value));
+            assert_eq!(is_local_request(&metadata), expected, "{value}");
+        }
+    }
 }

@@ -31,6 +31,7 @@ export const de: Strings = {
   addInstead: 'Stattdessen diesen Browser hinzufügen',
   sendPin: 'PIN senden',
   enterPin: 'Gib die PIN ein',
+  developmentPin: (pin) => `Dieser Entwicklungsserver sendet keine SMS. Die PIN lautet ${pin}.`,
   pinSentTo: 'Gesendet an',
   changeNumber: 'Nummer ändern',
   pin: 'PIN',

@@ -28,6 +28,7 @@ export const en = {
   addInstead: 'Add this browser instead',
   sendPin: 'Send PIN',
   enterPin: 'Enter the PIN',
+  developmentPin: (pin: string) => `This development server sends no SMS. Your PIN is ${pin}.`,
   pinSentTo: 'Sent to',
   changeNumber: 'Change number',
   pin: 'PIN',

@@ -312,7 +312,7 @@ function PinStep({
 }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const [pin, setPin] = useState('')
+  const [pin, setPin] = useState(step.request.developmentPin ?? '')
   const [lock, setLock] = useState('')
   const { request, hasLock } = step
   const submit = (event: FormEvent): void => {
@@ -348,6 +348,9 @@ function PinStep({
       </p>
       <form className="fields" onSubmit={submit}>
         <Field label={strings.pin} variant="pin" value={pin} onChange={setPin} input={input} />
+        {request.developmentPin && (
+          <p className="footnote">{strings.developmentPin(request.developmentPin)}</p>
+        )}
         {hasLock && (
           <>
             <Field

@@ -7,7 +7,7 @@
 use roost_base::ids::UserHash;
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::{
-    Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
+    Outcome, PinOutcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
 };
 use roost_proto::v1::{Code, Error as Rejection};
 
@@ -49,7 +49,7 @@ pub(crate) fn request_pin(
     let mut row = stored_row.unwrap_or_default();
     if let Some(index) = find_request(&row, &request.request_secret_hash) {
         return Ok(if row.requests[index].call_id == request.call_id {
-            done(false)
+            pin_outcome(row.requests[index].requested_ms)
         } else {
             rejected(Code::AlreadyExists, "this PIN was already requested")
         });
@@ -78,7 +78,11 @@ pub(crate) fn request_pin(
     if is_new {
         schedule_expiry(ctx, phone_hash, now);
     }
-    Ok(done(false))
+    Ok(pin_outcome(now))
+}
+
+fn pin_outcome(requested_ms: u64) -> Outcome {
+    outcome::Outcome::Pin(PinOutcome { requested_ms }).into()
 }
 
 /// Registers a phone number with a PIN. The new device replaces all other devices. If those devices

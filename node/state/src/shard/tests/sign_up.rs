@@ -80,11 +80,11 @@ fn device_result(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
 
 fn request_pin(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
     match shard.apply_one(pin_request(number, network)) {
-        outcome::Outcome::Done(_) => Ok(()),
+        outcome::Outcome::Pin(_) => Ok(()),
         outcome::Outcome::Rejected(error) if error.code() == Code::TooManyRequests => {
             Err(error.retry_after_ms)
         }
-        other => panic!("expected done or TOO_MANY_REQUESTS, got {other:?}"),
+        other => panic!("expected a PIN or TOO_MANY_REQUESTS, got {other:?}"),
     }
 }
 
