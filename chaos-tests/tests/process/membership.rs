@@ -309,3 +309,44 @@ async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     cluster.add_device(BOB, "phone").await?;
     cluster.finish().await
 }
+
+/// `roost probe` reports readiness and delivery, and allows stopping a node only after its removal.
+#[tokio::test]
+async fn probe_refuses_to_scale_down_until_the_node_has_left() -> Result<()> {
+    let setup = Setup::nodes(4).shards(2).toml("canary_interval_ms = 500");
+    let cluster = TestCluster::start(setup).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
+    let [first, last] = [1, 4].map(|node| cluster.local.node(node).http_address().to_string());
+    cli.run(&["probe", "delivery", &first, &last])
+        .await?
+        .expect(cli_runner::OK)?;
+    let scale = [
+        "probe",
+        "scale",
+        &first,
+        "--keep=node-1",
+        "--keep=node-2",
+        "--keep=node-3",
+    ];
+    let refusal = cli.run(&scale).await?.expect(cli_runner::REJECTED)?;
+    ensure!(refusal.stderr.contains(": node-4;"), "{}", refusal.stderr);
+
+    cli.run(&["node", "remove", "node-4"])
+        .await?
+        .expect(cli_runner::OK)?;
+    poll_until(
+        STEP_TIMEOUT,
+        "the probes to report the removal",
+        async || {
+            let ready = cli
+                .run(&["probe", "ready", &last])
+                .await?
+                .expect(cli_runner::UNAVAILABLE);
+            Ok(ready
+                .and(cli.run(&scale).await?.expect(cli_runner::OK))
+                .ok())
+        },
+    )
+    .await?;
+    cluster.finish().await
+}

@@ -22,6 +22,7 @@ mod listen;
 mod message_output;
 mod node;
 mod node_admin;
+mod probe;
 mod register;
 mod registration_lock;
 mod send;
@@ -72,6 +73,9 @@ enum Command {
     Node(node::Args),
     /// Check whether this host is suitable for a node, before or after the node starts.
     Doctor(doctor::Args),
+    /// Check running nodes through their health ports, for container health checks and hooks.
+    #[command(subcommand)]
+    Probe(probe::Check),
     /// Run a local cluster of real node processes until Ctrl-C.
     Dev(dev::Args),
     /// Add, list, suspend, export and remove accounts and devices (requires the admin token).
@@ -186,6 +190,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             }) => node_admin::run(action, &server).await,
             Command::Node(args) => node::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,
+            Command::Probe(check) => probe::run(check).await,
             Command::Dev(args) => dev::run(args).await,
             Command::Account(args) => account::run(args, &server).await,
             Command::Send(args) => send::run(args, &server).await,

@@ -29,6 +29,9 @@ pub(crate) struct Args {
     /// Print all settings and their values, including the cluster tokens, and exit.
     #[arg(long)]
     dump_config: bool,
+    /// Validate the settings and exit. Unlike `roost doctor`, this does not examine the host.
+    #[arg(long, conflicts_with = "dump_config")]
+    check_config: bool,
 }
 
 /// Sources of a node's configuration.
@@ -63,6 +66,10 @@ fn environment() -> impl Iterator<Item = (String, String)> {
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let config = args.settings.load()?;
+    if args.check_config {
+        writeln!(std::io::stdout(), "the settings are valid")?;
+        return Ok(Exit::Done);
+    }
     if args.dump_config {
         write!(std::io::stdout(), "{}", config.dump())?;
         return Ok(Exit::Done);

@@ -92,7 +92,7 @@ impl ProbeState {
     }
 }
 
-/// Builds the routes `/healthz`, `/readyz` and `/metrics`.
+/// Builds the routes `/healthz`, `/readyz`, `/members` and `/metrics`.
 fn routes(services: Arc<ServiceHandle>) -> Router {
     Router::new()
         .route(
@@ -108,6 +108,10 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
                     .run_on_node(|services| probe_response(services.readiness()))
                     .await
             }),
+        )
+        .route(
+            "/members",
+            get(async |State(state): State<ProbeState>| state.run_on_node(members).await),
         )
         .route(
             "/metrics",
@@ -152,6 +156,19 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     listener.accept(connections.clone(), stopped, serve).await;
     connections.close();
     connections.wait().await;
+}
+
+/// Returns the names of the cluster's nodes, one per line, as far as this node knows. It does not
+/// need a quorum.
+fn members(services: &ServiceHandle) -> (StatusCode, String) {
+    let placement = services.context.placement();
+    let nodes = placement.nodes().iter();
+    let nodes = nodes.filter(|(id, _)| !placement.has_left(**id));
+    if !nodes.clone().any(|(id, _)| *id == services.context.node_id) {
+        return probe_response(Err("this node is not a member of a cluster".to_owned()));
+    }
+    let names = nodes.map(|(_, node)| node.name.clone() + "\n");
+    (StatusCode::OK, names.collect())
 }
 
 fn probe_response(probe: Result<(), String>) -> (StatusCode, String) {
