@@ -1,19 +1,17 @@
-# Three nodes, Prometheus and Grafana on one host:
-#
-#   cargo xtask image && podman compose -f deploy/compose.yaml up      (or docker compose)
+# Three nodes, Prometheus and Grafana on one host. See "Containers" in docs/INSTALL.md.
 #
 # Clients connect to 127.0.0.1:7401, 7402 or 7403. Grafana is at http://127.0.0.1:3000.
 #
 # To create an account and use it:
 #
-#   podman compose -f deploy/compose.yaml exec -T roost-1 /roost account add billing \
+#   podman-compose exec -T roost-1 /roost account add billing \
 #     --device server --print > server.json
 #   install -m 600 -D server.json ~/.config/roost/billing/server.json
 #   roost listen --as billing --server 127.0.0.1:7401
 name: roost
 
 x-node: &node
-  image: ${ROOST_IMAGE:-roost:dev}
+  image: ${ROOST_IMAGE:-localhost/roost:0.1.0-rc.1}
   command: [node]
   restart: unless-stopped
   read_only: true
@@ -35,7 +33,7 @@ x-node: &node
     # This default token is not secret, but only these containers can reach the peer port. To
     # generate a secret one, run `roost token`.
     ROOST_CLUSTER__TOKENS: ${ROOST_CLUSTER__TOKENS:-only-for-this-host-only-for-this-host-00000}
-    # For `podman compose exec roost-1 /roost status`.
+    # For `podman-compose exec roost-1 /roost status`.
     ROOST_ADMIN_TOKEN_FILE: /var/lib/roost/admin.token
     XDG_CONFIG_HOME: /var/lib/roost
 

@@ -81,7 +81,8 @@ pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
     run(&mut chaos).context("the upgrade test failed")
 }
 
-fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result<Command> {
+/// Builds the binaries and returns the command that runs the chaos test.
+pub(crate) fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
         system_packages::install(&missing_packages())?;
         ensure!(

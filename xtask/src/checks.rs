@@ -18,8 +18,8 @@ use crate::system_packages::{
 };
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{
-    chaos, dependency_checks, doc_checks, fuzz, help, instruction_counts, linter_install,
-    next_feature_level, rocksdb, system_packages, web,
+    chaos, chart, dependency_checks, dist, doc_checks, fuzz, help, instruction_counts,
+    next_feature_level, rocksdb, system_packages, tools, web,
 };
 
 /// The package whose tests spawn processes. Its directory has the same name.
@@ -50,6 +50,14 @@ const CONCURRENT_SCENARIOS: [&str; 2] = [
 
 /// The scenarios that do not require root.
 const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,history+shard-split+backup-restore+mixed-versions,membership";
+
+/// The process tests that need a binary with the `failpoints` feature.
+const FAILPOINT_TESTS: [&str; 2] = [
+    "upgrades::feature_level_is_not_raised_while_a_node_is_down",
+    "splits::cleaner_that_ignores_splits_is_detected",
+];
+/// Scenarios that do not need that feature.
+const RELEASE_SCENARIOS: &str = "processes+partitions+corruption";
 
 /// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
 /// targets with fixed inputs.
@@ -148,6 +156,16 @@ const CHECKS: &[Check] = &[
         run: |workspace, _| doc_checks::check(workspace, &help()).map(passed),
     },
     Check {
+        name: "chart",
+        description: "The Helm chart's examples and validation",
+        min_mode: Some(Mode::Default),
+        prerequisite: Prerequisite::Build,
+        run: |workspace, _| match tools::helm(workspace) {
+            Some(_) => chart::check(workspace).map(passed),
+            None => Ok(skipped("install either helm or micromamba")),
+        },
+    },
+    Check {
         name: "doctests",
         description: "Examples in the API documentation",
         min_mode: Some(Mode::Default),
@@ -180,7 +198,7 @@ const CHECKS: &[Check] = &[
         description: "End-to-end tests with real node processes",
         min_mode: Some(Mode::Default),
         prerequisite: Prerequisite::Build,
-        run: |workspace, plan| process_tests(workspace, plan.seed).map(passed),
+        run: |workspace, plan| run(&mut process_tests(workspace, plan.seed)?).map(passed),
     },
     Check {
         name: "chaos",
@@ -195,6 +213,20 @@ const CHECKS: &[Check] = &[
         min_mode: Some(Mode::Full),
         prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| fuzz::run_all(workspace, FUZZ_SECONDS).map(passed),
+    },
+    Check {
+        name: "packages",
+        description: "The output of `dist` installs on Debian 12 and 13; needs root",
+        min_mode: None,
+        prerequisite: Prerequisite::Sources,
+        run: |workspace, _| packages(workspace).map(passed),
+    },
+    Check {
+        name: "packaged-binary",
+        description: "Process and chaos tests with the binary from `dist`; needs root",
+        min_mode: None,
+        prerequisite: Prerequisite::Build,
+        run: |workspace, _| packaged_binary(workspace).map(passed),
     },
 ];
 
@@ -353,7 +385,7 @@ Checks (each mode includes the previous ones: quick, default, full):"
             Some(Mode::Full) => "full",
             None => "by name",
         };
-        text += &format!("\n  {:<14}{mode:<9}{}", check.name, check.description);
+        text += &format!("\n  {:<17}{mode:<9}{}", check.name, check.description);
     }
     text
 }
@@ -433,7 +465,7 @@ fn format_duration(duration: Duration) -> String {
 }
 
 fn workflow(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
-    match linter_install::actionlint(workspace) {
+    match tools::actionlint(workspace) {
         Some(mut actionlint) => run(&mut actionlint).map(passed),
         None => Ok(skipped(
             "actionlint is not available; install either actionlint or micromamba",
@@ -526,9 +558,40 @@ fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -
     run(&mut tests)
 }
 
-/// Runs the process tests. Fails if there are none, so that a missing suite does not look like a
-/// pass. `seed` is set only in a full run, which includes the ignored tests.
-fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
+fn packages(workspace: &Workspace) -> Result<()> {
+    system_packages::ensure_command("debootstrap", &["--version"], "debootstrap")?;
+    system_packages::ensure_command("systemd-nspawn", &["--version"], "systemd-container")?;
+    let mut script = Command::new(workspace.root.join("chaos-tests/packages/run.sh"));
+    run(script.args(["dist", "tools/debian"].map(|path| workspace.target.join(path))))
+}
+
+fn packaged_binary(workspace: &Workspace) -> Result<()> {
+    let package = dist::extract_archive(workspace)?;
+    let files = [
+        ("ROOST_BIN", package.join("roost")),
+        ("ROOST_WEB", package.join("web")),
+    ];
+    let mut tests = process_tests(workspace, None)?;
+    for name in FAILPOINT_TESTS {
+        println!("skipped: {name}, because a release has no failpoints");
+        tests.args(["--skip", name]);
+    }
+    let process = run(tests.envs(files.clone()));
+    let options = [
+        "--scenario",
+        RELEASE_SCENARIOS,
+        "--seed",
+        "1",
+        "--hold",
+        "2",
+    ];
+    process.and(run(chaos::prepare_command(workspace, &options)?.envs(files)))
+}
+
+/// Returns the command that runs the process tests. Fails if there are none, so that a missing
+/// suite does not look like a pass. `seed` is set only in a full run, which includes the ignored
+/// tests.
+fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<Command> {
     let mut suites = integration_tests(&workspace.root.join(PROCESS_TESTS_PACKAGE))?;
     suites.retain(|name| can_run(name, seed.is_some(), is_root()));
     ensure_python()?;
@@ -558,7 +621,7 @@ fn process_tests(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
         println!("skipped: the browser tests; install `chromium` and `firefox-esr` to run them");
         tests.args(["--skip", BROWSER_TESTS]);
     }
-    run(&mut tests)
+    Ok(tests)
 }
 
 /// Injects every fault with a fixed seed. A full run repeats the faults for longer with another
@@ -665,7 +728,7 @@ fn other_integration_tests(root: &Path) -> Result<Vec<String>> {
 }
 
 /// Returns the directories of the workspace members, which the manifest must list without globs.
-fn members(root: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn members(root: &Path) -> Result<Vec<PathBuf>> {
     let manifest =
         fs::read_to_string(root.join("Cargo.toml")).context("failed to read Cargo.toml")?;
     let (list, _) = manifest

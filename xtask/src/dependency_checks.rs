@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
-use crate::linter_install::{CARGO_DENY, CARGO_MACHETE};
+use crate::tools::{CARGO_DENY, CARGO_MACHETE};
 use crate::workspace::{FEATURES, Workspace, output, run};
 
 /// Packages as named by `cargo tree`, each with its enabled features.

@@ -89,7 +89,7 @@ fn commands<'a>(text: &'a str, binary: &'a str) -> impl Iterator<Item = &'a str>
                 None | Some("sudo" | "-E" | "|")
             );
         let args = call[binary.len()..]
-            .split(['`', '|', '>', '#', ')'])
+            .split(['`', '|', '<', '>', '&', '#', ')'])
             .next()?;
         // Skip placeholders such as `COMMAND`.
         (is_invocation && args.starts_with(char::is_lowercase)).then_some(args.trim())

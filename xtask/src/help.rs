@@ -33,12 +33,11 @@ Commands:
                     docs/PERFORMANCE.md
   counts [--accept] Compare instruction counts of hot paths with node/instruction-counts.txt;
                     --accept updates that file
-  image [--tag TAG] [--profile PROFILE] [--base IMAGE]
-                    Build the container image [default: roost:dev, release]. --base selects the
-                    builder image; `--base host` uses the local toolchain and needs no registry
+  dist [PART...]    Build the release packages, or only the parts `server`, `chart` or `sdk`, and
+                    print their directory
   kubernetes-test [OPTIONS]
-                    Deploy each overlay to the current kubectl context and verify the guarantees
-                    while pods and hosts fail; see `kubernetes-test --help`
+                    Deploy the chart from `dist` to the current kubectl context and verify the
+                    guarantees while pods and hosts fail; see `kubernetes-test --help`
   rocksdb           Build the static RocksDB library if it is missing, and print its location";
 
 /// Commands that forward their options to a binary: the command name, the binary and its

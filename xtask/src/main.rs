@@ -7,27 +7,28 @@
 //!
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
 //! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
-//! dependencies, [`linter_install`] installs third-party checkers, [`doc_checks`] checks links and
+//! dependencies, [`tools`] installs third-party tools, [`doc_checks`] checks links and
 //! commands in the documentation, [`checks`] implements `test`, [`mod@chaos`] injects faults into a
 //! cluster, [`fuzz`] fuzzes the decoders, [`mod@bench`] runs benchmarks, [`instruction_counts`]
-//! counts instructions, [`mod@web`] builds the web app, and [`mod@demo`] implements `up` and
-//! `demo`.
+//! counts instructions, [`mod@web`] builds the web app, [`dist`] builds the release packages,
+//! [`chart`] checks the Helm chart, and [`mod@demo`] implements `up` and `demo`.
 
 mod bench;
 mod chaos;
+mod chart;
 mod checks;
 mod demo;
 mod dependency_checks;
+mod dist;
 mod doc_checks;
 mod fuzz;
 mod help;
-mod image;
 mod instruction_counts;
-mod linter_install;
 mod next_feature_level;
 mod rocksdb;
 mod sdk;
 mod system_packages;
+mod tools;
 mod web;
 mod workspace;
 
@@ -77,9 +78,9 @@ fn main() -> ExitCode {
             .and_then(|workspace| sdk::build(&workspace, targets))
             .map(|directory| println!("{}", directory.display())),
         ["web"] => web(),
-        ["image", options @ ..] => {
-            Workspace::locate().and_then(|workspace| image::build(&workspace, options))
-        }
+        ["dist", parts @ ..] => prepare_workspace()
+            .and_then(|workspace| dist::build(&workspace, parts))
+            .map(|directory| println!("{}", directory.display())),
         ["kubernetes-test", options @ ..] => kubernetes_test(options),
         ["rocksdb"] => ensure_rocksdb(),
         _ => {
@@ -132,8 +133,9 @@ fn kubernetes_test(options: &[&str]) -> Result<()> {
     let workspace = prepare_workspace()?;
     let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
     let mut test = Command::new(binaries.join("kubernetes"));
-    // Run in the checkout, which contains the manifests.
-    run(test.args(options).current_dir(&workspace.root))
+    run(test
+        .args(options)
+        .env("ROOST_DIST", workspace.target.join("dist")))
 }
 
 fn build() -> Result<()> {

@@ -21,7 +21,8 @@ const LOCKFILE: &str = "package-lock.json";
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let web_dir = workspace.root.join(WEB_DIR);
     let output_dir = workspace.binaries().join("web");
-    let installed_lockfile = web_dir.join("node_modules").join(LOCKFILE);
+    // npm takes any name without a leading dot for a package.
+    let installed_lockfile = web_dir.join("node_modules/.installed-lockfile");
     let lockfile = web_dir.join(LOCKFILE);
     if fs::read(&installed_lockfile).ok() != fs::read(&lockfile).ok() {
         let mut npm = command(workspace, "npm")?;
@@ -46,7 +47,7 @@ pub(crate) fn test(workspace: &Workspace) -> Result<()> {
 }
 
 /// Returns a `node` or `npm` command that runs in the web directory with a supported Node.js.
-fn command(workspace: &Workspace, program: &str) -> Result<Command> {
+pub(crate) fn command(workspace: &Workspace, program: &str) -> Result<Command> {
     let mut command = Command::new(program);
     command.env("PATH", path_with_node(&workspace.target)?);
     command.current_dir(workspace.root.join(WEB_DIR));

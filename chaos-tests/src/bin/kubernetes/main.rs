@@ -1,26 +1,27 @@
-//! Tests Roost on a real Kubernetes cluster by following `deploy/README.md`. Run by
-//! `cargo xtask kubernetes-test`.
+//! Tests the Helm chart on a real Kubernetes cluster. Run by `cargo xtask kubernetes-test`.
 //!
-//! Each overlay is deployed to the current `kubectl` cluster, in a new namespace that is deleted
-//! afterward. Under load, the test follows the README verbatim ([`readme`]) and injects typical
-//! cluster faults. It then checks the history against the contract. Clients connect to the Service,
-//! so this host needs a route to it.
+//! The packaged chart is installed in a new namespace, which is deleted afterward. Under load, the
+//! test follows the chart's README verbatim ([`readme`]) and injects typical cluster faults. It
+//! then checks the history against the contract. Clients connect to the Service, so this host needs
+//! a route to it.
 
 mod readme;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use clap::Parser;
+use futures::StreamExt as _;
 use roost_chaos_tests::checker;
-use roost_chaos_tests::history::{Device, Event, History};
-use roost_chaos_tests::test_cluster::{Certificate, Servers, poll_until, with_timeout};
+use roost_chaos_tests::history::{Event, History};
+use roost_chaos_tests::test_cluster::{Certificate, Servers, device, poll_until, with_timeout};
 use roost_chaos_tests::workload::{Workload, WorkloadConfig};
-use roost_client::{Credentials, Trust};
+use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, Trust};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -28,7 +29,11 @@ use tokio::time::{Instant, sleep};
 
 use self::readme::Step;
 
-const README: &str = "deploy/README.md";
+const CHART: &str = concat!("roost-", env!("CARGO_PKG_VERSION"), ".tgz");
+/// Selects the nodes' pods, but not those of jobs.
+const NODES: &str = "--selector=app.kubernetes.io/component=node";
+/// Number of messages that stay queued from the installation until after the restore.
+const QUEUED_MESSAGES: usize = 100;
 /// The test namespace, used instead of the README's `roost`.
 const NAMESPACE: &str = "roost-test";
 const USERS: u32 = 10;
@@ -44,30 +49,58 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 const PROLOGUE: &str = r#"
 set -e
 k() { kubectl --namespace roost-test "$@"; }
-POD=$(k get pods --output=name | tail -n 1)
+upgrade() { helm --namespace roost-test upgrade roost roost-*.tgz --values values.yaml --wait "$@"; }
+POD=$(k get pods --selector=app.kubernetes.io/component=node --output=name | tail -n 1)
 HOST=$(k get "$POD" --output='jsonpath={.spec.nodeName}')
 export HOST
 "#;
 const KILL_POD: &str = r#"k delete "$POD" --grace-period=0 --force"#;
-/// Takes all hosts in the pod's zone out of service temporarily.
+/// Attempts changes that the chart must refuse without touching the StatefulSet.
+/// Revision 1 has three pods, and revision 4 is the deployed one.
+const UNSAFE_CHANGES: &str = r#"
+generation() { k get statefulset roost --output='jsonpath={.metadata.generation}'; }
+is_refused() {
+  reason=$1; shift
+  k delete job roost-preflight --ignore-not-found --cascade=foreground
+  if "$@" > refusal.log 2>&1; then echo "not refused: $*" >&2; return 1; fi
+  k logs job/roost-preflight --all-containers 2>&1 | tee -a refusal.log | grep "$reason" || { cat refusal.log >&2; return 1; }
+}
+before=$(generation)
+is_refused 'roost-3, roost-4' upgrade --set replicas=3
+is_refused 'roost-3, roost-4' helm --namespace roost-test rollback roost 1 --wait
+helm --namespace roost-test rollback roost 4 --wait
+is_refused mistyped upgrade --set config.raft.mistyped=1
+is_refused image upgrade --set image.tag=mistyped --timeout=30s
+hosts=$(kubectl get nodes --output='jsonpath={.items[*].metadata.name}')
+trap "kubectl uncordon $hosts" EXIT
+kubectl cordon $hosts
+k delete pod roost-1
+is_refused 'roost-1 is not ready' upgrade --set 'tolerations[0].operator=Exists'
+test "$(generation)" = "$before"
+"#;
+/// Stops all pods in the zone that has the most, and checks that every shard has a leader without
+/// them.
 const LOSE_ZONE: &str = r#"
-zone=$(kubectl get node "$HOST" --output='jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}')
+zone=$(for host in $(k get pods --selector=app.kubernetes.io/component=node --output='jsonpath={.items[*].spec.nodeName}'); do
+  kubectl get node "$host" --output='jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}'
+done | sort | uniq -c | sort -n | awk 'END { print $2 }')
 hosts=$(kubectl get nodes --selector="topology.kubernetes.io/zone=$zone" --output='jsonpath={.items[*].metadata.name}')
+trap "kubectl uncordon $hosts" EXIT
 kubectl cordon $hosts
 for host in $hosts; do
   k delete pods --selector=app.kubernetes.io/name=roost --field-selector="spec.nodeName=$host" --grace-period=0 --force
 done
-sleep 10
-kubectl uncordon $hosts
+sleep 35
+running=$(k get pods --selector=app.kubernetes.io/component=node --field-selector=status.phase=Running --output=name)
+test "$(echo "$running" | wc -l)" -lt 5
+k exec "$(echo "$running" | head -n 1)" -- /roost account list
 "#;
 /// Deletes a volume, after lowering the delay before the new volume replaces the old one from 10
 /// minutes to 5 s.
 const LOSE_VOLUME: &str = r#"
-k set env statefulset roost ROOST_CLUSTER__REPLACE_AFTER_MS=5000
-k rollout status statefulset roost
+upgrade --set config.cluster.replace_after_ms=5000
 k delete persistentvolumeclaim data-roost-1 --wait=false
-k delete pod roost-1 --grace-period=0 --force
-k wait persistentvolumeclaim data-roost-1 --for=delete --timeout=60s || true
+k delete pod roost-1 --grace-period=1
 k rollout status statefulset roost
 "#;
 const KILL_HOST: &str = r#"
@@ -76,23 +109,27 @@ kubectl wait node "$HOST" --for=condition=Ready=Unknown --timeout=180s
 k delete "$POD" --grace-period=0 --force
 "#;
 
-/// Follows deploy/README.md on the current kubectl cluster and checks the contract while pods and
-/// hosts fail.
+/// Follows the chart's README on the current kubectl cluster and checks the contract while pods and
+/// hosts fail. It drains hosts, so use a disposable cluster with at least three zones.
 #[derive(Parser)]
 #[command(name = "kubernetes")]
 struct Args {
-    /// Overlays to test, in order
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "three-nodes,three-zones,single"
-    )]
-    overlays: Vec<String>,
-    /// Image that the cluster's hosts have or can pull, with the tags 1 and 2
-    #[arg(long, default_value = "roost")]
+    /// Output directory of `cargo xtask dist`
+    #[arg(long, env = "ROOST_DIST", hide = true)]
+    dist: PathBuf,
+    /// Image repository that the cluster's hosts have or can pull, with this version as its tag
+    #[arg(long, default_value = "localhost/roost")]
     image: String,
-    /// Shell command that kills the host $HOST; requires a spare host, on which the last pod of the
-    /// last overlay restarts
+    /// Tag to upgrade to, which may refer to the same image
+    #[arg(long, value_name = "TAG", default_value = "next")]
+    next_tag: String,
+    /// An unused S3 path for backups, such as s3://bucket/test
+    #[arg(long, value_name = "URL")]
+    repository: String,
+    /// File with the bucket's environment variables, one NAME=value per line
+    #[arg(long, value_name = "FILE")]
+    bucket_env: PathBuf,
+    /// Shell command that kills the host $HOST at the end; requires a spare host in its zone
     #[arg(long, value_name = "COMMAND")]
     kill_host: Option<String>,
     /// Messages per second
@@ -105,134 +142,196 @@ struct Args {
 enum Procedure {
     /// A section of the README.
     Documented(&'static str),
-    /// The "Update" section, with a nonexistent tag.
-    WrongTag,
-    /// The "Host maintenance" section, applied to the host of the last pod.
+    /// The "Drain a host" section, applied to the host of the last pod.
     Maintenance,
     /// A script that injects a fault.
     Fault(&'static str),
 }
 
-use Procedure::{Documented, Fault, Maintenance, WrongTag};
+use Procedure::{Documented, Fault, Maintenance};
 
-/// Procedures for each overlay, in README order.
-const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
-    (
-        "three-nodes",
-        &[
-            ("from 3 to 5 pods", Documented("Scale up")),
-            ("update", Documented("Update")),
-            ("update to a nonexistent tag", WrongTag),
-            ("rollback", Documented("Roll back")),
-            ("from 5 to 3 pods", Documented("Scale down")),
-            ("host maintenance", Maintenance),
-            ("killed pod", Fault(KILL_POD)),
-            ("lost volume", Fault(LOSE_VOLUME)),
-        ],
-    ),
-    (
-        "three-zones",
-        &[
-            ("from 3 to 5 pods", Documented("Scale up")),
-            ("update", Documented("Update")),
-            ("lost zone", Fault(LOSE_ZONE)),
-        ],
-    ),
-    ("single", &[("update", Documented("Update"))]),
+const BEFORE_RESTORE: &[(&str, Procedure)] = &[
+    ("from 3 to 5 pods", Documented("Scale up")),
+    ("upgrade", Documented("Upgrade")),
+    ("rollback", Documented("Roll back")),
+    ("unsafe changes", Fault(UNSAFE_CHANGES)),
+    ("drained host", Maintenance),
+    ("lost zone", Fault(LOSE_ZONE)),
+    ("backup", Documented("Back up")),
+];
+const AFTER_RESTORE: &[(&str, Procedure)] = &[
+    ("from 5 to 3 pods", Documented("Scale down")),
+    ("killed pod", Fault(KILL_POD)),
+    ("lost volume", Fault(LOSE_VOLUME)),
 ];
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let args = Args::parse();
-    for (number, overlay) in (1..).zip(&args.overlays) {
-        let is_last = number == args.overlays.len();
-        if let Err(error) = test_overlay(&args, overlay, is_last).await {
-            eprintln!("{overlay}: {error:#}");
-            return ExitCode::FAILURE;
-        }
+    if let Err(error) = test_in_new_namespace(Args::parse()).await {
+        eprintln!("{error:#}");
+        return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
 }
 
-/// Tests one overlay in a new namespace.
-async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
-    let entry = PROCEDURES.iter().find(|(name, _)| *name == overlay);
-    let (_, procedures) = entry.with_context(|| format!("unknown overlay {overlay}"))?;
-    let mut procedures = procedures.to_vec();
-    // A killed host never comes back, so this runs last.
-    let kills_host = is_last && args.kill_host.is_some();
-    procedures.extend(kills_host.then_some(("dead host", Fault(KILL_HOST))));
-
-    println!("== {overlay}");
+async fn test_in_new_namespace(args: Args) -> Result<()> {
     let namespace_lookup = kubectl(&["get", "namespace", NAMESPACE]).await;
     ensure!(
         namespace_lookup.is_err(),
         "namespace {NAMESPACE} already exists"
     );
-    let operator = Operator::new(args, overlay).await?;
-    let result = operator.run_procedures(args.rate, &procedures).await;
-    if result.is_err() {
-        let pods = kubectl(&["get", "pods", "--output=wide"]).await;
-        eprintln!("{}", pods.unwrap_or_else(|error| format!("{error:#}")));
-    }
-    // Do not wait for the deletion if a host was killed, because the deletion of that host's pod is
-    // never confirmed.
-    let wait = format!("--wait={}", !kills_host);
-    let delete_result = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
-    result.and(delete_result.map(drop))
+    let operator = Operator::new(args).await?;
+    operator
+        .run()
+        .await
+        .with_context(|| format!("the test failed; namespace {NAMESPACE} is kept"))?;
+    // Uninstalling also deletes the ClusterRole, which is not in the namespace.
+    operator
+        .run_script(&format!("helm --namespace {NAMESPACE} uninstall roost"))
+        .await?;
+    kubectl(&["delete", "namespace", NAMESPACE, "--wait=false"])
+        .await
+        .map(drop)
 }
 
-/// A simulated operator who follows the README. Works in a directory that contains
-/// `kustomization.yaml` and a symlink to the repository's `deploy` directory.
+/// A simulated operator who follows the README, in a directory with the files that it mentions.
 struct Operator {
+    args: Args,
     readme: String,
     directory: TempDir,
     /// Strings in the README and their replacements for this test.
-    substitutions: Vec<(String, String)>,
-    kill_host: String,
+    substitutions: Vec<(&'static str, String)>,
 }
 
 impl Operator {
-    async fn new(args: &Args, overlay: &str) -> Result<Self> {
-        let readme =
-            fs::read_to_string(README).with_context(|| format!("failed to read {README}"))?;
+    async fn new(args: Args) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        symlink(fs::canonicalize("deploy")?, directory.path().join("deploy"))?;
-        let substitutions = [
-            ("overlays/three-nodes", format!("overlays/{overlay}")),
-            ("registry.example/roost", args.image.clone()),
-            ("--namespace roost ", format!("--namespace {NAMESPACE} ")),
-            ("namespace roost\n", format!("namespace {NAMESPACE}\n")),
-        ];
-        let mut substitutions: Vec<(String, String)> = substitutions
-            .into_iter()
-            .map(|(original, replacement)| (original.to_owned(), replacement))
-            .collect();
-        substitutions.splice(0..0, old_version_substitution(&readme).await?);
+        let chart = directory.path().join(CHART);
+        fs::copy(args.dist.join(CHART), &chart)
+            .context("the chart is missing; run `cargo xtask dist`")?;
+        fs::copy(&args.bucket_env, directory.path().join("bucket.env"))
+            .context("failed to read --bucket-env")?;
+        Certificate::generate(directory.path(), 90)?;
         Ok(Self {
-            readme,
+            readme: run_command(Command::new("helm").args(["show", "readme"]).arg(chart)).await?,
             directory,
-            substitutions,
-            kill_host: args.kill_host.clone().unwrap_or_default(),
+            substitutions: vec![
+                ("registry.example/roost", args.image.clone()),
+                ("NEW_VERSION", format!("{:?}", args.next_tag)),
+                ("s3://bucket/roost", args.repository.clone()),
+                ("namespace roost", format!("namespace {NAMESPACE}")),
+            ],
+            args,
         })
     }
 
-    /// Creates the cluster, runs all procedures under load, and checks the history.
-    async fn run_procedures(&self, rate: f64, procedures: &[(&str, Procedure)]) -> Result<()> {
-        let tls_files = Certificate::generate(self.directory.path(), 90)?;
-        let start = Instant::now();
-        let deployment = self.follow_section("Create the cluster", &[]);
-        with_timeout(PROCEDURE_TIMEOUT, "the initial deployment", deployment).await??;
-        println!("ready after {:.0} s", start.elapsed().as_secs_f64());
+    /// Runs the whole test. A restore discards later messages by design, so the workloads before
+    /// and after it are checked separately, and an offline user's queue spans both.
+    async fn run(&self) -> Result<()> {
+        self.follow_without_load("Install").await?;
+        let (ann, bob) = (add_account("ann").await?, add_account("bob").await?);
+        with_timeout(
+            DRAIN_TIMEOUT,
+            "messages to be queued",
+            self.fill_queue(&ann, &bob),
+        )
+        .await??;
+        self.run_under_load(0..USERS, BEFORE_RESTORE).await?;
 
-        let address = "--output=jsonpath={.spec.clusterIP}";
-        let address = kubectl(&["get", "service", "roost", address]).await?;
-        let address = format!("{address}:7400").parse()?;
-        let servers = Servers::new([address], Trust::File(tls_files.certificate));
-        let history = History::create(&self.directory.path().join("history.jsonl"))?;
+        self.follow_without_load("Uninstall").await?;
+        self.follow_without_load("Restore").await?;
+        let mut procedures = AFTER_RESTORE.to_vec();
+        // A killed host never comes back, so this runs last.
+        procedures.extend(
+            self.args
+                .kill_host
+                .iter()
+                .map(|_| ("dead host", Fault(KILL_HOST))),
+        );
+        self.run_under_load(USERS..2 * USERS, &procedures).await?;
+        with_timeout(
+            DRAIN_TIMEOUT,
+            "the restored messages",
+            self.check_queue(&bob),
+        )
+        .await?
+    }
+
+    async fn follow_without_load(&self, title: &str) -> Result<()> {
+        let start = Instant::now();
+        with_timeout(PROCEDURE_TIMEOUT, title, self.follow_section(title, &[])).await??;
+        println!("{}: {} s", title.to_lowercase(), start.elapsed().as_secs());
+        Ok(())
+    }
+
+    async fn servers(&self) -> Result<Servers> {
+        let address = kubectl(&[
+            "get",
+            "service",
+            "roost",
+            "--output=jsonpath={.spec.clusterIP}",
+        ])
+        .await?;
+        let trust = Trust::File(self.directory.path().join("tls.crt"));
+        Ok(Servers::new(
+            [std::net::SocketAddr::new(address.parse()?, 7400)],
+            trust,
+        ))
+    }
+
+    async fn fill_queue(&self, from: &Credentials, to: &Credentials) -> Result<()> {
+        let client = Client::connect(self.servers().await?.options(from))?;
+        for number in 0..QUEUED_MESSAGES {
+            let response = client
+                .send(&*to.user, number.to_string(), SendOptions::default())
+                .await?;
+            ensure!(
+                response.await?.is_accepted(),
+                "message {number} was rejected"
+            );
+        }
+        Ok(())
+    }
+
+    async fn check_queue(&self, device: &Credentials) -> Result<()> {
+        let options = self.servers().await?.options(device);
+        let client = Client::connect(options.attach(AttachOptions::default()))?;
+        let (mut entries, mut received) = (client.entries(), 0);
+        while received < QUEUED_MESSAGES {
+            if let Incoming::Delivery(delivery) =
+                entries.next().await.context("the client has stopped")?
+            {
+                ensure!(
+                    delivery.envelope.body == received.to_string(),
+                    "message {received} is missing"
+                );
+                received += 1;
+            }
+        }
+        println!("all {received} messages queued before the backup arrived after the restore");
+        Ok(())
+    }
+
+    /// Runs procedures while new users exchange messages, and checks the history.
+    async fn run_under_load(
+        &self,
+        users: Range<u32>,
+        procedures: &[(&str, Procedure)],
+    ) -> Result<()> {
+        let servers = self.servers().await?;
+        let history = History::create(
+            &self
+                .directory
+                .path()
+                .join(format!("history-{}.jsonl", users.start)),
+        )?;
         let mut devices = Vec::new();
-        for number in 0..USERS {
-            devices.push(add_account(&history, &format!("+1555{number:04}")).await?);
+        for number in users {
+            let credentials = add_account(&format!("+1555{number:04}")).await?;
+            history.record(Event::DeviceAdded {
+                device: device(&credentials),
+            });
+            devices.push(credentials);
         }
         let workload_config = WorkloadConfig {
             seed: 1,
@@ -241,7 +340,14 @@ impl Operator {
             clients: usize::MAX,
             timeout: Duration::from_secs(7200),
         };
-        let load = Workload::start(&history, &servers, &devices, workload_config, Some(rate));
+        let load = Workload::start(
+            &history,
+            &servers,
+            &devices,
+            workload_config,
+            Some(self.args.rate),
+        );
+        self.wait_healthy().await?;
         sleep(QUIET_PERIOD).await;
         for (name, procedure) in procedures {
             let accepted_before = load.progress().accepted();
@@ -285,25 +391,14 @@ impl Operator {
 
     async fn run_procedure(&self, procedure: Procedure) -> Result<()> {
         match procedure {
-            Documented(title @ ("Update" | "Roll back")) => {
-                check_rolling_update(self.follow_section(title, &[])).await??;
+            Documented(title @ ("Upgrade" | "Roll back")) => {
+                check_rolling_update(self.follow_section(title, &[])).await?;
             }
             Documented(title) => self.follow_section(title, &[]).await?,
-            WrongTag => {
-                let wrong_tag = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
-                let update_result =
-                    check_rolling_update(self.follow_section("Update", &wrong_tag)).await?;
-                ensure!(
-                    update_result.is_err(),
-                    "the update succeeded with a nonexistent tag"
-                );
-                // The cluster stays in this state until the operator rolls back.
-                return Ok(());
-            }
             Maintenance => {
                 const HOST: &str = "--output=jsonpath={.items[-1:].spec.nodeName}";
-                let host = kubectl(&["get", "pods", HOST]).await?;
-                self.follow_section("Host maintenance", &[("HOST", &host)])
+                let host = kubectl(&["get", "pods", NODES, HOST]).await?;
+                self.follow_section("Drain a host", &[("HOST", &host)])
                     .await?;
             }
             Fault(script) => drop(self.run_script(&format!("{PROLOGUE}{script}")).await?),
@@ -323,7 +418,7 @@ impl Operator {
         for step in readme::parse_section(&self.readme, title)? {
             match step {
                 Step::Write(change) => {
-                    let file = self.directory.path().join("kustomization.yaml");
+                    let file = self.directory.path().join("values.yaml");
                     let contents = fs::read_to_string(&file).unwrap_or_default();
                     fs::write(&file, readme::merge(&contents, &adapt(&change)))?;
                 }
@@ -342,19 +437,22 @@ impl Operator {
         shell
             .args(["-c", script])
             .current_dir(self.directory.path())
-            .env("KILL_HOST", &self.kill_host);
+            .env(
+                "KILL_HOST",
+                self.args.kill_host.as_deref().unwrap_or_default(),
+            );
         run_command(&mut shell).await
     }
 
     /// Waits until the configured number of pods is ready and the replicas of each shard are in
     /// different zones.
     async fn wait_healthy(&self) -> Result<()> {
-        let file = fs::read_to_string(self.directory.path().join("kustomization.yaml"))?;
+        let file = fs::read_to_string(self.directory.path().join("values.yaml"))?;
         let count = file
             .lines()
-            .find_map(|line| line.trim().strip_prefix("count: "));
+            .find_map(|line| line.trim().strip_prefix("replicas: "));
         let count: usize = count
-            .context("kustomization.yaml does not specify a pod count")?
+            .context("values.yaml does not specify a pod count")?
             .parse()?;
         poll_until(PROCEDURE_TIMEOUT, "all pods to be ready", async || {
             let (ready, all) = pod_counts().await?;
@@ -395,31 +493,10 @@ impl Operator {
     }
 }
 
-/// Returns the README's alternative command for Kubernetes versions that lack some fields or use a
-/// different API version for an object.
-async fn old_version_substitution(readme: &str) -> Result<Option<(String, String)>> {
-    const APPLY: &str = "kubectl --namespace roost apply --kustomize .";
-    let version: Value = serde_json::from_str(&kubectl(&["version", "--output=json"]).await?)?;
-    let minor = version["serverVersion"]["minor"].as_str();
-    let minor = minor.context("kubectl did not report the server version")?;
-    let minor: u32 = minor
-        .trim_end_matches(|c: char| !c.is_ascii_digit())
-        .parse()?;
-    let apply = match minor {
-        27.. => return Ok(None),
-        21.. => format!("{APPLY} --validate=false"),
-        _ => match &readme::parse_section(readme, "Older Kubernetes versions")?[..] {
-            [Step::Run(apply)] => apply.trim_end().to_owned(),
-            _ => bail!("expected exactly one command for old versions in the README"),
-        },
-    };
-    Ok(Some((APPLY.to_owned(), apply)))
-}
-
 /// Runs `work` and checks that at most one pod is unavailable at any time.
-async fn check_rolling_update(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
+async fn check_rolling_update(work: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::select! {
-        result = work => Ok(result),
+        result = work => result,
         error = wait_for_two_pods_down() => Err(error),
     }
 }
@@ -443,7 +520,7 @@ async fn pod_counts() -> Result<(usize, usize)> {
         r#"--output=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}"#;
     let desired = "--output=jsonpath={.spec.replicas}";
     let desired = kubectl(&["get", "statefulset", "roost", desired]).await?;
-    let pods = kubectl(&["get", "pods", READY]).await?;
+    let pods = kubectl(&["get", "pods", NODES, READY]).await?;
     let ready = pods.split(' ').filter(|status| *status == "True");
     Ok((ready.count(), desired.parse()?))
 }
@@ -458,7 +535,7 @@ async fn pod_zones() -> Result<BTreeMap<String, String>> {
         r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
     let (hosts, pods) = (
         kubectl(&["get", "nodes", HOSTS]).await?,
-        kubectl(&["get", "pods", PODS]).await?,
+        kubectl(&["get", "pods", NODES, PODS]).await?,
     );
     let hosts: BTreeMap<&str, &str> = hosts.lines().filter_map(|l| l.split_once(' ')).collect();
     let pods = pods.lines().filter_map(|line| line.split_once(' '));
@@ -470,18 +547,11 @@ async fn pod_zones() -> Result<BTreeMap<String, String>> {
 }
 
 /// Adds an account with one device by running the documented command in a pod.
-async fn add_account(history: &History, user: &str) -> Result<Credentials> {
+async fn add_account(user: &str) -> Result<Credentials> {
     let args = [
         "exec", "roost-0", "--", "/roost", "account", "add", user, "--device", "phone", "--print",
     ];
-    let credentials: Credentials = serde_json::from_str(&kubectl(&args).await?)?;
-    history.record(Event::DeviceAdded {
-        device: Device {
-            user: credentials.user.clone(),
-            device: credentials.device,
-        },
-    });
-    Ok(credentials)
+    Ok(serde_json::from_str(&kubectl(&args).await?)?)
 }
 
 async fn kubectl(args: &[&str]) -> Result<String> {

@@ -1,4 +1,4 @@
-//! Parses the steps in `deploy/README.md`. The test follows them verbatim, so it fails if the
+//! Parses the steps in the chart's README. The test follows them verbatim, so it fails if the
 //! README omits a step.
 
 use anyhow::{Context as _, Result, ensure};
@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 /// One step of a section.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Entries to write to `kustomization.yaml`. See [`merge`].
+    /// Entries to write to `values.yaml`. See [`merge`].
     Write(String),
     /// Shell commands to run.
     Run(String),
@@ -65,19 +65,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readme_update_preserves_pod_count() -> Result<()> {
-        let readme = include_str!("../../../../deploy/README.md");
+    fn readme_upgrade_preserves_pod_count() -> Result<()> {
+        let readme = include_str!("../../../../deploy/helm/roost/README.md");
         let mut file = String::new();
-        for title in ["Create the cluster", "Scale up", "Update"] {
+        for title in ["Install", "Scale up", "Upgrade"] {
             for step in parse_section(readme, title)? {
                 if let Step::Write(change) = step {
                     file = merge(&file, &change);
                 }
             }
         }
-        let expected = "resources: [deploy/kubernetes/overlays/three-nodes]\n\
-                      images:\n- name: roost\n  newName: registry.example/roost\n  newTag: \"2\"\n\
-                      replicas:\n- name: roost\n  count: 5\n";
+        let expected = "image:\n  repository: registry.example/roost\n  tag: NEW_VERSION\n\
+                        replicas: 5\nspread: zone\n";
         assert_eq!(file, expected);
         Ok(())
     }

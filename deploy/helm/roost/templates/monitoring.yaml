@@ -1,0 +1,36 @@
+{{- if .Values.monitoring.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+{{ include "roost.metadata" (list . "") }}
+    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels: {{- include "roost.selector" . | nindent 6 }}
+  podMetricsEndpoints:
+  - port: http
+    interval: 15s
+    # The default instance label is the pod's IP address, which changes on every restart.
+    relabelings:
+    - sourceLabels: [__meta_kubernetes_pod_name]
+      targetLabel: instance
+{{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+{{ include "roost.metadata" (list . "") }}
+    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec: {{- .Files.Get "rules.yaml" | nindent 2 }}
+{{- end }}
+{{- if .Values.monitoring.dashboards }}
+---
+apiVersion: v1
+kind: ConfigMap
+{{ include "roost.metadata" (list . "-dashboards") }}
+    {{- with .Values.monitoring.dashboardLabels }}{{ toYaml . | nindent 4 }}{{ end }}
+data:
+  {{- range $path, $_ := .Files.Glob "dashboards/*.json" }}
+  roost-{{ base $path }}: | {{- $.Files.Get $path | nindent 4 }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,48 @@
+{{- $name := include "roost.name" . }}
+{{- range $port, $host := dict "web" .Values.hostname "client" .Values.proxy.grpcHostname }}
+{{- $isGrpc := eq $port "client" }}
+{{- $metadata := include "roost.metadata" (list $ (ternary "-grpc" "" $isGrpc)) }}
+{{- if and $host $.Values.ingress.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+{{ $metadata }}
+  {{- with merge dict (ternary $.Values.ingress.grpcAnnotations dict $isGrpc) $.Values.ingress.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- with $.Values.ingress.className }}
+  ingressClassName: {{ quote . }}
+  {{- end }}
+  tls:
+  - hosts: [{{ quote $host }}]
+    secretName: {{ quote $.Values.tls.secretName }}
+  rules:
+  - host: {{ quote $host }}
+    http:
+      paths:
+      - path: /
+        pathType: Prefix
+        backend:
+          service:
+            name: {{ $name }}
+            port:
+              name: {{ $port }}
+{{- end }}
+{{- if and $host $.Values.gateway.enabled }}
+---
+# gRPC also uses an HTTPRoute, because a GRPCRoute cannot disable the request timeout.
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+{{ $metadata }}
+spec:
+  parentRefs: {{- toYaml $.Values.gateway.parentRefs | nindent 2 }}
+  hostnames: [{{ quote $host }}]
+  rules:
+  - backendRefs:
+    - name: {{ $name }}
+      port: {{ get $.Values.service.ports $port }}
+    # Sessions and uploads are long-lived requests.
+    timeouts: {request: 0s}
+{{- end }}
+{{- end }}

@@ -1,0 +1,52 @@
+{{- /* Rules that values.schema.json cannot express with a helpful message. */}}
+{{- $_ := required "image.repository is required; there is no public image yet" .Values.image.repository }}
+{{- $name := include "roost.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) }}
+{{- fail "the release name must start with a letter, and have at most 39 letters, digits and hyphens" }}
+{{- end }}
+{{- if eq (int .Values.replicas) 2 }}
+{{- fail "replicas must be 1, or at least 3: two nodes cannot tolerate a failure" }}
+{{- end }}
+{{- if include "roost.isProxied" . }}
+{{- $_ := required "hostname is required with an Ingress or a Gateway" .Values.hostname }}
+{{- if not .Values.proxy.trusted }}
+{{- fail "proxy.trusted is required with an Ingress or a Gateway; without it, one client can exhaust the SMS budget" }}
+{{- end }}
+{{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.clientsFrom) (eq .Values.service.type "ClusterIP") }}
+{{- fail "networkPolicy.clientsFrom must select the proxy, so that other pods cannot forge client addresses" }}
+{{- end }}
+{{- if ne .Values.service.type "ClusterIP" }}
+{{- fail "service.type must be ClusterIP with an Ingress or a Gateway, because the nodes then serve without TLS" }}
+{{- end }}
+{{- if eq .Values.hostname .Values.proxy.grpcHostname }}
+{{- fail "proxy.grpcHostname must differ from hostname" }}
+{{- end }}
+{{- else if or .Values.proxy.trusted .Values.proxy.grpcHostname }}
+{{- fail "proxy applies only to an Ingress or a Gateway; for a TCP load balancer, set config.proxy" }}
+{{- end }}
+{{- if and .Values.gateway.enabled (not .Values.gateway.parentRefs) }}
+{{- fail "gateway.parentRefs is required" }}
+{{- end }}
+{{- if .Values.tls.certManager.enabled }}
+{{- $_ := required "hostname is required with cert-manager" .Values.hostname }}
+{{- $_ := required "tls.certManager.issuerRef.name is required" .Values.tls.certManager.issuerRef.name }}
+{{- end }}
+{{- if or .Values.backup.enabled .Values.restore.enabled }}
+{{- $_ := required "backup.repository is required to back up or restore" .Values.backup.repository }}
+{{- end }}
+{{- range $key, $_ := merge (pick .Values.config "data_dir" "name" "listen" "tls") (pick (.Values.config.cluster | default dict) "initial_nodes" "tokens" "zone") }}
+{{- fail (printf "remove %s from config; the chart manages this setting" $key) }}
+{{- end }}
+{{- if .Values.restore.enabled }}
+{{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+{{- if regexMatch (printf "^data-%s-[1-9][0-9]*$" $name) .metadata.name }}
+{{- fail (printf "cannot restore while the volume %s exists, because the old cluster would resume next to the new one" .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- else }}
+{{- with lookup "batch/v1" "Job" .Release.Namespace (print $name "-restore") }}
+{{- if not .status.succeeded }}
+{{- fail (printf "job/%s-restore has not succeeded, so the nodes would create an empty cluster" $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
