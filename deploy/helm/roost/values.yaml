@@ -66,7 +66,7 @@ ingress:
   enabled: false
   className: ""
   annotations: {}
-  # Additional annotations for the Ingress of `proxy.grpcHostname`.
+  # Additional annotations for the Ingress and the Service of `proxy.grpcHostname`.
   grpcAnnotations: {}
 gateway:
   enabled: false

@@ -3,6 +3,18 @@
 {{- $isGrpc := eq $port "client" }}
 {{- $metadata := include "roost.metadata" (list $ (ternary "-grpc" "" $isGrpc)) }}
 {{- if and $host $.Values.ingress.enabled }}
+{{- if $isGrpc }}
+---
+# Some controllers select the backend protocol with an annotation for the whole Service.
+apiVersion: v1
+kind: Service
+{{ $metadata }}
+  annotations: {{- toYaml $.Values.ingress.grpcAnnotations | nindent 4 }}
+spec:
+  selector: {{- include "roost.selector" $ | nindent 4 }}
+  ports:
+  - {name: client, port: 7400, targetPort: client, appProtocol: kubernetes.io/h2c}
+{{- end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -25,7 +37,7 @@ spec:
         pathType: Prefix
         backend:
           service:
-            name: {{ $name }}
+            name: {{ $name }}{{ if $isGrpc }}-grpc{{ end }}
             port:
               name: {{ $port }}
 {{- end }}
