@@ -1,13 +1,6 @@
 # Three nodes, Prometheus and Grafana on one host. See "Containers" in docs/INSTALL.md.
 #
 # Clients connect to 127.0.0.1:7401, 7402 or 7403. Grafana is at http://127.0.0.1:3000.
-#
-# To create an account and use it:
-#
-#   podman-compose exec -T roost-1 /roost account add billing \
-#     --device server --print > server.json
-#   install -m 600 -D server.json ~/.config/roost/billing/server.json
-#   roost listen --as billing --server 127.0.0.1:7401
 name: roost
 
 x-node: &node
@@ -33,25 +26,28 @@ x-node: &node
     # This default token is not secret, but only these containers can reach the peer port. To
     # generate a secret one, run `roost token`.
     ROOST_CLUSTER__TOKENS: ${ROOST_CLUSTER__TOKENS:-only-for-this-host-only-for-this-host-00000}
-    # For `podman-compose exec roost-1 /roost status`.
+    # For `podman exec roost-1 /roost status`.
     ROOST_ADMIN_TOKEN_FILE: /var/lib/roost/admin.token
     XDG_CONFIG_HOME: /var/lib/roost
 
 services:
   roost-1:
     <<: *node
+    container_name: roost-1
     hostname: roost-1
     environment: {<<: *settings, ROOST__NAME: roost-1, ROOST_ADVERTISE__PEER: "roost-1:7500", ROOST_ADVERTISE__CLIENT: "127.0.0.1:7401"}
     ports: ["127.0.0.1:7401:7400", "127.0.0.1:7701:7700", "127.0.0.1:7801:5222"]
     volumes: ["roost-1:/var/lib/roost"]
   roost-2:
     <<: *node
+    container_name: roost-2
     hostname: roost-2
     environment: {<<: *settings, ROOST__NAME: roost-2, ROOST_ADVERTISE__PEER: "roost-2:7500", ROOST_ADVERTISE__CLIENT: "127.0.0.1:7402"}
     ports: ["127.0.0.1:7402:7400", "127.0.0.1:7702:7700", "127.0.0.1:7802:5222"]
     volumes: ["roost-2:/var/lib/roost"]
   roost-3:
     <<: *node
+    container_name: roost-3
     hostname: roost-3
     environment: {<<: *settings, ROOST__NAME: roost-3, ROOST_ADVERTISE__PEER: "roost-3:7500", ROOST_ADVERTISE__CLIENT: "127.0.0.1:7403"}
     ports: ["127.0.0.1:7403:7400", "127.0.0.1:7703:7700", "127.0.0.1:7803:5222"]
