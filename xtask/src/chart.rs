@@ -22,7 +22,8 @@ const INVALID_VALUES: [(&str, &str); 6] = [
         "proxy.trusted",
     ),
     (
-        "{hostname: a.example, ingress: {enabled: true}, proxy: {trusted: [10.0.0.1]}, service: {type: NodePort}}",
+        "{hostname: a.example, ingress: {enabled: true}, proxy: {trusted: [10.0.0.1]}, \
+         service: {type: NodePort}}",
         "without TLS",
     ),
 ];

@@ -201,7 +201,8 @@ fn check_restart(members: &[(&str, bool)]) -> Result<(), Failure> {
             && has_majority
         {
             let reason = format!(
-                "refusing to restart {up} while {down} is not ready, because shards would lose their majority"
+                "refusing to restart {up} while {down} is not ready, because shards would lose \
+                 their majority"
             );
             return Err(Failure::new(Exit::Rejected, reason));
         }
