@@ -58,7 +58,8 @@ async function runExample() {
 async function reportInBrowser() {
   const { api, inbox, ROOST } = await import(path.join(cwd, 'backend.mjs'))
   const bob = await TestUser.launch('Bob', '+4915100000002', ROOST)
-  await bob.signUp('Bob', () => until(() => /SMS to \S+ (\d+)/.exec(clusterOutput)?.[1]))
+  // A development cluster fills in the PIN, so there is nothing to type.
+  await bob.signUp('Bob', () => '')
   const photo = new Blob([readFileSync(path.join(cwd, 'cup.jpg'))], { type: 'image/jpeg' })
   const file = await api('POST', 'files?name=cup.jpg', photo)
   await api('POST', 'broadcasts', { id: '1', to: [bob.phone], text: 'Free cups', file })
