@@ -52,12 +52,14 @@ const CONCURRENT_SCENARIOS: [&str; 2] = [
 const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,history+shard-split+backup-restore+mixed-versions,membership";
 
 /// The process tests that need a binary with the `failpoints` feature.
-const FAILPOINT_TESTS: [&str; 2] = [
+const FAILPOINT_TESTS: [&str; 3] = [
+    "clock_skew::",
     "upgrades::feature_level_is_not_raised_while_a_node_is_down",
     "splits::cleaner_that_ignores_splits_is_detected",
 ];
-/// Scenarios that do not need that feature.
-const RELEASE_SCENARIOS: &str = "processes+partitions+corruption";
+/// Scenarios that do not need that feature. Snapshot corruption does, for the TLS keys.
+const RELEASE_SCENARIOS: &str = "processes+partitions+disk-wipe+flipped-log+truncated-log+\
+    flipped-tables+truncated-tables+flipped-tables-dead+truncated-tables-dead";
 
 /// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
 /// targets with fixed inputs.
