@@ -12,10 +12,7 @@ fn main() {
         println!("cargo:rerun-if-changed={reflog}");
     }
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rerun-if-env-changed=ROOST_COMMIT");
-    // `ROOST_COMMIT` is set when building without the repository, for example in a container.
-    let from_env = std::env::var("ROOST_COMMIT").ok();
-    let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
+    let commit = git(&["rev-parse", "--short=12", "HEAD"]);
     println!(
         "cargo:rustc-env=ROOST_COMMIT={}",
         commit.as_deref().unwrap_or("unknown")
