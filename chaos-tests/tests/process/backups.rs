@@ -725,6 +725,7 @@ async fn restores_golden_backup() -> Result<()> {
         output.stdout
     );
     // Let the shards relay and trim their restored outboxes, which fails if a counter is wrong.
+    // Polling the outbox metric would not work, because it reports that same counter.
     tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     ensure!(
         cluster.queued_entries(BOB).await? > 0,
