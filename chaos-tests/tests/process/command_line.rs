@@ -298,6 +298,19 @@ async fn reports_wrong_server_address() -> Result<()> {
     cluster.finish().await
 }
 
+#[tokio::test]
+async fn listen_reports_an_outage_once_while_it_retries() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    let cli = cli.with_server("http://127.0.0.1:9");
+    let output = cli.run(&["listen", "--as", BOB, "--timeout", "9s"]).await?;
+    let output = output.expect(cli_runner::UNAVAILABLE)?;
+    ensure!(
+        output.stderr.matches("; retrying").count() == 1,
+        "{output:?}"
+    );
+    cluster.finish().await
+}
+
 pub(crate) fn expect_single_error_line(output: &cli_runner::Output) -> Result<()> {
     ensure!(
         output.stderr.trim().lines().count() == 1,

@@ -1,6 +1,7 @@
 //! `roost listen`: prints the user's queue, one line per entry. Entries are acknowledged only after
 //! they have been printed and flushed.
 
+use std::convert::Infallible;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use roost_client::{
     AttachOptions, Client, ConnectionState, Cursor, Entries, Error, File, Incoming, Lagged,
     MessageSource, Receipt, message_file,
 };
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::connection_args::{Identity, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
@@ -23,6 +24,9 @@ use crate::signals::ShutdownSignal;
 const BATCH_MAX: usize = 256;
 /// Maximum time to wait on exit for the final acknowledgment and read marks.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between connection checks. An outage is reported if two consecutive checks see it, so a
+/// normal failover is not.
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Window size requested with `--no-ack`. Without acknowledgments, delivery stops once the window
 /// is full. This value is larger than any window that a server grants, so only the server's own
 /// limit applies.
@@ -93,6 +97,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let mut read_marks = FuturesUnordered::new();
     let mut print_state = PrintState::default();
     let mut timed_out = false;
+    let mut outages = Box::pin(report_outages(&client));
     while args
         .count
         .is_none_or(|count| print_state.message_count < count)
@@ -128,8 +133,10 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 print_receipt(&args, &client, receipt)?;
             }
             error = client.ended() => return Err(error.into()),
+            never = &mut outages => match never {},
         }
     }
+    drop(outages);
     let flush = async {
         if let Some(cursor) = print_state.ack_cursor.filter(|_| !args.no_ack) {
             client.acked(cursor).await?;
@@ -158,6 +165,23 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         print_state.message_count,
         connection_state,
     )
+}
+
+/// Reports the start and end of each outage, which would otherwise look like an empty queue.
+async fn report_outages(client: &Client) -> Infallible {
+    let mut failed_checks = 0_u32;
+    loop {
+        sleep(OUTAGE_CHECK_INTERVAL).await;
+        if let Some(ConnectionState::Disconnected(reason)) = client.connection_state() {
+            failed_checks = failed_checks.saturating_add(1);
+            if failed_checks == 2 {
+                let reason = message_output::sanitize(&reason);
+                eprintln!("not connected ({reason}); retrying");
+            }
+        } else if std::mem::take(&mut failed_checks) >= 2 {
+            eprintln!("connected");
+        }
+    }
 }
 
 /// Downloads the files. A file that no longer exists is reported and skipped.
