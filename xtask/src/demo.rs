@@ -39,11 +39,7 @@ pub(crate) fn demo(workspace: &Workspace) -> Result<()> {
 pub(crate) fn dev(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let roost = build(workspace, &DEMO_BINARIES, &[])?.join("roost");
     let path = roost.display();
-    // `roost dev` prints the example commands itself, because it knows its ports and directory.
-    println!(
-        "\nStarting a three-node cluster; press Ctrl-C to stop it. To use the commands that it \
-         prints, first run:\n\n  alias roost={path}\n"
-    );
+    println!("\nStarting the development cluster.");
     let error = Command::new(&roost)
         .arg("dev")
         .args(options)

@@ -276,7 +276,10 @@ fn report_exit(args: &Args, cluster: &Cluster, node_number: u16, status: ExitSta
 
 fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{} nodes are ready.", manifest.nodes)?;
+    match manifest.nodes {
+        1 => writeln!(out, "1 node is ready.")?,
+        count => writeln!(out, "{count} nodes are ready.")?,
+    }
     for node in cluster.nodes() {
         writeln!(
             out,
@@ -320,8 +323,18 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
     }
     writeln!(
         out,
-        "\nIn another terminal, in this directory (the PINs appear here):\n\
-         \x20 roost register +4915100000001 --device phone{server_flags}\n\
+        "\nIn another terminal, in this directory (the PINs appear here):"
+    )?;
+    // A binary that was started by its path is probably not on the `PATH`.
+    if std::env::args_os()
+        .next()
+        .is_some_and(|name| name != "roost")
+    {
+        writeln!(out, "  alias roost='{:?}'", std::env::current_exe()?)?;
+    }
+    writeln!(
+        out,
+        "  roost register +4915100000001 --device phone{server_flags}\n\
          \x20 roost register +4915100000002 --device phone{server_flags}\n\
          \x20 roost send --as +4915100000001 --to +4915100000002 \"Good morning\"{server_flags}\n\
          \x20 roost listen --as +4915100000002 --count 1{server_flags}\n\
