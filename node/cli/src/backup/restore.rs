@@ -82,9 +82,9 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
          accounts and revoked tokens are active again, and accounts and blocks added since then \
          are lost.\nNext: make sure that all nodes of the old cluster are stopped. Start this \
          node with the same settings, then start the other nodes with empty data directories. The \
-         new admin token is in {}.",
+         new admin token will be in {}.",
         format_time(manifest.time_ms),
-        config.data_dir.display(),
+        config.data_dir.join("admin.token").display(),
     ))?;
     output.set("backup", output::backup_json(name, manifest));
     output.set("cluster", restore_summary.cluster_id);
