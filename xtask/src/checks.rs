@@ -328,6 +328,7 @@ impl Plan {
     ///
     /// Fails if the build prerequisites cannot be installed. A failed check is not an error.
     pub(crate) fn run(&self, workspace: &Workspace) -> Result<bool> {
+        system_packages::ensure_command("git", &["--version"], "git")?;
         let needs_compiler = self
             .checks
             .iter()

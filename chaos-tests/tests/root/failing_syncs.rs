@@ -1,16 +1,14 @@
 //! Tests for failed and hung syncs. A failed sync is fatal for a node. A hung sync only makes the
 //! node step down as leader of its shards.
 
-use std::process::Command;
-
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use roost_chaos_tests::recording_client::{PendingSend, RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::Credentials;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::sync_fault_injector::{SyncFault, failing_sync_wrapper};
-use crate::system_commands::run;
 use crate::tmpfs_fixture::failure_marker;
 use crate::{ANN, BOB, EXIT_INTERNAL, STEP_TIMEOUT};
 
@@ -202,7 +200,8 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
         .into_iter()
         .map(|pending| Box::pin(sender.wait_for_response(pending, STEP_TIMEOUT)))
         .collect();
-    run(Command::new("kill").arg(fixture.pid(1)?.to_string()))?;
+    let pid = Pid::from_raw(fixture.pid(1)?.cast_signed()).context("invalid pid")?;
+    kill_process(pid, Signal::TERM)?;
     poll_until(
         STEP_TIMEOUT,
         "the node to give up on its disk",
