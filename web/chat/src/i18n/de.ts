@@ -403,7 +403,7 @@ export const de: Strings = {
     WRONG_PIN: 'Der Code ist falsch.',
     PIN_EXPIRED: 'Der Code gilt nicht mehr. Fordere einen neuen an.',
     LOCKED: 'Diese Nummer braucht den Code ihrer Registrierungssperre.',
-    SIGN_UP_DISABLED: 'Dieser Server sendet keine PINs an diese Nummer.',
+    SIGN_UP_DISABLED: 'Die Anmeldung per SMS ist auf diesem Server oder für dein Land deaktiviert.',
     TOO_MANY_REQUESTS: 'Zu viele Versuche. Bitte warte eine Weile.',
     FORBIDDEN: 'das darfst du hier nicht',
     INVALID: 'Das ist nicht gültig.',

@@ -403,7 +403,7 @@ export const en = {
     WRONG_PIN: 'Incorrect code.',
     PIN_EXPIRED: 'The code has expired. Request a new one.',
     LOCKED: 'This number requires its registration lock code.',
-    SIGN_UP_DISABLED: 'This server does not send PINs to this number.',
+    SIGN_UP_DISABLED: 'Sign-up by SMS is turned off on this server, or for your country.',
     TOO_MANY_REQUESTS: 'Too many attempts. Please try again later.',
     FORBIDDEN: 'you do not have permission',
     INVALID: 'Invalid input.',
