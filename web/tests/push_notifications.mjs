@@ -9,12 +9,21 @@ import { runTest, signUpAnnAndBob, TestUser } from './app_driver.mjs'
 const [, , url] = process.argv
 const { origin, pathname } = new URL(url)
 
-/** Returns the notifications that a browser is showing. */
-const listNotifications = (page) =>
-  page.evaluate(async () => {
+/**
+ * Waits for a silent or an audible notification, and returns the texts of all notifications. Polls
+ * under the app's lock, because Chromium discards a notification that is shown during a poll.
+ */
+async function waitForNotification(page, { isSilent }) {
+  const poll = async (isSilent) => {
     const registration = await navigator.serviceWorker.getRegistration('push/')
-    return (await registration.getNotifications()).map(({ title, body }) => `${title}: ${body}`)
-  })
+    const all = await navigator.locks.request('roost-notifications', () =>
+      registration.getNotifications(),
+    )
+    const isShown = all.some(({ silent }) => Boolean(silent) === isSilent)
+    return isShown && all.map(({ title, body }) => `${title}: ${body}`)
+  }
+  return (await page.waitForFunction(poll, { polling: 10 }, isSilent)).jsonValue()
+}
 
 await runTest(async () => {
   const [ann, bob] = await signUpAnnAndBob()
@@ -57,12 +66,7 @@ await runTest(async () => {
   assert.ok(registrationId, [...registrationIds.keys()].join())
   await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
   await bob.waitForStatus('Then later', 'Delivered')
-  const isNotified = async () => {
-    const registration = await navigator.serviceWorker.getRegistration('push/')
-    return (await registration.getNotifications()).length > 0
-  }
-  await observer.waitForFunction(isNotified, { polling: 100 })
-  assert.deepEqual(await listNotifications(observer), ['Bob: Then later'])
+  assert.deepEqual(await waitForNotification(observer, { isSilent: false }), ['Bob: Then later'])
 
   // For a muted chat, only the notification that browsers require is shown, without a sound.
   const tab = await TestUser.launch('Ann', ann.phone, `${url}/`, undefined, context)
@@ -74,10 +78,5 @@ await runTest(async () => {
   await bob.waitForStatus('Muted', 'Sent')
   await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
   await bob.waitForStatus('Muted', 'Delivered')
-  const isSilentlyNotified = async () => {
-    const registration = await navigator.serviceWorker.getRegistration('push/')
-    return (await registration.getNotifications()).some(({ silent }) => silent)
-  }
-  await observer.waitForFunction(isSilentlyNotified, { polling: 100 })
-  assert.doesNotMatch((await listNotifications(observer)).join(), /Muted/)
+  assert.doesNotMatch((await waitForNotification(observer, { isSilent: true })).join(), /Muted/)
 })

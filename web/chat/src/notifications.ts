@@ -28,6 +28,31 @@ const SCOPE = 'push/'
  */
 const pushTargetKey = (): string => storageName('roost-push')
 
+/**
+ * Web Lock that serializes `show` and `list` across tabs and workers. Chromium discards its record
+ * of a notification if `getNotifications` runs during `showNotification`, and the app can then no
+ * longer close it.
+ */
+const LOCK = 'roost-notifications'
+
+/** Shows a notification with the app's icon. */
+export async function show(
+  registration: ServiceWorkerRegistration,
+  title: string,
+  options: NotificationOptions,
+): Promise<void> {
+  await navigator.locks.request(LOCK, () =>
+    registration.showNotification(title, { icon: 'icon.svg', ...options }),
+  )
+}
+
+async function list(
+  registration: ServiceWorkerRegistration,
+  tag?: string,
+): Promise<Notification[]> {
+  return await navigator.locks.request(LOCK, () => registration.getNotifications({ tag }))
+}
+
 /** Shows a chat's last message, replacing any earlier notification for that chat. */
 export async function notify(
   registration: ServiceWorkerRegistration,
@@ -47,12 +72,7 @@ export async function notify(
     isGroup(id) && chat.isMessageRequest
       ? `${strings.request}: ${displayName(id, profile)}`
       : displayName(id, profile)
-  await registration.showNotification(title, {
-    body: author + body,
-    tag: id,
-    data,
-    icon: 'icon.svg',
-  })
+  await show(registration, title, { body: author + body, tag: id, data })
 }
 
 /** Closes the notifications whose message was deleted or edited. */
@@ -60,7 +80,7 @@ export async function closeOutdated(
   registration: ServiceWorkerRegistration,
   roost: Roost,
 ): Promise<void> {
-  for (const notification of await registration.getNotifications()) {
+  for (const notification of await list(registration)) {
     const data = notification.data as NotificationData | null
     const [message] = data ? await roost.getMessagesFrom(data.chat, data.sortKey, 1) : []
     if (data && (message?.sortKey !== data.sortKey || previewText(message.content) !== data.text))
@@ -110,10 +130,9 @@ export async function resetNotifications(): Promise<void> {
 
 /** Closes the notification for one chat, or all notifications. */
 export async function closeNotifications(chat?: string): Promise<void> {
-  for (const notification of (await (
-    await getPushRegistration()
-  )?.getNotifications({ tag: chat })) ?? [])
-    notification.close()
+  const registration = await getPushRegistration()
+  if (!registration) return
+  for (const notification of await list(registration, chat)) notification.close()
 }
 
 /** Subscribes to Web Push, if the server supports it. */

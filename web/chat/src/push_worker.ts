@@ -7,7 +7,7 @@
 import { open, type Roost } from 'roost-client'
 import { baseUrl, storageName } from './base_url'
 import { strings } from './i18n'
-import { closeOutdated, type NotificationData, notify } from './notifications'
+import { closeOutdated, type NotificationData, notify, show } from './notifications'
 import { chatPath } from './routes'
 
 /** Overall sync timeout. Browsers expect a notification soon after a push message. */
@@ -53,11 +53,10 @@ async function handlePush(): Promise<void> {
     await Promise.all(unreadChats.map((chat) => notify(worker.registration, roost, chat)))
     // Always show a notification, because the browser would otherwise show a generic one.
     if (unreadChats.length === 0)
-      await worker.registration.showNotification('Roost', {
+      await show(worker.registration, 'Roost', {
         body: strings.newMessages,
         tag: 'new',
         silent: true,
-        icon: 'icon.svg',
       })
   } finally {
     roost.close()
