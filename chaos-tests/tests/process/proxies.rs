@@ -251,6 +251,11 @@ impl Deployment {
             ),
             ("GET /chat/chat.json", "", PUBLIC_URL),
             (
+                "HEAD /chat/client.js",
+                origin,
+                "access-control-allow-origin: *\r",
+            ),
+            (
                 "GET /chat/chat.json",
                 "",
                 "connect-src 'self' https://example.com wss://example.com\r",

@@ -3,7 +3,7 @@
 //!
 //! The web app stores its device key in the browser. Its content security policy therefore allows
 //! connections only to this cluster's nodes, and CORS allows only pages from these nodes and from
-//! `web.origins` to read this port's responses.
+//! `web.origins` to read this port's API responses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -214,6 +214,7 @@ fn routes(auditor: Auditor, web: WebState) -> Router {
     let routes = match services.context.config.web.directory() {
         Some(files) => {
             let files = ServeDir::new(files).precompressed_br().precompressed_gzip();
+            let files = middleware::from_fn(allow_script_imports).layer(files);
             routes.fallback_service(middleware::from_fn(set_cache_control).layer(files))
         }
         None => routes.route("/", get(web_app_missing)),
@@ -309,6 +310,14 @@ async fn set_cache_control(mut request: Request, next: middleware::Next) -> Resp
     response
 }
 
+/// Lets pages on other origins import the SDK, because browsers fetch modules with CORS. The
+/// scripts are public, and a header that does not vary by origin keeps them cacheable.
+async fn allow_script_imports(request: Request, next: middleware::Next) -> Response {
+    let is_script = request.uri().path().rsplit('.').next() == Some("js");
+    let headers = is_script.then_some([ALLOW_ANY_ORIGIN]);
+    (headers, next.run(request).await).into_response()
+}
+
 async fn web_app_missing() -> (StatusCode, &'static str) {
     let message = "This node does not serve the web app: build it with `cargo xtask web` and put \
          it next to the binary as `web`, or set web.static_dir.\n";
@@ -366,7 +375,7 @@ fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade 
 
 /// Link relation for the XMPP WebSocket (XEP-0156).
 const XMPP_LINK_RELATION: &str = "urn:xmpp:alt-connections:websocket";
-/// Allows clients on pages from any origin to fetch the host metadata.
+/// Allows clients on pages from any origin to fetch a public resource.
 const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {
