@@ -336,6 +336,8 @@ function PinStep({
     autoFocus: true,
     required: true,
     maxLength: 8,
+    // Typing replaces a prefilled or mistyped PIN.
+    onFocus: (event: { target: HTMLInputElement }) => event.target.select(),
   } as const
   return (
     <>
