@@ -4,10 +4,10 @@
 //     npm install --prefix target/javascript @grpc/grpc-js @grpc/proto-loader
 //     export ROOST_MODULES=target/javascript
 //     node docs/examples/send_and_listen.mjs \
-//         --credentials ~/.config/roost/+4915100000001/phone.json \
-//         --to +4915100000002 "Good morning"
+//         --credentials ~/.config/roost/+4915100000003/phone.json \
+//         --to +4915100000004 "Good morning"
 //     node docs/examples/send_and_listen.mjs \
-//         --credentials ~/.config/roost/+4915100000002/phone.json --count 1
+//         --credentials ~/.config/roost/+4915100000004/phone.json --count 1
 //
 // `roost register` writes the credentials file. The schema is loaded from this checkout, so no code
 // generation is needed. An `https://HOST:PORT` server uses TLS. `--ca FILE` specifies the trusted
@@ -209,7 +209,10 @@ session.on("error", (error) => {
   process.exit(1);
 });
 session.on("end", () => process.exit(exitCode));
-setTimeout(() => process.exit(4), Number(options.timeout) * 1000);
+setTimeout(() => {
+  console.error("timed out");
+  process.exit(4);
+}, Number(options.timeout) * 1000);
 
 const { user, device, key } = JSON.parse(readFileSync(options.credentials, "utf8"));
 const hello = { user, device, key: Buffer.from(key, "base64"), client: "send_and_listen.mjs" };

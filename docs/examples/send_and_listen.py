@@ -10,10 +10,10 @@ Generate the stubs from the repository root (pip install grpcio grpcio-tools):
 
     export PYTHONPATH=target/python
     python docs/examples/send_and_listen.py \
-        --credentials ~/.config/roost/+4915100000001/phone.json \
-        --to +4915100000002 "Good morning" "How are you?"
+        --credentials ~/.config/roost/+4915100000003/phone.json \
+        --to +4915100000004 "Good morning" "How are you?"
     python docs/examples/send_and_listen.py \
-        --credentials ~/.config/roost/+4915100000002/phone.json --count 2
+        --credentials ~/.config/roost/+4915100000004/phone.json --count 2
 
 An `https://HOST:PORT` server uses TLS. Its certificate must be signed by a CA that gRPC trusts or
 by one in `--ca FILE`. For `roost dev --tls`, pass `--ca .roost/tls.crt`.

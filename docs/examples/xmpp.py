@@ -1,12 +1,15 @@
 #!/usr/bin/env python3
-"""Sends or receives messages over XMPP with slixmpp, a generic XMPP library.
+r"""Sends or receives messages over XMPP with slixmpp, a generic XMPP library.
 
     pip install slixmpp
-    roost device password --as +4915100000001 --device desktop      # prints the password
+    roost device password --as +4915100000003 --device desktop      # prints the password
+
+Start the cluster with `--tls`. Run each command in its own terminal, with that user's password:
 
     export PASSWORD=...
-    xmpp.py --address +4915100000001@localhost --to +4915100000002@localhost "Good morning"
-    xmpp.py --address +4915100000002@localhost --count 1
+    python docs/examples/xmpp.py --ca .roost/tls.crt --address +4915100000003@localhost \
+        --to +4915100000004@localhost "Good morning"
+    python docs/examples/xmpp.py --ca .roost/tls.crt --address +4915100000004@localhost --count 1
 
 When sending, it prints one line when a message is fsynced on a majority of replicas (one tick) and
 another when it is delivered (two ticks). When receiving, it prints each message and exits after
@@ -112,4 +115,4 @@ if __name__ == "__main__":
     try:
         asyncio.run(main())
     except (RuntimeError, asyncio.TimeoutError) as error:
-        sys.exit(f"xmpp.py: {error or 'timed out'}")
+        sys.exit(f"xmpp.py: {str(error) or 'timed out'}")

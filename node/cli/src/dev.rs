@@ -334,10 +334,10 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
     }
     writeln!(
         out,
-        "  roost register +4915100000001 --device phone{server_flags}\n\
-         \x20 roost register +4915100000002 --device phone{server_flags}\n\
-         \x20 roost send --as +4915100000001 --to +4915100000002 \"Good morning\"{server_flags}\n\
-         \x20 roost listen --as +4915100000002 --count 1{server_flags}\n\
+        "  roost register +4915100000003 --device phone{server_flags}\n\
+         \x20 roost register +4915100000004 --device phone{server_flags}\n\
+         \x20 roost send --as +4915100000003 --to +4915100000004 \"Good morning\"{server_flags}\n\
+         \x20 roost listen --as +4915100000004 --count 1{server_flags}\n\
          \x20 roost status{admin_flags}\n\
          Ctrl-C stops the cluster; the next run continues with its data."
     )?;
