@@ -29,8 +29,8 @@ const SYNC_BYTES: usize = 4096;
 /// Median sync latency above which a warning is printed. Database-grade disks are faster, and every
 /// accepted message waits for a sync.
 const SYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(10);
-/// File descriptors needed for the store and peer links, in addition to client connections.
-const RESERVED_FILE_DESCRIPTORS: u64 = 4096;
+/// Open file limit below which the store and peer links get too few descriptors.
+const OPEN_FILES_MIN: u64 = 4096;
 /// Timeout for a DNS lookup, connection attempt or request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -116,9 +116,9 @@ fn check_cpu() -> Finding {
 }
 
 fn check_open_files(config: &Config) -> Finding {
-    let required = config.session.sessions_max as u64 + RESERVED_FILE_DESCRIPTORS;
+    let required = roost_server::node::recommended_open_files(config.session.sessions_max) as u64;
     match getrlimit(Resource::Nofile).maximum {
-        Some(limit) if limit < RESERVED_FILE_DESCRIPTORS => finding(
+        Some(limit) if limit < OPEN_FILES_MIN => finding(
             Verdict::Fault,
             "open files",
             format!(

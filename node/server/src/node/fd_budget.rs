@@ -74,9 +74,27 @@ impl FdBudget {
     }
 }
 
+/// Returns an open file limit at which a node can serve `sessions_max` clients, each on its own
+/// connection. The limit is not the lowest possible for a small node, which shrinks its reserves.
+#[must_use]
+pub fn recommended_open_files(sessions_max: usize) -> usize {
+    let reserve = SESSIONLESS_FDS + 2 * LINK_FDS + 2 * PROBE_FDS + OTHER_FDS;
+    let without_store = sessions_max.saturating_add(reserve);
+    // 1/32 of the total is 1/31 of the rest.
+    without_store.saturating_add((without_store / 31).clamp(STORE_FDS.0, STORE_FDS.1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recommended_limit_fits_all_sessions() {
+        for sessions in (1..2_000_000).step_by(997) {
+            let budget = FdBudget::split(recommended_open_files(sessions), sessions);
+            assert_eq!(budget.clients, sessions + SESSIONLESS_FDS);
+        }
+    }
 
     /// At any limit, the shares fit and clients get at least half.
     #[test]

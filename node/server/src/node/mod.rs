@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bootstrap::Bootstrap;
 use fd_budget::FdBudget;
+pub use fd_budget::recommended_open_files;
 use listeners::{Listeners, Ports};
 use preflight::Resources;
 use roost_base::config::Config;
