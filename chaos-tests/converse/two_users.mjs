@@ -141,8 +141,11 @@ const waitForOnline = (page, phone) =>
 // request makes Bob's button disappear.
 for (const page of [annPage, bobPage])
   await press(page, 'converse-contact-approval-alert .btn-success');
-for (const page of [annPage, bobPage]) await submitDialog(page);
+// Complete one subscription at a time. Converse ignores a request that arrives after it has added
+// the contact but before it has recorded its own request.
+await submitDialog(annPage);
 await waitForOnline(annPage, bob);
+await submitDialog(bobPage);
 await waitForOnline(bobPage, ann);
 await sendPhoto(annPage);
 await waitForPhotos(annPage, 1);
