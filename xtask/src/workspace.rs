@@ -149,6 +149,18 @@ fn locked_version(lock: &str, package: &str) -> Result<String> {
     }
 }
 
+/// Returns the directories of the workspace members, which the manifest must list without globs.
+pub(crate) fn members(root: &Path) -> Result<Vec<PathBuf>> {
+    let manifest =
+        fs::read_to_string(root.join("Cargo.toml")).context("failed to read Cargo.toml")?;
+    let (list, _) = manifest
+        .split_once("\nmembers = [")
+        .and_then(|(_, rest)| rest.split_once(']'))
+        .context("Cargo.toml does not list the workspace members")?;
+    let paths = list.split('"').skip(1).step_by(2);
+    Ok(paths.map(|path| root.join(path)).collect())
+}
+
 /// Runs `command` with inherited output. On failure, the error includes the command line.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command

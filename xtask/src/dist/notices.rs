@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use super::{Dist, VERSION};
-use crate::checks::members;
 use crate::system_packages::entries;
 use crate::tools::CARGO_CYCLONEDX;
 use crate::web;
-use crate::workspace::{Workspace, output, run};
+use crate::workspace::{Workspace, members, output, run};
 
 /// Name of the file with the license texts.
 pub(super) const FILE: &str = "THIRD-PARTY-LICENSES";
