@@ -383,21 +383,24 @@ impl Python {
 /// Returns the directory with the packages for the JavaScript example and the web app test. They
 /// are installed once and cached in the target directory.
 pub(crate) async fn javascript_modules() -> Result<PathBuf> {
+    const PACKAGES: [&str; 3] = [
+        "@grpc/grpc-js@1.14.7",
+        "@grpc/proto-loader@0.8.1",
+        "puppeteer-core@26.3.0",
+    ];
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("javascript");
     let lock = File::create(directory.with_extension("lock"))?;
     lock.lock()?;
-    if !directory.join("node_modules/puppeteer-core").exists() {
+    let (marker, packages) = (directory.join("installed"), PACKAGES.join(" "));
+    if !std::fs::read_to_string(&marker).is_ok_and(|installed| installed == packages) {
         run(Command::new("npm")
             .args(["install", "--no-audit", "--no-fund", "--prefix"])
             .arg(&directory)
-            .args([
-                "--ignore-scripts",
-                "@grpc/grpc-js",
-                "@grpc/proto-loader",
-                "puppeteer-core",
-            ]))
+            .arg("--ignore-scripts")
+            .args(PACKAGES))
         .await
         .context("this test requires npm and a package registry that it can reach")?;
+        std::fs::write(marker, packages)?;
     }
     Ok(directory)
 }
