@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
@@ -61,11 +62,12 @@ impl Trace {
     /// # Errors
     /// Fails if strace has already exited.
     pub(super) async fn stop(mut self) -> Result<usize> {
-        let pid = self.child.id().context("strace exited early")?;
-        Command::new("kill")
-            .args(["-INT", &pid.to_string()])
-            .status()
-            .await?;
+        let pid = self
+            .child
+            .id()
+            .and_then(|id| Pid::from_raw(id.try_into().ok()?));
+        let pid = pid.context("strace exited early")?;
+        kill_process(pid, Signal::INT).context("failed to stop strace")?;
         let text = self.output.await??;
         self.child.wait().await?;
         Ok(count_calls(&text))
