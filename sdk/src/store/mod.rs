@@ -69,6 +69,8 @@ pub(crate) struct Changes {
 
 impl Store {
     pub(crate) fn open(path: &str, key: Key) -> Result<Self> {
+        #[cfg(unix)]
+        create_private_file(path);
         let connection = Connection::open(path)?;
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS_MAX);
         connection.execute_batch(PRAGMAS)?;
@@ -213,4 +215,20 @@ impl Transaction<'_> {
             [self.seal(&device::Secrets::default())?],
         )
     }
+}
+
+/// Creates the store's file with mode 0600, unless it exists. SQLite would make it readable by all
+/// users, and gives the journal the same mode as the store.
+#[cfg(unix)]
+fn create_private_file(path: &str) {
+    use std::os::unix::fs::OpenOptionsExt as _;
+
+    // SQLite does not treat these as file names.
+    if path == ":memory:" || path.starts_with("file:") {
+        return;
+    }
+    // Never open an existing store here: closing it would release this process's locks on it.
+    // SQLite reports any other error when it opens the path.
+    let mut options = std::fs::File::options();
+    let _ = options.write(true).create_new(true).mode(0o600).open(path);
 }

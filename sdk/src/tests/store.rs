@@ -22,6 +22,19 @@ fn receive(store: &mut Store, seq: u64, text: &str) {
 }
 
 #[test]
+#[cfg(unix)]
+fn new_store_is_accessible_only_to_its_owner() {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let directory = tempfile::tempdir().unwrap();
+    let _store = Store::signed_in(directory.path().join("store").to_str().unwrap(), 1);
+    for name in ["store", "store-journal"] {
+        let mode = directory.path().join(name).metadata().unwrap().mode();
+        assert_eq!(mode & 0o777, 0o600, "{name}");
+    }
+}
+
+#[test]
 fn full_disk_leaves_the_cursor_unchanged() {
     let mut store = Store::signed_in(":memory:", 1);
     store
