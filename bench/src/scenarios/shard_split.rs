@@ -26,7 +26,12 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     ] {
         roost.add_users(users).await?;
     }
-    cold_restart::fill_queues(&roost, GIB).await?;
+    let (bytes, size) = if options.quick {
+        (GIB / 8, "128 MiB")
+    } else {
+        (GIB, "1 GiB")
+    };
+    cold_restart::fill_queues(&roost, bytes).await?;
     let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
     let target = roost.target();
     let window = MeasurementWindow::open("shard-split", &target, pair_load(0), options).await?;
@@ -46,7 +51,7 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 
     let mut run = Run::default();
     run.add(
-        "time to double the shards with 1 GiB of bodies",
+        format!("time to double the shards with {size} of bodies"),
         "s",
         elapsed,
     );
