@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use baselines::Baseline;
 use clap::{Parser, Subcommand};
 use measurements::{ROOST, ROOST_TLS, Run};
@@ -70,7 +70,7 @@ struct RunArgs {
     /// Also render all results in the JSON file as an HTML page with charts.
     #[arg(long, requires = "json")]
     html: Option<PathBuf>,
-    /// Also measure the baseline systems that are installed, interleaved with Roost.
+    /// Also measure the baseline systems, interleaved with Roost. xtask installs them with apt.
     #[arg(long)]
     baselines: bool,
     /// Measure only these systems, named as in the results (`roost` for Roost).
@@ -155,7 +155,10 @@ async fn run(args: &RunArgs) -> Result<()> {
         &args.scenarios
     };
     for scenario in selected_scenarios {
-        measure(*scenario, args).await?;
+        measure(*scenario, args).await.with_context(|| {
+            let (name, logs) = (scenario.name(), args.options.data.display());
+            format!("scenario {name} failed (the logs are in {logs} until the next run)")
+        })?;
     }
     Ok(())
 }

@@ -108,7 +108,7 @@ pub(crate) struct ScenarioOptions {
     #[arg(long, value_delimiter = ',')]
     recover_gib: Vec<u64>,
     /// Directory for cluster data and logs. Emptied before each run and after each successful run.
-    #[arg(long, default_value = "target/bench")]
+    #[arg(long, default_value = "target/bench-data")]
     pub(crate) data: PathBuf,
 }
 

@@ -93,7 +93,10 @@ pub(crate) struct Session {
 /// Error indicating that the server lacks the capacity or a shard leader for this session, so the
 /// user must connect to another server.
 #[derive(Debug, thiserror::Error)]
-#[error("the server sent a goodbye: {0:?}")]
+#[error(
+    "the server closed the session: {}; check that nothing else is loading the machine",
+    .0.error.as_ref().map_or("no reason given", |error| error.message.as_str())
+)]
 pub(super) struct Redirect(pub(super) Goodbye);
 
 /// The server's clock, as reported in the handshake.

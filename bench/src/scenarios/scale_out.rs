@@ -125,7 +125,7 @@ pub(super) async fn wait_balanced(roost: &Roost, nodes: u16) -> Result<()> {
             "{:3.0} s: replicas per node {replicas:?}",
             time.as_secs_f64()
         );
-        progress::log("scale-out", &message);
+        progress::log("rebalance", &message);
         sleep(Duration::from_secs(1)).await;
     }
 }
