@@ -66,7 +66,7 @@ fn main() -> ExitCode {
     let args = Args::parse();
     if args.list {
         for (name, description) in scenario::list() {
-            println!("{name:16} {description}");
+            println!("{name:24} {description}");
         }
         return ExitCode::SUCCESS;
     }
@@ -221,7 +221,9 @@ fn run(args: &Args, name: &str) -> Result<bool> {
     for reason in &reasons {
         eprintln!("{reason}");
     }
-    if !verdict.passed() {
+    if verdict.passed() {
+        eprintln!("{name} passed");
+    } else {
         record_failure(&args.out, name, options.seed, &reasons)?;
     }
     if let Some(file) = &args.matrix {

@@ -332,7 +332,7 @@ async fn run_workloads(
     let finish = workload.finish(DRAIN_TIMEOUT);
     let totals = with_timeout(DRAIN_TIMEOUT * 2, "the workload to finish", finish).await??;
     log_progress(&format!(
-        "{} messages accepted, {} entries received",
+        "the main workload had {} messages accepted and received {} entries",
         totals.accepted, totals.received
     ));
     drain(ctx, &servers, participants).await
