@@ -14,6 +14,8 @@ use crate::exit_code::{Exit, Failure};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time allowed for all nodes to learn that a node has left the cluster.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Check {
@@ -70,11 +72,7 @@ pub(crate) async fn run(check: Check) -> Result<Exit, Failure> {
             keep,
             restart,
         } => {
-            let nodes = running_nodes(&service).await?;
-            let requests = nodes
-                .iter()
-                .map(async |node| get(&node.to_string(), "/members").await.ok());
-            let responses = join_all(requests).await;
+            let responses = wait_for_agreement(async || member_lists(&service).await).await?;
             writeln!(out, "{}", check_scale(&responses, &keep)?)?;
             if restart {
                 let members = members(&responses);
@@ -158,6 +156,31 @@ async fn running_nodes(service: &str) -> Result<Vec<SocketAddr>, Failure> {
     }
 }
 
+/// Returns the member list of each running node, or `None` if the node did not return one.
+async fn member_lists(service: &str) -> Result<Vec<Option<String>>, Failure> {
+    let nodes = running_nodes(service).await?;
+    let requests = nodes
+        .iter()
+        .map(async |node| get(&node.to_string(), "/members").await.ok());
+    Ok(join_all(requests).await)
+}
+
+/// Fetches the member lists until they agree or [`MEMBERSHIP_TIMEOUT`] elapses, and returns the
+/// last ones. `roost node remove` returns before all nodes have learned of the removal.
+async fn wait_for_agreement(
+    fetch: impl AsyncFn() -> Result<Vec<Option<String>>, Failure>,
+) -> Result<Vec<Option<String>>, Failure> {
+    let start = Instant::now();
+    loop {
+        let responses = fetch().await?;
+        let distinct_lists: BTreeSet<_> = responses.iter().flatten().collect();
+        if distinct_lists.len() <= 1 || start.elapsed() >= MEMBERSHIP_TIMEOUT {
+            return Ok(responses);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Checks that `keep` includes every member. `responses` has the member list of each running node,
 /// or `None` if the node did not return one.
 fn check_scale(responses: &[Option<String>], keep: &[String]) -> Result<&'static str, Failure> {
@@ -225,6 +248,22 @@ mod tests {
         );
         assert!(allows([false, false, true]), "the cluster is already down");
         assert!(!allows([false, true, true]) && !allows([true, false, true]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scaling_waits_for_a_stale_member_list_but_never_ignores_it() {
+        let allows = async |stale_for: Duration| {
+            let start = Instant::now();
+            let fetch = async || {
+                let is_stale = start.elapsed() < stale_for;
+                let removed_node = is_stale.then(|| "a\nb\n".to_owned());
+                Ok(vec![Some("a\n".to_owned()), removed_node])
+            };
+            let responses = wait_for_agreement(fetch).await;
+            responses.is_ok_and(|responses| check_scale(&responses, &["a".to_owned()]).is_ok())
+        };
+        assert!(allows(Duration::from_secs(5)).await);
+        assert!(!allows(Duration::from_secs(600)).await);
     }
 
     #[test]
