@@ -64,7 +64,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         format_throughput(backup.bytes(), started_at)
     ))?;
     output.print_line(format!(
-        "new cluster {}: {}, {}",
+        "new cluster {}: {} (including any canary accounts), {}",
         restore_summary.cluster_id,
         format_count(restore_summary.accounts, "account"),
         format_count(restore_summary.entries, "queued message")
