@@ -51,8 +51,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Parser)]
 #[command(name = "kubernetes")]
 struct Args {
-    /// Output directory of `cargo xtask dist`
-    #[arg(long, env = "ROOST_DIST", hide = true)]
+    /// Output directory of `cargo xtask dist`, which `cargo xtask kubernetes-test` sets for you
+    #[arg(long, env = "ROOST_DIST")]
     dist: PathBuf,
     /// Image repository that the cluster's hosts have or can pull, with this version as its tag
     #[arg(long, default_value = "localhost/roost")]
