@@ -14,6 +14,19 @@ pub(crate) const DOMAIN: &str = "localhost";
 const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
 const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
+/// The stream error `<system-shutdown/>` (RFC 6120, section 4.9.3.20), after which a client should
+/// reconnect. Roost also uses it to redirect clients.
+#[derive(Debug)]
+pub(crate) struct SystemShutdown;
+
+impl std::fmt::Display for SystemShutdown {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("the server closed the stream with <system-shutdown>")
+    }
+}
+
+impl std::error::Error for SystemShutdown {}
+
 /// An XMPP connection.
 pub(crate) struct XmppClient {
     connection: Connection,
@@ -211,6 +224,7 @@ impl StanzaReader {
         self.depth += 1;
         match self.depth {
             2 => self.stanza.name = name.to_owned(),
+            3 if name == "system-shutdown" => bail!(SystemShutdown),
             3 => {
                 self.in_body = name == "body";
                 let is_rejected =
@@ -257,6 +271,13 @@ mod tests {
             ("message", "aGk=")
         );
         Ok(())
+    }
+
+    #[test]
+    fn distinguishes_requests_to_reconnect_from_other_errors() {
+        let should_reconnect = |text| read(text).is_err_and(|error| error.is::<SystemShutdown>());
+        assert!(should_reconnect("<stream:error><system-shutdown/>"));
+        assert!(!should_reconnect("<stream:error><conflict/>"));
     }
 
     #[test]

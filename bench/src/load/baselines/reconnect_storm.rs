@@ -1,12 +1,20 @@
 //! Users that all connect simultaneously and receive their queued messages.
 
+use std::collections::HashSet;
 use std::rc::Rc;
+
+use anyhow::{Result, bail};
+use tokio::sync::Semaphore;
 
 use crate::load::job::{StartFn, pick_server};
 use crate::load::reconnect_storm::spawn_per_user;
 use crate::load::recorder::Recorder;
 use crate::users::Users;
+use crate::wire::xmpp::SystemShutdown;
 use crate::wire::{BaselineClient, Protocol, ServerEvent};
+
+/// Maximum number of times that one user connects.
+const CONNECTIONS_MAX: u32 = 10;
 
 pub(super) fn open(
     protocol: Protocol,
@@ -15,20 +23,61 @@ pub(super) fn open(
     messages: u64,
     recorder: Rc<Recorder>,
 ) -> StartFn {
+    let storm = Rc::new(Storm {
+        protocol,
+        servers,
+        messages,
+        recorder,
+    });
     spawn_per_user(users, move |user, connect_permits| {
-        let (address, recorder) = (pick_server(&servers, user).to_owned(), Rc::clone(&recorder));
-        async move {
-            let permit = connect_permits.acquire().await?;
-            let mut client = BaselineClient::open_with_backlog(protocol, &address, user).await?;
-            drop(permit);
-            let mut remaining = messages;
-            while remaining > 0 {
-                if let ServerEvent::Delivered(_) = client.next().await? {
-                    remaining -= 1;
-                    recorder.record_completed(1);
-                }
-            }
-            Ok(client)
-        }
+        let storm = Rc::clone(&storm);
+        async move { storm.receive_all(user, &connect_permits).await }
     })
+}
+
+struct Storm {
+    protocol: Protocol,
+    servers: Vec<String>,
+    /// Messages queued for each user.
+    messages: u64,
+    recorder: Rc<Recorder>,
+}
+
+impl Storm {
+    /// Receives all of a user's messages, switching servers whenever it is redirected.
+    async fn receive_all(&self, user: u32, connect_permits: &Semaphore) -> Result<BaselineClient> {
+        // Unacknowledged messages arrive again after a reconnect. Their bodies identify them.
+        let mut bodies = HashSet::new();
+        for attempt in 0..CONNECTIONS_MAX {
+            let server = pick_server(&self.servers, user + attempt);
+            match self
+                .receive_from(server, user, connect_permits, &mut bodies)
+                .await
+            {
+                Err(error) if error.is::<SystemShutdown>() => self.recorder.record_rejection(),
+                result => return result,
+            }
+        }
+        bail!("user {user} was disconnected {CONNECTIONS_MAX} times with <system-shutdown>")
+    }
+
+    async fn receive_from(
+        &self,
+        server: &str,
+        user: u32,
+        connect_permits: &Semaphore,
+        bodies: &mut HashSet<Vec<u8>>,
+    ) -> Result<BaselineClient> {
+        let permit = connect_permits.acquire().await?;
+        let mut client = BaselineClient::open_with_backlog(self.protocol, server, user).await?;
+        drop(permit);
+        while (bodies.len() as u64) < self.messages {
+            if let ServerEvent::Delivered(body) = client.next().await?
+                && bodies.insert(body)
+            {
+                self.recorder.record_completed(1);
+            }
+        }
+        Ok(client)
+    }
 }
