@@ -178,6 +178,7 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     let mut measured: Vec<Vec<Run>> = vec![Vec::new(); systems.len()];
     for round in 1..=runs {
         for ((name, baseline), runs_so_far) in systems.iter().zip(&mut measured) {
+            progress::log(scenario.name(), &format!("{name}: run {round} of {runs}"));
             runs_so_far.push(match baseline {
                 Some(baseline) => baseline.run(scenario, options).await?,
                 None => scenarios::run(scenario, options).await?,
