@@ -81,3 +81,47 @@ impl Storm {
         Ok(client)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a server that accepts one login, sends `stanzas` and closes the stream.
+    async fn serve(stanzas: String) -> Result<String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
+        tokio::spawn(async move {
+            let (mut socket, _) = listener.accept().await?;
+            let header = "<stream><features/>";
+            let script = format!("{header}<success/>{header}<iq/>{stanzas}</stream>");
+            socket.write_all(script.as_bytes()).await?;
+            tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+        });
+        Ok(address)
+    }
+
+    /// Receives two messages, with a redirect after the first, whose body is `AAAA`.
+    async fn receive_with_redirect(later_bodies: [&str; 2]) -> Result<()> {
+        let message = |body| format!("<message><body>{body}</body></message>");
+        let storm = Storm {
+            protocol: Protocol::Xmpp,
+            servers: vec![
+                serve(message("AAAA") + "<error><system-shutdown/></error>").await?,
+                serve(later_bodies.map(message).concat()).await?,
+            ],
+            messages: 2,
+            recorder: Rc::new(Recorder::new()),
+        };
+        storm.receive_all(0, &Semaphore::new(1)).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn follows_a_redirect_and_counts_each_message_once() -> Result<()> {
+        receive_with_redirect(["AAAA", "BBBB"]).await?;
+        assert!(receive_with_redirect(["AAAA", "AAAA"]).await.is_err());
+        Ok(())
+    }
+}
