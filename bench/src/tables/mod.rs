@@ -12,23 +12,26 @@ use markdown_insertion::Block;
 
 use crate::measurements::Measurement;
 
-const MEASUREMENTS_JSON: &str = include_str!("../../measured.json");
+/// Path of the published results, relative to the workspace root.
+const MEASUREMENTS_FILE: &str = "bench/measured.json";
 
-/// Writes the tables into a document, between their markers.
+/// Writes the tables into a document, between their markers. The working directory must be the
+/// workspace root.
 ///
 /// # Errors
 /// Fails if a file is malformed or the document cannot be written.
 pub(crate) fn write(document: &Path) -> Result<()> {
     let path = document.display();
     let text = fs::read_to_string(document).with_context(|| format!("failed to read {path}"))?;
-    let updated_text = markdown_insertion::fill(&text, &blocks()?)?;
+    let updated_text = markdown_insertion::fill(&text, &blocks(Path::new("."))?)?;
     fs::write(document, updated_text).with_context(|| format!("failed to write {path}"))
 }
 
 /// Returns all tables in document order.
-fn blocks() -> Result<[Block; 6]> {
-    let measurements: Vec<Measurement> =
-        serde_json::from_str(MEASUREMENTS_JSON).context("bench/measured.json")?;
+fn blocks(root: &Path) -> Result<[Block; 6]> {
+    let json = fs::read_to_string(root.join(MEASUREMENTS_FILE))
+        .with_context(|| format!("failed to read {MEASUREMENTS_FILE}"))?;
+    let measurements: Vec<Measurement> = serde_json::from_str(&json).context(MEASUREMENTS_FILE)?;
     Ok([
         Block::new("goals-reached", performance::goals(&measurements)?),
         Block::new("latency-curve", performance::latency_curve(&measurements)),
@@ -48,9 +51,10 @@ mod tests {
     /// The tables in the document match those regenerated from the measurements.
     #[test]
     fn document_tables_match_the_measurements() -> Result<()> {
-        let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/PERFORMANCE.md");
-        let text = fs::read_to_string(document)?;
-        let blocks = blocks()?;
+        // Cargo runs tests in the package's directory.
+        let root = Path::new("..");
+        let text = fs::read_to_string(root.join("docs/PERFORMANCE.md"))?;
+        let blocks = blocks(root)?;
         ensure!(
             markdown_insertion::fill(&text, &blocks)? == text,
             "the document's tables are out of date: run `cargo xtask bench --table`"
