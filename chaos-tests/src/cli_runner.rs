@@ -93,6 +93,15 @@ impl Cli {
         })
     }
 
+    /// Returns a copy that runs a different `roost` binary.
+    #[must_use]
+    pub fn with_binary(&self, binary: PathBuf) -> Self {
+        Self {
+            binary,
+            ..self.clone()
+        }
+    }
+
     /// Returns a copy that uses a single server.
     #[must_use]
     pub fn with_server(&self, server: impl Into<String>) -> Self {

@@ -16,6 +16,7 @@ use roost_client::{Accounts, AttachOptions, Client, Credentials, File, Incoming,
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::upgrade::Version;
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture, HEALTHY_TIMEOUT};
 use crate::backups::Backups;
 use crate::cli_runner;
@@ -180,7 +181,7 @@ async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> 
 
 impl CompletedBackup {
     /// Restores the backup into a second cluster and grows that cluster to five nodes.
-    async fn restore(&self, shards: u32) -> Result<TestCluster> {
+    async fn restore(&self, shards: u32, version: &Version) -> Result<TestCluster> {
         let mut cluster = TestCluster::prepare(Setup::nodes(5).shards(shards), |config| {
             config.bootstrap_nodes(3)
         })?;
@@ -190,6 +191,7 @@ impl CompletedBackup {
             .expect(cli_runner::OK)?;
         for (nodes, replicas) in [(1..=1, 1), (2..=3, 3), (4..=5, 3)] {
             for node in nodes.clone() {
+                version.select_for(cluster.local.node_mut(node));
                 cluster.local.node_mut(node).start()?;
             }
             for node in nodes.clone() {
@@ -285,10 +287,11 @@ impl Fault for BackupRestore {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             apply_settings(ctx, SLOW_RATE_SETTINGS)?;
-            let (participants, backups) = (
+            let (participants, mut backups) = (
                 Participants::add(ctx).await?,
                 Backups::create(&ctx.cluster).await?,
             );
+            backups.cli = Version::of_cluster(ctx).cli(&backups.cli);
             let (servers, (stop, stop_rx)) = (ctx.cluster.servers(), watch::channel(false));
             let backup = async {
                 sleep(100 * SEND_INTERVAL).await;
@@ -323,7 +326,7 @@ impl Fault for BackupRestore {
         Box::pin(async move {
             let backup = self.backup.take().context("no backup was taken")?;
             let mut cluster = backup
-                .restore(ctx.cluster.shards())
+                .restore(ctx.cluster.shards(), &Version::of_cluster(ctx))
                 .await
                 .context("the restore failed")?;
             let messages = backup

@@ -7,10 +7,12 @@
 
 use std::collections::VecDeque;
 use std::env;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
+use roost_local::Node;
 use tokio::time::sleep;
 
 use super::network::{Partition, PartitionKind};
@@ -124,7 +126,7 @@ impl MixedVersions {
                     has_logged_reason,
                     "node {node} exited for an unexpected reason"
                 );
-                select_binary(ctx, node, true);
+                Version::new(true).select_for(ctx.cluster.local.node_mut(node));
                 ctx.cluster.restart(node).await
             }
         }
@@ -170,24 +172,61 @@ async fn restart(ctx: &mut FaultContext, node: u16, use_next_version: bool) -> R
         status.success(),
         "node {node} exited with an error after SIGTERM: {status}"
     );
-    select_binary(ctx, node, use_next_version);
+    Version::new(use_next_version).select_for(ctx.cluster.local.node_mut(node));
     ctx.start(&[node])
 }
 
-/// Selects the binary for a node's next start.
-fn select_binary(ctx: &mut FaultContext, node: u16, use_next_version: bool) {
-    let overrides = ctx.cluster.local.node_mut(node).overrides_mut();
-    overrides.binary = env::var_os("ROOST_NEXT_BIN")
-        .filter(|_| use_next_version)
-        .map(Into::into);
-    let simulate_next = if use_next_version && overrides.binary.is_none() {
-        "1"
-    } else {
-        ""
-    };
-    overrides
-        .env
-        .insert("ROOST_FAILPOINT_NEXT_LEVEL".into(), simulate_next.into());
+/// The version that a process runs: either the binary under test or its successor.
+pub(super) struct Version {
+    /// Binary to run instead of the binary under test.
+    binary: Option<PathBuf>,
+    /// Value of [`Self::FAILPOINT`].
+    failpoint: &'static str,
+}
+
+impl Version {
+    /// Environment variable that makes the binary under test announce the next feature level.
+    const FAILPOINT: &str = "ROOST_FAILPOINT_NEXT_LEVEL";
+
+    fn new(is_next: bool) -> Self {
+        let binary = env::var_os("ROOST_NEXT_BIN")
+            .filter(|_| is_next)
+            .map(PathBuf::from);
+        let failpoint = if is_next && binary.is_none() { "1" } else { "" };
+        Self { binary, failpoint }
+    }
+
+    /// Returns the version that the cluster runs between faults.
+    pub(super) fn of_cluster(ctx: &FaultContext) -> Self {
+        Self::new(was_upgraded(ctx))
+    }
+
+    /// Selects this version for the node's next start.
+    pub(super) fn select_for(&self, node: &mut Node) {
+        let overrides = node.overrides_mut();
+        overrides.binary.clone_from(&self.binary);
+        overrides
+            .env
+            .insert(Self::FAILPOINT.into(), self.failpoint.into());
+    }
+
+    /// Returns a copy of `cli` that runs this version.
+    pub(super) fn cli(&self, cli: &Cli) -> Cli {
+        let cli = cli.env(vec![(Self::FAILPOINT.into(), self.failpoint.into())]);
+        match &self.binary {
+            Some(binary) => cli.with_binary(binary.clone()),
+            None => cli,
+        }
+    }
+}
+
+/// Returns whether an upgrade has run to its last step, the rejected downgrade.
+fn was_upgraded(ctx: &FaultContext) -> bool {
+    ctx.members.iter().any(|node| {
+        ctx.cluster
+            .log(*node)
+            .is_ok_and(|log| log.contains("run the newer version"))
+    })
 }
 
 async fn disrupt(ctx: &mut FaultContext) -> Result<()> {
@@ -210,15 +249,7 @@ impl Fault for MixedVersions {
 
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let was_never_upgraded = |node: &u16| {
-                !ctx.cluster
-                    .log(*node)
-                    .is_ok_and(|log| log.contains("run the newer version"))
-            };
-            ensure!(
-                ctx.members.iter().all(was_never_upgraded),
-                "a cluster can be upgraded only once"
-            );
+            ensure!(!was_upgraded(ctx), "a cluster can be upgraded only once");
             self.initial_level = ctx.cluster.admin()?.status().await?.active_level;
             self.remaining_actions = Self::plan(ctx);
             self.run_next_step(ctx).await

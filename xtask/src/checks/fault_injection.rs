@@ -13,12 +13,12 @@ const FLOOD_SCENARIO: &str = "smoke";
 /// [`FLOOD_SCENARIO`], they cover every fault; a test next to the scenario definitions enforces
 /// this.
 const CONCURRENT_SCENARIOS: [&str; 2] = [
-    "kill-minority+pair+triple,accounts,history+shard-split+backup-restore+mixed-versions",
+    "kill-minority+pair+triple,accounts,history+shard-split+mixed-versions+backup-restore",
     "wan,kill-half,membership",
 ];
 
 /// The scenarios that do not require root.
-const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,history+shard-split+backup-restore+mixed-versions,membership";
+const ROOTLESS_SCENARIOS: &str = "rootless,wan,kill-half,kill-minority,accounts,history+shard-split+mixed-versions+backup-restore,membership";
 
 /// Injects every fault with a fixed seed. A full run repeats the faults for longer with another
 /// seed, and adds an upgrade that changes formats. Without root, faults that require root are
