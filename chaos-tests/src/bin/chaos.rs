@@ -84,18 +84,20 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the faults that are missing from the matrix.
+/// Runs the faults that are missing from the matrix. Stops at the first failed run, which does not
+/// count toward the matrix and could otherwise be repeated forever.
 fn fill_matrix(args: &Args, file: &Path) -> Result<bool> {
     let deadline = Instant::now() + Duration::from_secs(args.seconds);
-    let mut passed = true;
     while let Some(scenario) = matrix::next_scenario(&matrix::read(file)?, sandbox::is_root()) {
         if args.seconds > 0 && Instant::now() >= deadline {
             eprintln!("the matrix is still missing {}", scenario.fault_names());
             return Ok(false);
         }
-        passed &= run_in_sandbox(args, &scenario.fault_names())?;
+        if !run_in_sandbox(args, &scenario.fault_names())? {
+            return Ok(false);
+        }
     }
-    Ok(passed)
+    Ok(true)
 }
 
 /// Runs every scenario, each in its own namespaces. Returns whether all passed.
