@@ -37,6 +37,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - name: Install the Windows standard library for the SDK packages
+        if: matrix.arch == 'x86_64'
+        run: rustup target add x86_64-pc-windows-gnu
       - run: cargo xtask dist
       - run: cargo xtask test packaged-binary
       - uses: actions/upload-artifact@v4
