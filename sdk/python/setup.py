@@ -10,6 +10,7 @@ setup(
     version=os.environ["ROOST_VERSION"],
     description="Chat SDK for Roost, with a local store",
     license="Apache-2.0",
+    license_files=["LICENSE", "THIRD-PARTY-LICENSES"],
     python_requires=">=3.10",
     packages=["roost_sdk"],
     package_data={"roost_sdk": ["*.so", "*.dylib", "*.dll"]},

@@ -24,6 +24,7 @@ mod doc_checks;
 mod fuzz;
 mod help;
 mod instruction_counts;
+mod licenses;
 mod next_feature_level;
 mod rocksdb;
 mod sdk;

@@ -10,8 +10,9 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use super::{Dist, VERSION, empty_dir, notices, tar};
+use super::{Dist, VERSION, empty_dir, tar};
 use crate::chaos::describe_commit;
+use crate::licenses;
 use crate::system_packages::ensure_command;
 use crate::workspace::{output, run};
 
@@ -68,14 +69,21 @@ pub(super) fn build(dist: &Dist<'_>, staged: &Path) -> Result<()> {
 fn write_layer(staged: &Path, root: &Path, layer: &Path) -> Result<()> {
     let libraries = output(Command::new("ldd").arg(staged.join("roost")))?;
     let mut copy = Command::new("cp");
-    copy.args(["-RL", "--parents", "roost", "web", "LICENSE", notices::FILE])
-        .args(
-            libraries
-                .split_whitespace()
-                .filter(|word| word.starts_with('/')),
-        )
-        .args(SYSTEM_PACKAGES.map(|package| format!("/usr/share/doc/{package}/copyright")))
-        .arg("/etc/os-release");
+    copy.args([
+        "-RL",
+        "--parents",
+        "roost",
+        "web",
+        licenses::OWN_FILE,
+        licenses::THIRD_PARTY_FILE,
+    ])
+    .args(
+        libraries
+            .split_whitespace()
+            .filter(|word| word.starts_with('/')),
+    )
+    .args(SYSTEM_PACKAGES.map(|package| format!("/usr/share/doc/{package}/copyright")))
+    .arg("/etc/os-release");
     run(copy.arg(root).current_dir(staged))?;
     fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
 

@@ -4,7 +4,7 @@
 //! contain those files, so testing one binary covers all three.
 
 mod image;
-mod notices;
+mod sbom;
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -16,18 +16,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::system_packages::entries;
 use crate::tools::{self, CARGO_DEB};
 use crate::workspace::{Workspace, output, run};
-use crate::{chart, sdk, web};
+use crate::{chart, licenses, sdk, web};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The newest glibc that the binary may require, which is that of Debian 12.
 const GLIBC_MAX: (u32, u32) = (2, 36);
 /// Tracked files and directories that ship with the binary.
-const DOCUMENTS: [&str; 8] = [
+const DOCUMENTS: [&str; 7] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
-    "LICENSE",
     "docs",
     "deploy",
     "dashboards",
@@ -50,8 +49,8 @@ struct Dist<'a> {
 ///
 /// # Errors
 ///
-/// Fails if a name is unknown, a tool is unavailable, a build fails, or the binary would not run on
-/// Debian 12.
+/// Fails if a name is unknown, a tool is unavailable, a build fails, a package lacks its license
+/// files, or the binary would not run on Debian 12.
 pub(crate) fn build(workspace: &Workspace, names: &[&str]) -> Result<PathBuf> {
     let known = PARTS.map(|(name, _)| name);
     if let Some(name) = names.iter().find(|name| !known.contains(name)) {
@@ -68,6 +67,7 @@ pub(crate) fn build(workspace: &Workspace, names: &[&str]) -> Result<PathBuf> {
     }
     let mut files = entries(&dist.out);
     files.sort();
+    files.iter().try_for_each(|file| check_licenses(file))?;
     let names = files.iter().filter_map(|file| file.file_name());
     let sums = output(Command::new("sha256sum").args(names).current_dir(&dist.out))?;
     fs::write(dist.out.join("SHA256SUMS"), sums)?;
@@ -134,7 +134,7 @@ fn server(dist: &Dist<'_>) -> Result<()> {
     run(cargo_deb.arg(deb))?;
 
     image::build(dist, &staged)?;
-    notices::write_sboms(dist)
+    sbom::write(dist)
 }
 
 /// Builds the server, and collects its files where node/cli/Cargo.toml expects them.
@@ -168,7 +168,9 @@ fn stage(workspace: &Workspace) -> Result<PathBuf> {
         .args(files.lines())
         .arg(&staged)
         .current_dir(&workspace.root))?;
-    fs::write(staged.join(notices::FILE), notices::licenses(workspace)?)?;
+    let mut sources = licenses::crates(workspace, "roost")?;
+    sources.extend(licenses::npm_packages(workspace)?);
+    licenses::write(workspace, &sources, &staged)?;
     Ok(staged)
 }
 
@@ -225,22 +227,64 @@ fn sdk_packages(dist: &Dist<'_>) -> Result<()> {
         &["python"]
     };
     let packages = sdk::build(dist.workspace, targets)?;
-    let npm_package = web::build(dist.workspace)?.join(format!("roost-client-{VERSION}.tgz"));
+    npm_package(dist)?;
     let mut files = entries(&packages);
     files.retain(|file| {
         file.extension()
             .is_some_and(|kind| kind == "whl" || kind == "jar" || kind == "nupkg")
     });
-    run(Command::new("cp")
-        .args(files)
-        .arg(npm_package)
-        .arg(&dist.out))?;
+    run(Command::new("cp").args(files).arg(&dist.out))?;
     let name = format!("roost-sdk-c-{VERSION}");
     pack(
         &packages.join("lib"),
         &name,
         &dist.out.join(format!("{name}-{ARCH}.tar.gz")),
     )
+}
+
+/// Adds the license files to the npm package that the web build packs.
+fn npm_package(dist: &Dist<'_>) -> Result<()> {
+    let name = format!("roost-client-{VERSION}.tgz");
+    let archive = web::build(dist.workspace)?.join(&name);
+    let staged = empty_dir(dist.workspace.target.join("tmp/npm-package"))?;
+    run(tar(&staged, &archive).args(["--extract", "--strip-components=1"]))?;
+    licenses::write(
+        dist.workspace,
+        &licenses::npm_packages(dist.workspace)?,
+        &staged,
+    )?;
+    pack(&staged, "package", &dist.out.join(name))
+}
+
+/// Fails if a package lacks a license file. Any unknown kind of file must be a tar archive.
+fn check_licenses(package: &Path) -> Result<()> {
+    let name = package.file_name().unwrap_or_default().to_string_lossy();
+    // An SBOM is not a package. The image's files are in its layers, which tar does not list.
+    if name.ends_with(".cdx.json") || name.ends_with(".oci.tar") {
+        return Ok(());
+    }
+    let (program, args): (_, &[&str]) = match name.rsplit('.').next() {
+        Some("whl" | "jar" | "nupkg") => ("python3", &["-m", "zipfile", "--list"]),
+        Some("deb") => ("dpkg-deb", &["--contents"]),
+        _ => ("tar", &["--list", "--file"]),
+    };
+    let listing = output(Command::new(program).args(args).arg(package))?;
+    let contains = |file| {
+        listing
+            .split_whitespace()
+            .any(|path| Path::new(path).ends_with(file))
+    };
+    // Debian requires the name `copyright`.
+    ensure!(
+        contains(licenses::OWN_FILE) || contains("copyright"),
+        "{name} lacks Roost's license"
+    );
+    let is_chart = name == format!("roost-{VERSION}.tgz");
+    ensure!(
+        is_chart || contains(licenses::THIRD_PARTY_FILE),
+        "{name} lacks the licenses of its dependencies"
+    );
+    Ok(())
 }
 
 /// Writes a compressed archive in which `directory` is called `name`.

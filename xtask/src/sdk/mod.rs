@@ -11,6 +11,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
+use crate::licenses;
 use crate::system_packages::{JNA_JAR, ensure_java, ensure_python};
 use crate::workspace::{Workspace, output, run};
 use toolchains::{MissingToolchain, WINDOWS_TARGET};
@@ -83,6 +84,17 @@ impl<'a> Build<'a> {
             build.copy(format!("sdk/{package}"), ".")?;
         }
         build.copy("sdk/kotlin/.", "android/src/main/kotlin/roost")?;
+        let sources = licenses::crates(workspace, "roost-sdk-ffi")?;
+        for directory in [
+            "android/src/main/resources/META-INF/roost-sdk",
+            "csharp",
+            "kotlin/META-INF/roost-sdk",
+            "lib",
+            "python",
+            "swift",
+        ] {
+            licenses::write(workspace, &sources, &build.out.join(directory))?;
+        }
         let bindgen = toolchains::bindgen(workspace)?;
         for (language, directory) in [
             ("kotlin", "android/src/main/kotlin"),

@@ -1,59 +1,39 @@
-//! Lists the third-party code in the server: software bills of materials (SBOMs) in the CycloneDX
-//! format, and the license texts that must accompany a binary.
+//! Collects the license texts that must accompany a package.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use super::{Dist, VERSION};
 use crate::system_packages::entries;
-use crate::tools::CARGO_CYCLONEDX;
 use crate::web;
-use crate::workspace::{Workspace, members, output, run};
+use crate::workspace::{Workspace, output};
 
-/// Name of the file with the license texts.
-pub(super) const FILE: &str = "THIRD-PARTY-LICENSES";
+/// Name of the file with Roost's license.
+pub(crate) const OWN_FILE: &str = "LICENSE";
+/// Name of the file with the licenses of the dependencies.
+pub(crate) const THIRD_PARTY_FILE: &str = "THIRD-PARTY-LICENSES";
 
-/// Writes the SBOMs of the binary, the native SDK and the web app.
-pub(super) fn write_sboms(dist: &Dist<'_>) -> Result<()> {
-    let root = &dist.workspace.root;
-    let mut cyclonedx = CARGO_CYCLONEDX.command(dist.workspace)?;
-    run(cyclonedx.args([
-        "cyclonedx",
-        "--quiet",
-        "--format=json",
-        "--spec-version=1.5",
-        "--override-filename=sbom",
-    ]))?;
-    for (member, name) in [("node/cli", "roost"), ("sdk/ffi", "roost-sdk")] {
-        let sbom = fs::read_to_string(root.join(member).join("sbom.json"))?;
-        let sbom = sbom.replace(&format!("file://{}", root.display()), "file:///roost");
-        fs::write(
-            dist.out.join(format!("{name}-{VERSION}-{ARCH}.cdx.json")),
-            sbom,
-        )?;
-    }
-    // The tool writes a file next to every manifest in the workspace.
-    for member in members(root)? {
-        fs::remove_file(member.join("sbom.json"))?;
-    }
-    let mut npm = web::command(dist.workspace, "npm")?;
-    let sbom = output(npm.args(["sbom", "--workspaces", "--sbom-format=cyclonedx"]))?;
+/// The source directories of third-party packages, by package name.
+type Sources = BTreeMap<String, PathBuf>;
+
+/// Creates `directory`, and writes Roost's license and those of `sources` to it.
+pub(crate) fn write(workspace: &Workspace, sources: &Sources, directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory)?;
+    fs::copy(workspace.root.join(OWN_FILE), directory.join(OWN_FILE))?;
     Ok(fs::write(
-        dist.out.join(format!("roost-web-{VERSION}.cdx.json")),
-        sbom,
+        directory.join(THIRD_PARTY_FILE),
+        distinct_texts(sources)?,
     )?)
 }
 
-/// Returns each distinct license text of the binary's and the web app's dependencies.
-pub(super) fn licenses(workspace: &Workspace) -> Result<String> {
+/// Returns each distinct license text with the packages that use it.
+fn distinct_texts(sources: &Sources) -> Result<String> {
     let mut packages_by_text: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (name, directory) in dependencies(workspace)? {
+    for (name, directory) in sources {
         // Subdirectories have the licenses of bundled C and C++ libraries.
-        let files = entries(&directory).into_iter();
+        let files = entries(directory).into_iter();
         let files = files.flat_map(|path| entries(&path).into_iter().chain([path]));
         let texts = files.filter(|path| is_license(path)).map(fs::read);
         let mut texts = texts.collect::<Result<Vec<_>, _>>()?;
@@ -91,8 +71,8 @@ fn is_license(path: &Path) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns the source directory of each third-party crate and npm package.
-fn dependencies(workspace: &Workspace) -> Result<BTreeMap<String, PathBuf>> {
+/// Returns the third-party crates that the workspace member `package` links on any platform.
+pub(crate) fn crates(workspace: &Workspace, package: &str) -> Result<Sources> {
     let query = |args: &str| output(workspace.cargo().arg("--locked").args(args.split(' ')));
     let metadata = query("metadata --format-version 1")?;
     // Each path is a separate JSON string, so splitting on quotes finds it.
@@ -102,7 +82,9 @@ fn dependencies(workspace: &Workspace) -> Result<BTreeMap<String, PathBuf>> {
         .map(Path::new)
         .collect();
     let mut directories = BTreeMap::new();
-    let tree = query("tree --package roost --edges normal,no-proc-macro --prefix none")?;
+    let tree = query(&format!(
+        "tree --package {package} --target all --edges normal,no-proc-macro --prefix none"
+    ))?;
     // Workspace members and repeated crates have a suffix in parentheses.
     for line in tree.lines().filter(|line| !line.contains('(')) {
         let source = sources
@@ -111,6 +93,12 @@ fn dependencies(workspace: &Workspace) -> Result<BTreeMap<String, PathBuf>> {
         let source = source.with_context(|| format!("cargo metadata does not list {line}"))?;
         directories.insert(line.to_owned(), source.to_path_buf());
     }
+    Ok(directories)
+}
+
+/// Returns the third-party npm packages of the web app and its SDK, which must have been built.
+pub(crate) fn npm_packages(workspace: &Workspace) -> Result<Sources> {
+    let mut directories = BTreeMap::new();
     let mut npm = web::command(workspace, "npm")?;
     for path in output(npm.args(["ls", "--workspaces", "--all", "--parseable"]))?.lines() {
         if let Some((_, name)) = path.rsplit_once("node_modules/")
