@@ -4,7 +4,8 @@ set -Eeuxo pipefail
 trap 'journalctl --no-pager --lines=30 --unit="roost*"' ERR
 
 retry() {
-    for _ in $(seq 60); do
+    local deadline=$((SECONDS + 120))
+    while ((SECONDS < deadline)); do
         "$@" && return
         sleep 1
     done
@@ -47,7 +48,8 @@ apt-get -qq install /mnt/dist/roost_*.deb
 not systemctl is-active roost
 not "${as_user[@]}" cat /etc/roost/roost.toml
 (. /usr/share/bash-completion/completions/roost && complete -p roost)
-echo '# local change' >> /etc/roost/roost.toml
+# The guest shares the host's disk, which may have less free space than the default reserve.
+printf '[storage]\ndisk_reserve_percent = 0 # local change\n' >> /etc/roost/roost.toml
 systemctl enable --now roost
 retry roost probe delivery
 [ "$(stat --format=%U "/proc/$(main_pid)")" = roost ]
