@@ -79,7 +79,8 @@ struct Args {
 enum Procedure {
     /// A section of the README.
     Documented(&'static str),
-    /// The "Drain a host" section, applied to the host of the last pod.
+    /// The "Drain a host" section, applied to a host with one pod. Five pods that are spread over
+    /// three zones leave at least one such host. Draining any other can block, as the README says.
     Maintenance,
     /// A script that injects a fault.
     Fault(&'static str),
@@ -333,9 +334,19 @@ impl Operator {
             }
             Documented(title) => self.follow_section(title, &[]).await?,
             Maintenance => {
-                const HOST: &str = "--output=jsonpath={.items[-1:].spec.nodeName}";
-                let host = kubectl(&["get", "pods", NODES, HOST]).await?;
-                self.follow_section("Drain a host", &[("HOST", &host)])
+                const HOSTS: &str = "--output=jsonpath={.items[*].spec.nodeName}";
+                let hosts = kubectl(&["get", "pods", NODES, HOSTS]).await?;
+                let pod_count = |host| {
+                    hosts
+                        .split_whitespace()
+                        .filter(|&other| other == host)
+                        .count()
+                };
+                let host = hosts
+                    .split_whitespace()
+                    .find(|&host| pod_count(host) == 1)
+                    .context("no host runs exactly one pod")?;
+                self.follow_section("Drain a host", &[("HOST", host)])
                     .await?;
             }
             Fault(script) => drop(self.run_script(&format!("{PROLOGUE}{script}")).await?),
