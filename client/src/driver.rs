@@ -411,17 +411,16 @@ impl Driver {
         let deadline = self.closing.as_ref().map(|closing| closing.deadline);
         let has_entries = !self.state.inbox.is_empty();
         let caller = &mut self.caller;
+        let deliver_entry = async {
+            let permit = caller.entries.reserve().await.ok()?;
+            permit.send(Box::new(self.state.inbox.pop()?));
+            Some(())
+        };
         tokio::select! {
             // The channel closes when the client is dropped, which also stops the task.
             Some(command) = caller.commands.recv() => self.handle_command(*command),
             Ok(()) = caller.requested_acks.changed() => {}
-            Ok(()) = async { caller.entries.reserve().await.map(drop) }, if has_entries => {
-                // Sending cannot fail: the channel has capacity, and this task is its only sender.
-                if let Some(incoming) = self.state.inbox.pop() {
-                    let send_result = self.caller.entries.try_send(Box::new(incoming));
-                    debug_assert!(send_result.is_ok());
-                }
-            }
+            Some(()) = deliver_entry, if has_entries => {}
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                 return true;
             }
