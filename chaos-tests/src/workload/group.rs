@@ -116,7 +116,7 @@ impl GroupWorkload<'_> {
         stop: &watch::Receiver<bool>,
     ) -> Result<BTreeMap<u64, String>> {
         let mut sent = BTreeMap::new();
-        while !*stop.borrow() {
+        while !*stop.borrow() || sent.len() * self.writers.len() < MESSAGES_MIN {
             let (seq, id) = self.send_one(client, b"hello").await?;
             sent.insert(seq, id);
             sleep(SEND_INTERVAL).await;
@@ -138,7 +138,9 @@ impl GroupWorkload<'_> {
     async fn toggle_guest(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let mut is_member = false;
-        while !(*stop.borrow() && is_member) {
+        let mut changes = 0;
+        while !(*stop.borrow() && is_member && changes >= CHANGES_MIN) {
+            changes += 1;
             is_member = !is_member;
             let guest = vec![self.guest.user.clone()];
             let (add, remove) = if is_member {

@@ -23,7 +23,7 @@ use crate::test_cluster::Servers;
 const FILE_BYTES_MAX: usize = 2 << 20;
 /// Delay between files.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum number of files for a run to be meaningful.
+/// Minimum number of files. The sender does not stop before it has sent this many.
 const FILES_MIN: u64 = 3;
 /// Caption of the last message.
 const END_MARKER: &str = "end";
@@ -62,7 +62,6 @@ impl MediaWorkload {
             sent_count == downloaded_count,
             "only {downloaded_count} of {sent_count} files arrived"
         );
-        ensure!(sent_count >= FILES_MIN, "only {sent_count} files were sent");
         Ok(sent_count)
     }
 
@@ -76,7 +75,7 @@ impl MediaWorkload {
         let client = Client::connect(servers.options(&self.sender.device))?;
         let mut rng = StdRng::seed_from_u64(self.seed);
         for sent_count in 1.. {
-            let is_last = *stop.borrow();
+            let is_last = *stop.borrow() && sent_count >= FILES_MIN;
             let mut content = vec![0; rng.random_range(1..=FILE_BYTES_MAX)];
             rng.fill_bytes(&mut content);
             std::fs::write(&path, content)?;
@@ -95,7 +94,7 @@ impl MediaWorkload {
                 client.close().await;
                 return Ok(sent_count);
             }
-            // Send the first files without delay, so that even a short run reaches `FILES_MIN`.
+            // Send the first files without delay, so that they overlap the faults of a short run.
             if sent_count >= FILES_MIN {
                 sleep(SEND_INTERVAL).await;
             }

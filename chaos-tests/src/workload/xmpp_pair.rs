@@ -129,7 +129,7 @@ impl XmppPair {
         }
         let mut next_at = Instant::now();
         loop {
-            let is_stopped = *stop.borrow();
+            let is_stopped = *stop.borrow() && progress.next >= MESSAGES_MIN;
             if is_stopped && progress.acked == progress.next {
                 return client.send_raw("</stream:stream>").await;
             }
