@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
+use futures::stream::{self, BoxStream};
 use roost_client::{
     AttachOptions, Client, Credentials, Cursor, Incoming, Options, SendHandle, SendOptions,
     SendResult, Status,
@@ -16,8 +17,8 @@ use tokio::sync::Mutex;
 use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 use crate::test_cluster::{device, with_timeout};
 
-/// Number of entries after which [`RecordingClient::receive`] sends an ack. Must be smaller than
-/// the client's receive window.
+/// Number of entries between the acks of [`RecordingClient::auto_acked_entries`]. Must be smaller
+/// than the client's receive window.
 const ACK_INTERVAL_ENTRIES: usize = 100;
 
 /// A client that records its operations in a history, under a single client id.
@@ -277,6 +278,22 @@ impl RecordingClient {
         Some(incoming)
     }
 
+    /// Returns the items in the queue, and acks often enough to keep the receive window open. The
+    /// stream ends when the client stops.
+    ///
+    /// Every item counts toward the next ack, because items that the caller ignores, such as
+    /// redeliveries, also occupy the window.
+    pub(crate) fn auto_acked_entries(&self) -> BoxStream<'_, Incoming> {
+        stream::unfold(1_usize, move |count| async move {
+            let incoming = self.next().await?;
+            if count.is_multiple_of(ACK_INTERVAL_ENTRIES) {
+                self.ack_no_wait(incoming.cursor());
+            }
+            Some((incoming, count + 1))
+        })
+        .boxed()
+    }
+
     /// Receives `count` entries and returns them in arrival order. Acks only as often as needed to
     /// keep the client's window open.
     ///
@@ -289,14 +306,10 @@ impl RecordingClient {
     ) -> Result<Vec<roost_client::Delivery>> {
         let mut deliveries = Vec::new();
         let receive = async {
+            let mut entries = self.auto_acked_entries();
             while deliveries.len() < count {
-                match self.next().await {
-                    Some(Incoming::Delivery(delivery)) => {
-                        deliveries.push(delivery);
-                        if deliveries.len() % ACK_INTERVAL_ENTRIES == 0 {
-                            self.ack_no_wait(deliveries[deliveries.len() - 1].cursor());
-                        }
-                    }
+                match entries.next().await {
+                    Some(Incoming::Delivery(delivery)) => deliveries.push(delivery),
                     Some(_) => {}
                     None => return Err(self.client.ended().await),
                 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
 use rand::Rng as _;
 use roost_client::{Credentials, Cursor, Incoming};
 
@@ -25,8 +26,6 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of messages delivered before the link is partitioned.
 const MESSAGES_BEFORE_PARTITION: usize = 100;
 const BODY_BYTES: usize = 64;
-/// Number of entries between acks.
-const ACK_INTERVAL_ENTRIES: usize = 100;
 
 /// The failure that the recipient experiences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,13 +87,11 @@ impl KnownLossCase {
         timeout: Duration,
     ) -> Result<()> {
         let receive = async {
+            let mut entries = listener.auto_acked_entries();
             while self.received.len() < count {
-                let incoming = listener.next().await.context("the client has stopped")?;
+                let incoming = entries.next().await.context("the client has stopped")?;
                 if let Incoming::Delivery(_) = incoming {
                     self.received.insert(incoming.cursor());
-                }
-                if self.received.len().is_multiple_of(ACK_INTERVAL_ENTRIES) {
-                    listener.ack_no_wait(incoming.cursor());
                 }
             }
             anyhow::Ok(())

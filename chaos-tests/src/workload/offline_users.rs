@@ -22,8 +22,6 @@ const EXPIRING_TTL: Duration = Duration::from_secs(2);
 const EXCESS_MESSAGES: usize = 50;
 /// Delay before a queue is refilled.
 const REFILL_DELAY: Duration = Duration::from_secs(60);
-/// Number of entries between acks.
-const ACK_INTERVAL_ENTRIES: usize = 100;
 /// Maximum number of messages in flight.
 const PIPELINE_DEPTH: usize = 500;
 /// Idle time after which no more entries are expected.
@@ -160,6 +158,7 @@ impl OfflineUsers<'_> {
     async fn drain(&self, device: &Credentials, expected: usize) -> Result<()> {
         let listener = RecordingClient::listen(self.history, self.servers.options(device), None)?;
         let (mut received, mut last_cursor) = (0, None::<Cursor>);
+        let mut entries = listener.auto_acked_entries();
         loop {
             // An expired range may be reported in any number of pieces, so an idle period is the
             // only sign that all of them have arrived.
@@ -168,15 +167,13 @@ impl OfflineUsers<'_> {
             } else {
                 IDLE_TIMEOUT
             };
-            let Ok(Some(incoming)) = timeout(max_wait, listener.next()).await else {
+            let Ok(Some(incoming)) = timeout(max_wait, entries.next()).await else {
                 break;
             };
             received += usize::from(matches!(incoming, Incoming::Delivery(_)));
             last_cursor = Some(incoming.cursor());
-            if received.is_multiple_of(ACK_INTERVAL_ENTRIES) {
-                listener.ack_no_wait(incoming.cursor());
-            }
         }
+        drop(entries);
         if let Some(last_cursor) = last_cursor {
             listener.ack(last_cursor, self.timeout).await?;
         }

@@ -38,6 +38,7 @@ mod proxies;
 mod purge_on_delivery;
 mod push;
 mod queue_limits;
+mod receive_window;
 mod rolling_restart;
 mod rust_sdk_examples;
 mod sample_message_bodies;
