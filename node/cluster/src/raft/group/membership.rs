@@ -152,8 +152,15 @@ impl RaftGroup {
             | MembershipStep::Done => return Ok(()),
         };
         self.contact.wake();
-        // A demoted voter remains a learner until it is removed.
-        let response = self.raft.change_membership(change, true).await;
+        let leadership_ended = self.wait_for_leadership_end();
+        let response = tokio::select! {
+            biased;
+            // A demoted voter remains a learner until it is removed.
+            response = self.raft.change_membership(change, true) => response,
+            // openraft never completes a change whose log entry was replaced by an installed
+            // snapshot.
+            () = leadership_ended => return Err(ChangeError::NotLeader),
+        };
         let response = response.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(_)) => ChangeError::Busy,

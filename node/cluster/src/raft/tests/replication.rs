@@ -15,9 +15,10 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::{Column, Read as _, keys};
 use tokio::time::{Instant, timeout};
 
+use super::super::group::ChangeError;
 use super::super::types::codec::decode_message;
 use super::super::types::{AppendRequest, BatchBytes};
-use super::super::{GroupFailure, ProposeError, ReadError, Role, Timing};
+use super::super::{GroupFailure, MembershipStep, ProposeError, ReadError, Role, Timing};
 use super::cluster_fixture::{Cluster, SnapshotSettings, batch, batch_with_level, node};
 
 fn up_to(last: u64) -> BTreeSet<u64> {
@@ -293,7 +294,8 @@ async fn replica_behind_purged_log_receives_snapshot() {
 /// after which openraft never completes its pending proposals. Regression: the proposer waited for
 /// those proposals, which delayed all new proposals for seconds once the replica became leader
 /// again. Found by partitioning one leader after another. The test compares `RaftGroup::propose`
-/// with a direct proposal to openraft.
+/// with a direct proposal to openraft. A pending membership change must fail too, or it would block
+/// the shard's later moves.
 #[tokio::test(start_paused = true)]
 async fn snapshot_install_fails_pending_proposals() {
     let mut cluster = Cluster::start(6).await;
@@ -304,6 +306,9 @@ async fn snapshot_install_fails_pending_proposals() {
     let direct_proposal = group.raft.client_write_ff(BatchBytes(batch(998))).await;
     let direct_proposal = tokio::spawn(direct_proposal.unwrap());
     let proposal = tokio::spawn(async move { group.propose(batch(999)).await });
+    let group = cluster.group(old_leader);
+    let step = MembershipStep::Remove(BTreeSet::new());
+    let change = tokio::spawn(async move { group.apply_step(step).await });
     for number in 2..=300 {
         cluster.commit_batch(number).await;
     }
@@ -326,6 +331,8 @@ async fn snapshot_install_fails_pending_proposals() {
     assert_eq!(cluster.group(old_leader).state().current().generation, 1);
     let result = tokio::time::timeout(Duration::from_secs(1), proposal).await;
     assert_eq!(result.unwrap().unwrap(), Err(ProposeError::Unknown));
+    let result = timeout(Duration::from_secs(1), change).await;
+    assert_eq!(result.unwrap().unwrap(), Err(ChangeError::NotLeader));
     assert!(
         !direct_proposal.is_finished(),
         "openraft now completes the proposal itself, so the workaround may be obsolete"
