@@ -151,16 +151,10 @@ impl RaftGroup {
             | MembershipStep::TransferLeader
             | MembershipStep::Done => return Ok(()),
         };
-        self.contact.wake();
-        let leadership_ended = self.wait_for_leadership_end();
-        let response = tokio::select! {
-            biased;
-            // A demoted voter remains a learner until it is removed.
-            response = self.raft.change_membership(change, true) => response,
-            // openraft never completes a change whose log entry was replaced by an installed
-            // snapshot.
-            () = leadership_ended => return Err(ChangeError::NotLeader),
-        };
+        // A demoted voter remains a learner until it is removed.
+        #[expect(clippy::disallowed_methods, reason = "passed to `run_write`")]
+        let write = self.raft.change_membership(change, true);
+        let response = self.run_write(write).await.ok_or(ChangeError::NotLeader)?;
         let response = response.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(_)) => ChangeError::Busy,

@@ -218,18 +218,12 @@ impl RaftGroup {
     /// [`ProposeError`] if this replica is not the leader, the outcome is unknown, or the group has
     /// stopped.
     pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
-        self.contact.wake();
-        let leadership_ended = self.wait_for_leadership_end();
-        let response = self.raft.client_write_ff(BatchBytes(batch)).await;
-        let response = response.map_err(|_| ProposeError::Stopped)?;
-        let response = tokio::select! {
-            biased;
-            response = response => response,
-            // openraft never completes a proposal whose log entry was replaced by an installed
-            // snapshot.
-            () = leadership_ended => return Err(ProposeError::Unknown),
+        #[expect(clippy::disallowed_methods, reason = "passed to `run_write`")]
+        let write = async {
+            let response = self.raft.client_write_ff(BatchBytes(batch)).await;
+            Ok(response.map_err(|_| ProposeError::Stopped)?.await)
         };
-        match response {
+        match self.run_write(write).await.ok_or(ProposeError::Unknown)?? {
             Ok(Ok(write_response)) => Ok(write_response.data.0),
             Ok(Err(ClientWriteError::ForwardToLeader(redirect))) => Err(ProposeError::NotLeader {
                 hint: redirect.leader_node,
@@ -241,21 +235,26 @@ impl RaftGroup {
         }
     }
 
-    /// Completes when this replica's current leadership ends or a newer term begins.
-    fn wait_for_leadership_end(&self) -> impl Future<Output = ()> + use<> {
+    /// Runs an openraft write. Returns `None`, with the outcome unknown, if this replica's
+    /// leadership ends or a newer term begins first.
+    ///
+    /// Every write must go through this method, because openraft never completes one whose log
+    /// entry was replaced by an installed snapshot.
+    async fn run_write<T>(&self, write: impl Future<Output = T>) -> Option<T> {
+        self.contact.wake();
         let mut leader_info = self.leader_info();
         let (was_leader, term) = {
             let leader_info = leader_info.borrow_and_update();
             (leader_info.role == Role::Leader, leader_info.term)
         };
-        async move {
-            let has_ended = |current: &LeaderInfo| {
-                current.term > term || was_leader && current.role != Role::Leader
-            };
-            // If the group has stopped, openraft fails the proposal itself.
-            if leader_info.wait_for(has_ended).await.is_err() {
-                std::future::pending().await
-            }
+        let has_ended = |current: &LeaderInfo| {
+            current.term > term || was_leader && current.role != Role::Leader
+        };
+        tokio::select! {
+            biased;
+            response = write => Some(response),
+            // An error means that the group has stopped, and openraft then fails the write itself.
+            Ok(_) = leader_info.wait_for(has_ended) => None,
         }
     }
 

@@ -303,6 +303,7 @@ async fn snapshot_install_fails_pending_proposals() {
     let old_leader = cluster.leader().await;
     cluster.isolate(old_leader);
     let group = cluster.group(old_leader);
+    #[expect(clippy::disallowed_methods, reason = "shows what `run_write` prevents")]
     let direct_proposal = group.raft.client_write_ff(BatchBytes(batch(998))).await;
     let direct_proposal = tokio::spawn(direct_proposal.unwrap());
     let proposal = tokio::spawn(async move { group.propose(batch(999)).await });
