@@ -282,7 +282,8 @@ impl RecordingClient {
     /// stream ends when the client stops.
     ///
     /// Every item counts toward the next ack, because items that the caller ignores, such as
-    /// redeliveries, also occupy the window.
+    /// redeliveries, also occupy the window. Each stream counts from zero, so a caller that opens
+    /// many short streams must acknowledge by itself.
     pub(crate) fn auto_acked_entries(&self) -> BoxStream<'_, Incoming> {
         stream::unfold(1_usize, move |count| async move {
             let incoming = self.next().await?;
