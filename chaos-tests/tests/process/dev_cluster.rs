@@ -302,6 +302,37 @@ async fn dead_node_stays_down_without_respawn() -> Result<()> {
     wait_for_nodes_to_exit(base_port).await
 }
 
+/// `dev` is paused while its nodes die, so that it finds all of them dead at once.
+#[tokio::test]
+async fn simultaneous_node_exits_are_all_reported() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let data_dir = directory.path().join("dev");
+    let base_port = roost_local::free_base_port(3)?;
+    let mut dev_process = start(&data_dir, base_port, &["--shards", "4"]).await?;
+    let mut stderr = DevStderr::take_from(&mut dev_process)?;
+    let dev_pid = dev_process
+        .id()
+        .and_then(|pid| Pid::from_raw(pid.cast_signed()));
+    let dev_pid = dev_pid.context("roost dev has exited")?;
+
+    kill_process(dev_pid, Signal::STOP)?;
+    for node_number in 1..=3 {
+        kill_node(&dev_process, node_number)?;
+    }
+    wait_for_nodes_to_exit(base_port).await?;
+    kill_process(dev_pid, Signal::CONT)?;
+
+    stderr.wait_for_line("all nodes have exited").await?;
+    let output = stderr.history.join("\n");
+    for node_number in 1..=3 {
+        ensure!(
+            output.contains(&format!("node-{node_number} exited")),
+            "{output}"
+        );
+    }
+    Ok(())
+}
+
 /// Waits until all of the nodes' ports are free.
 pub(crate) async fn wait_for_nodes_to_exit(base_port: u16) -> Result<()> {
     let deadline = Instant::now() + ORPHAN_TIMEOUT;

@@ -224,7 +224,10 @@ async fn supervise(
     cluster: &mut Cluster,
     stop: &mut ShutdownSignal,
 ) -> Result<(), Failure> {
-    loop {
+    // Count exits instead of polling the processes, so that every exit is reported even if several
+    // nodes die at once.
+    let mut remaining_nodes = cluster.nodes().len();
+    while remaining_nodes > 0 {
         let (node_number, status) = tokio::select! {
             () = stop.wait() => return Ok(()),
             exit = cluster.next_exit() => exit?,
@@ -235,12 +238,13 @@ async fn supervise(
                 () = stop.wait() => return Ok(()),
                 () = respawn(cluster, node_number) => {}
             }
-        } else if !any_running(cluster) {
-            return Err(Failure::internal(
-                "all nodes have exited; run `roost dev` again to resume with the same data",
-            ));
+        } else {
+            remaining_nodes -= 1;
         }
     }
+    Err(Failure::internal(
+        "all nodes have exited; run `roost dev` again to resume with the same data",
+    ))
 }
 
 /// Restarts the node, retrying until it succeeds.
@@ -254,11 +258,6 @@ async fn respawn(cluster: &mut Cluster, node_number: u16) {
             }
         }
     }
-}
-
-fn any_running(cluster: &mut Cluster) -> bool {
-    let count = cluster.nodes().len() as u16;
-    (1..=count).any(|node_number| cluster.node_mut(node_number).is_running())
 }
 
 fn report_exit(args: &Args, cluster: &Cluster, node_number: u16, status: ExitStatus) {
