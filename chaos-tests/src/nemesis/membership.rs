@@ -408,13 +408,6 @@ impl Fault for MembershipChange {
                     "the cluster still needs the disks of nodes {nodes:?}"
                 ));
             }
-            if self.change == Change::ShardRecovery {
-                let recoveries = ctx.cluster.admin()?.status().await?.recoveries.len();
-                ensure!(recoveries > 0, "no shard was recovered");
-                return Ok(format!(
-                    "the disks of nodes {nodes:?} are lost; recoveries: {recoveries}"
-                ));
-            }
             poll_until(
                 EFFECT_TIMEOUT,
                 "the membership change to take effect",
@@ -432,6 +425,12 @@ impl Fault for MembershipChange {
                         Change::LostVolume => current_id
                             .filter(|id| *id != self.old_node_id)
                             .map(|id| format!("node {node_number} rejoined the cluster as {id}")),
+                        Change::ShardRecovery => match status.recoveries.len() {
+                            0 => None,
+                            count => Some(format!(
+                                "the disks of nodes {nodes:?} are lost; recoveries: {count}"
+                            )),
+                        },
                         Change::AddressChange => {
                             let log = ctx.cluster.log(node_number)?;
                             let log_line =
