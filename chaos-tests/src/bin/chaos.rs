@@ -8,7 +8,6 @@ use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -191,19 +190,6 @@ fn child_args(args: &Args, name: &str) -> Vec<OsString> {
     argv
 }
 
-/// Returns a channel that receives a description of every later panic in this process. Tokio
-/// catches a panic in a spawned task, so a crashed client would otherwise not fail the run.
-fn record_panics() -> mpsc::Receiver<String> {
-    let (sender, receiver) = mpsc::channel();
-    let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        // The receiver is dropped only after the verdict has been printed.
-        let _ = sender.send(format!("a test task {info}"));
-        previous_hook(info);
-    }));
-    receiver
-}
-
 fn run(args: &Args, name: &str) -> Result<bool> {
     let options = Options {
         scenario: find_scenario(name)?,
@@ -215,7 +201,6 @@ fn run(args: &Args, name: &str) -> Result<bool> {
         report_dir: args.out.clone(),
     };
     eprintln!("== {name}, seed {}", options.seed);
-    let panics = record_panics();
     let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
     let verdict = runtime.block_on(async {
         tokio::select! {
@@ -223,7 +208,7 @@ fn run(args: &Args, name: &str) -> Result<bool> {
             _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
         }
     });
-    let mut verdict = verdict.inspect_err(|error| {
+    let verdict = verdict.inspect_err(|error| {
         // There is no history to check. The last line of output must still report the failure.
         let failure_verdict = serde_json::json!({
             "scenario": name, "seed": options.seed,
@@ -234,7 +219,6 @@ fn run(args: &Args, name: &str) -> Result<bool> {
         // The caller reports the error itself.
         let _ = record_failure(&args.out, name, options.seed, &[format!("{error:#}")]);
     })?;
-    verdict.failures.extend(panics.try_iter());
     let reasons = verdict.failure_reasons();
     for reason in &reasons {
         eprintln!("{reason}");

@@ -21,6 +21,7 @@ mod verdict;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -105,6 +106,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         options.scenario.name,
         requirements.nodes
     );
+    let panics = record_panics();
     let hosts = Hosts::create(nodes).await?;
     let setup = Setup::nodes(nodes).shards(SHARDS).tls();
     let setup = setup.toml(settings(&options.scenario));
@@ -170,7 +172,21 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     };
     let failure = run_workloads(options, &mut ctx, &participants, sms_inbox.as_ref());
     let failure = failure.await.err();
+    let failure = failure.or_else(|| panics.try_recv().ok().map(anyhow::Error::msg));
     evaluate(options, ctx, failure).await
+}
+
+/// Returns a channel that receives a description of every later panic in this process. Tokio
+/// catches a panic in a spawned task, so a crashed client would otherwise not fail the run.
+fn record_panics() -> mpsc::Receiver<String> {
+    let (sender, receiver) = mpsc::channel();
+    let previous_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        // The receiver is dropped only after the run has ended.
+        let _ = sender.send(format!("a test task {info}"));
+        previous_hook(info);
+    }));
+    receiver
 }
 
 fn queue_limit(requirements: Requirements) -> usize {
