@@ -13,7 +13,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::system_packages::entries;
+use crate::system_packages::{ensure_command, entries};
 use crate::tools::{self, CARGO_DEB};
 use crate::workspace::{Workspace, output, run};
 use crate::{chart, licenses, sdk, web};
@@ -112,6 +112,9 @@ fn helm_chart(dist: &Dist<'_>) -> Result<()> {
 }
 
 fn server(dist: &Dist<'_>) -> Result<()> {
+    ensure_command("git", &["--version"], "git")?;
+    // cargo-deb compresses the package with xz.
+    ensure_command("xz", &["--version"], "xz-utils")?;
     let staged = stage(dist.workspace)?;
     pack(
         &staged,
