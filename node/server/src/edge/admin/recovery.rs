@@ -147,6 +147,12 @@ fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
     if replica.is_leader {
         return "loses nothing, because it still has a leader".to_owned();
     }
+    if replica.last_command_time_ms == 0 {
+        return format!(
+            "loses everything accepted after the last write that reached {node}; its time is \
+             unknown, because that replica's log has no recent writes"
+        );
+    }
     let end = UNIX_EPOCH + Duration::from_millis(replica.last_command_time_ms);
     let end = humantime::format_rfc3339_seconds(end);
     format!(
@@ -217,4 +223,22 @@ async fn record_lost(router: &Router, lost_nodes: &[NodeId]) -> Result<(), Statu
 
 fn not_found(reason: &str) -> Status {
     to_status(&client_errors::permanent(Code::NotFound, reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_report_gives_a_date_only_if_it_is_known() {
+        for (last_command_time_ms, expected) in [(0, "unknown"), (1_800_000_000_000, "2027-01-15")]
+        {
+            let replica = RecoverResponse {
+                last_command_time_ms,
+                ..RecoverResponse::default()
+            };
+            let report = describe_loss(&replica, "node-1");
+            assert!(report.contains(expected), "{report}");
+        }
+    }
 }
