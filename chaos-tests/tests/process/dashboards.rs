@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::recording_client::RecordingClient;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
@@ -19,8 +19,8 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 const RULES: &str = "dashboards/rules/roost.yaml";
 const RULE_TESTS: &str = "dashboards/rules/roost.test.yaml";
 const RUNBOOK: &str = "docs/RUNBOOK.md";
-/// Name of the dashboard that has one panel per runbook section.
-const RUNBOOK_DASHBOARD: &str = "runbook";
+/// The dashboard that has one panel per runbook section.
+const RUNBOOK_DASHBOARD: &str = "dashboards/grafana/runbook.json";
 /// Number of messages to send so that the rate panels have data.
 const MESSAGES: usize = 50;
 
@@ -68,8 +68,7 @@ fn alerts(rules: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Every alert links to its runbook section, and the dashboard that Grafana links to has the same
-/// sections.
+/// Every alert links to its runbook section.
 #[test]
 fn every_alert_has_a_runbook_section() -> Result<()> {
     let (rules, runbook) = (read_file(RULES)?, read_file(RUNBOOK)?);
@@ -86,35 +85,76 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
             "{alert} does not link to its section of the runbook"
         );
     }
-    let dashboards = load_dashboards()?;
-    let actual = dashboards
-        .iter()
-        .find(|(name, _)| name == RUNBOOK_DASHBOARD);
-    let (_, actual) = actual.context("no runbook dashboard found")?;
-    let actual: Vec<(&str, &str)> = panels(actual)
-        .filter_map(|panel| {
-            Some((
-                panel["title"].as_str()?,
-                panel["options"]["content"].as_str()?,
-            ))
-        })
-        .collect();
-    let expected: Vec<(&str, &str)> = sections
-        .into_iter()
-        .map(|(name, text)| (name, text.trim_end()))
-        .collect();
-    if actual != expected {
-        let path = format!("dashboards/grafana/{RUNBOOK_DASHBOARD}.json");
-        let mut json = read_file(&path)?;
-        for ((_, old), (_, new)) in actual.iter().zip(&expected) {
-            json = json.replace(&serde_json::to_string(old)?, &serde_json::to_string(new)?);
-        }
-        fs::write(project_path(&path), json)?;
+    Ok(())
+}
+
+/// Returns the URL of a runbook section in Grafana. `section` is its title or its anchor.
+fn section_url(dashboard: &Value, section: &str) -> Result<String> {
+    let anchor = |title: &str| title.to_lowercase().replace(' ', "-");
+    let panel = panels(dashboard)
+        .find(|panel| panel["title"].as_str().map(anchor) == Some(anchor(section)))
+        .with_context(|| format!("{RUNBOOK_DASHBOARD} has no panel for {section:?}"))?;
+    Ok(format!("/d/roost-runbook?viewPanel={}", panel["id"]))
+}
+
+/// Adapts a section's links to Grafana. Links to other sections open their panels, and links to
+/// files become paths, because Grafana does not serve those files.
+fn panel_text(dashboard: &Value, mut section: &str) -> Result<String> {
+    let mut text = String::new();
+    while let Some((before, after)) = section.split_once("](") {
+        let (before, label) = before.rsplit_once('[').context("a link has no label")?;
+        let (target, after) = after.split_once(')').context("a link is not closed")?;
+        text += before;
+        text += &if let Some(anchor) = target.strip_prefix('#') {
+            format!("[{label}]({})", section_url(dashboard, anchor)?)
+        } else if target.contains("://") {
+            format!("[{label}]({target})")
+        } else if let Some(path) = target.strip_prefix("../") {
+            format!("{label} (`{path}`)")
+        } else {
+            format!("{label} (`docs/{target}`)")
+        };
+        section = after;
     }
+    Ok(text + section.trim_end())
+}
+
+#[test]
+fn runbook_dashboard_matches_the_runbook() -> Result<()> {
+    let (runbook, actual) = (read_file(RUNBOOK)?, read_file(RUNBOOK_DASHBOARD)?);
+    let dashboard: Value = serde_json::from_str(&actual)?;
+    let (titles, bodies): (Vec<_>, Vec<_>) = sections(&runbook).into_iter().unzip();
+    let panel_titles: Vec<_> = panels(&dashboard).map(|panel| &panel["title"]).collect();
     assert_eq!(
-        actual, expected,
-        "the panel texts were regenerated; commit them, and add a panel for any new section"
+        panel_titles, titles,
+        "{RUNBOOK_DASHBOARD} needs one panel per section, each with a distinct text"
     );
+    let (mut expected, mut is_current) = (actual, true);
+    for (panel, body) in panels(&dashboard).zip(bodies) {
+        let text = serde_json::to_string(&panel_text(&dashboard, body)?)?;
+        let old_text = panel["options"]["content"].to_string();
+        is_current &= old_text == text;
+        expected = expected.replace(&old_text, &text);
+    }
+    if !is_current {
+        fs::write(project_path(RUNBOOK_DASHBOARD), expected)?;
+        bail!("{RUNBOOK_DASHBOARD} was regenerated; commit it");
+    }
+    Ok(())
+}
+
+/// Grafana addresses panels by number, so each link's title names the section that it must open.
+#[test]
+fn panel_links_open_the_named_runbook_section() -> Result<()> {
+    let runbook = serde_json::from_str(&read_file(RUNBOOK_DASHBOARD)?)?;
+    for (name, dashboard) in load_dashboards()? {
+        let links = panels(&dashboard).filter_map(|panel| panel["links"].as_array());
+        for link in links.flatten() {
+            let title = link["title"].as_str().unwrap_or_default();
+            let url = section_url(&runbook, title.trim_start_matches("Runbook: "))?;
+            assert_eq!(link["url"], url, "{name}: {title}");
+        }
+    }
     Ok(())
 }
 
