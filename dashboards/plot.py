@@ -10,6 +10,8 @@ Requires only Python. Renders row, stat and time series panels, followed by the 
 import argparse
 import json
 import math
+import string
+import sys
 import time
 import urllib.parse
 import urllib.request
@@ -29,9 +31,16 @@ def fetch(server, path, **params):
 def query_series(args, target):
     """Yields the label and the (timestamp, value) pairs of each series that a query returns."""
     step = max(5, (args.end - args.start) / 240)
-    query = target["expr"].replace("$job", args.job).replace("$instance", ".*")
-    query = query.replace("$__rate_interval", f"{max(60, math.ceil(4 * step))}s")
-    query = query.replace("$__range", f"{args.minutes}m")
+    if args.instance is None and '="$instance"' in target["expr"]:
+        sys.exit("plot.py: this dashboard shows one node; select it with --instance")
+    # An unknown variable raises an error, instead of producing an empty panel.
+    query = string.Template(target["expr"]).substitute(
+        job=args.job,
+        instance=args.instance or ".*",
+        shard=".*",
+        __rate_interval=f"{max(60, math.ceil(4 * step))}s",
+        __range=f"{args.minutes}m",
+    )
     for result in fetch(
         args.prometheus, "query_range", query=query, start=args.start, end=args.end, step=step
     ):
@@ -99,10 +108,14 @@ def draw_dashboard(args, dashboard):
         if panel["type"] == "row":
             yield f'<text x="{left}" y="{top + 18}" font-weight="bold" font-size="14">{escape(panel["title"])}</text>'
             continue
+        if panel["type"] not in ("stat", "timeseries"):
+            sys.exit(f"plot.py: cannot render {panel['type']} panels")
         yield f'<rect x="{left}" y="{top}" width="{width}" height="{height}" fill="#fff" stroke="#d5d5d5"/>'
         yield f'<text x="{left + 10}" y="{top + 18}" font-weight="bold">{escape(panel["title"])}</text>'
         unit = panel["fieldConfig"]["defaults"].get("unit")
         lines = [line for target in panel.get("targets", []) for line in query_series(args, target)]
+        if not lines:
+            print(f"plot.py: no data for {panel['title']!r}", file=sys.stderr)
         if panel["type"] == "stat":
             last = [format_value(points[-1][1], unit) for _, points in lines if points]
             yield f'<text x="{left + 10}" y="{top + 70}" font-size="28">{escape(", ".join(last) or "no data")}</text>'
@@ -123,9 +136,10 @@ def draw_dashboard(args, dashboard):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("dashboard", help="a file in dashboards/grafana")
+    parser.add_argument("dashboard", help="a file in dashboards/grafana, except runbook.json")
     parser.add_argument("--prometheus", default="http://127.0.0.1:9090")
     parser.add_argument("--job", default="roost")
+    parser.add_argument("--instance", help="a node's instance label; required for node.json")
     parser.add_argument("--minutes", type=int, default=60, help="length of the time range")
     parser.add_argument(
         "--end",

@@ -226,6 +226,16 @@ async fn every_query_returns_data() -> Result<()> {
         })
         .await?;
     }
+    for (name, dashboard) in load_dashboards()? {
+        if panels(&dashboard).any(|panel| panel["targets"].is_array()) {
+            let description = format!("plot.py to find data for every panel of {name}");
+            poll_until(STEP_TIMEOUT, &description, async || {
+                let warnings = prometheus.plot(&name).await?;
+                Ok(warnings.is_empty().then_some(()))
+            })
+            .await?;
+        }
+    }
     cluster.finish().await
 }
 
@@ -326,6 +336,22 @@ impl Prometheus {
                 .context("the cluster has no nodes")?,
             _process: process,
         })
+    }
+
+    /// Renders a dashboard with `plot.py`, and returns its warnings about empty panels.
+    async fn plot(&self, dashboard: &str) -> Result<String> {
+        let mut command = Command::new(project_path("dashboards/plot.py"));
+        command
+            .args(["--prometheus", &self.url, "--instance", &self.instance])
+            .args(["--minutes", "1", "--out", "/dev/null"])
+            .arg(project_path(&format!(
+                "dashboards/grafana/{dashboard}.json"
+            )))
+            .kill_on_drop(true);
+        let output = with_timeout(STEP_TIMEOUT, "plot.py", command.output()).await??;
+        let stderr = String::from_utf8(output.stderr)?;
+        ensure!(output.status.success(), "{dashboard}: {stderr}");
+        Ok(stderr)
     }
 
     /// Substitutes values for the Grafana variables in a panel's query.
