@@ -113,6 +113,11 @@ impl Fcm {
         let response = send_request(self.http.post(&self.token_url).form(&form)).await;
         let response = response.map_err(|error| match error {
             Error::NoResponse(_) => error,
+            Error::Rejected { status }
+                if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS =>
+            {
+                Error::Authentication("the token endpoint is temporarily unavailable")
+            }
             _ => Error::Authentication("the service account key was rejected"),
         })?;
         let text = response.text().await;

@@ -285,6 +285,34 @@ async fn fcm_fetches_access_token_before_sending() {
     assert_eq!(body["message"]["android"]["ttl"], "60s");
 }
 
+#[tokio::test]
+async fn fcm_distinguishes_an_outage_from_a_rejected_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let server =
+        MockPushServer::start(false, |path| (path[1..].parse().unwrap(), Value::Null)).await;
+    let settings = Push {
+        fcm_account_file: directory.path().join("account.json"),
+        fcm_url: server.url.clone(),
+        ..Push::default()
+    };
+    for (status, reason) in [
+        (400, "rejected"),
+        (429, "unavailable"),
+        (503, "unavailable"),
+    ] {
+        let account = json!({
+            "project_id": "app",
+            "client_email": "roost@app.example",
+            "private_key": RSA_KEY,
+            "token_uri": format!("{}/{status}", server.url),
+        });
+        fs::write(&settings.fcm_account_file, account.to_string()).unwrap();
+        let phone = target(PushService::Fcm, "phone");
+        let error = deliver(&settings, &phone, true).await.unwrap_err();
+        assert!(error.to_string().ends_with(reason), "{status}: {error}");
+    }
+}
+
 /// A failed attempt reschedules the job, so a webhook that is down receives the notification later
 /// and is not flooded with calls in the meantime.
 #[tokio::test(start_paused = true)]
