@@ -183,8 +183,14 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         text += &format!("last backup {}\n", format_time(status.backup_ms));
     }
     let queues = status.queues.unwrap_or_default();
+    // Only leaders report their queues. Without this note, an outage would look like data loss.
+    let note = if status.shards.iter().any(|shard| shard.leader.is_empty()) {
+        " (excluding shards without a leader)"
+    } else {
+        ""
+    };
     text += &format!(
-        "queues {} messages {} bytes oldest {}\n",
+        "queues {} messages {} bytes oldest {}{note}\n",
         queues.entries,
         queues.bytes,
         humantime::format_duration(Duration::from_millis(queues.oldest_entry_age_ms)),

@@ -634,3 +634,18 @@ fn top_shows_rates_and_problems() {
         ["node-1", "NO", "1", "0", "300", "0", "2.0", "42%"]
     );
 }
+
+#[test]
+fn status_marks_incomplete_queue_totals() {
+    for (leader, is_incomplete) in [("node-1", false), ("", true)] {
+        let status = admin::StatusResponse {
+            shards: vec![admin::Shard {
+                leader: leader.to_owned(),
+                ..admin::Shard::default()
+            }],
+            ..admin::StatusResponse::default()
+        };
+        let text = crate::status::to_text(&status);
+        assert_eq!(text.contains("excluding shards"), is_incomplete, "{text}");
+    }
+}
