@@ -85,9 +85,9 @@ pub enum Error {
     /// The server rejected the operation. [`ServerError::code`] gives the cause.
     #[error("{0}")]
     Rejected(#[from] ServerError),
-    /// No server responded: a file transfer ran out of retries, or the only session of
+    /// A file transfer ran out of retries, or the only session of
     /// [`Client::connect_once`](crate::Client::connect_once) was lost.
-    #[error("no server is reachable: {0}")]
+    #[error("no server could complete the request: {0}")]
     Unreachable(String),
     /// An option or argument is invalid, or a local file cannot be read or written.
     #[error("{0}")]

@@ -34,7 +34,10 @@ def parse_args():
     parser.add_argument("--count", type=int, default=1, help="number of messages to receive")
     parser.add_argument("--timeout", type=float, default=30)
     parser.add_argument("message", nargs="*")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if "PASSWORD" not in os.environ:
+        parser.error("set the environment variable PASSWORD")
+    return options
 
 
 class Client(slixmpp.ClientXMPP):

@@ -94,6 +94,6 @@ impl StreamPermit {
 }
 
 fn invalid_token_error() -> Status {
-    let reason = "the admin token is missing or wrong; see --admin-token";
+    let reason = "the admin token is missing or wrong";
     to_status(&client_errors::permanent(Code::Unauthenticated, reason))
 }
