@@ -1,4 +1,4 @@
-//! Documentation checks: every link resolves, and every command and option exists.
+//! Documentation checks: every link and path resolves, and every command and option exists.
 
 use std::fs;
 use std::path::Path;
@@ -27,6 +27,8 @@ pub(crate) fn check(workspace: &Workspace, test_help: &str) -> Result<()> {
             commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
         let invalid_xtask_commands =
             commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args, test_help));
+        let missing_paths = source_paths(&text).filter(|path| !workspace.root.join(path).exists());
+        problems.extend(missing_paths.map(|path| format!("{page}: {path}")));
         problems.extend(
             broken_links
                 .chain(invalid_roost_commands)
@@ -49,6 +51,20 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
         .skip(1)
         .filter_map(|rest| rest.split(')').next());
     targets.filter(|target| !target.contains(':'))
+}
+
+/// Returns the server's source paths that appear as inline code, and expands `{a,b}` in them.
+fn source_paths(text: &str) -> impl Iterator<Item = String> {
+    let patterns = text.split('`').filter(|code| code.starts_with("node/"));
+    patterns.flat_map(|pattern| {
+        // A path can end with the name of an item, as in `node/a.rs::item`.
+        let pattern = pattern.split_once("::").map_or(pattern, |(path, _)| path);
+        let (prefix, rest) = pattern.split_once('{').unwrap_or((pattern, ""));
+        let (names, suffix) = rest.split_once('}').unwrap_or_default();
+        names
+            .split(',')
+            .map(move |name| format!("{prefix}{}{suffix}", name.trim()))
+    })
 }
 
 fn is_valid_link(page: &Path, link: &str) -> bool {
@@ -126,6 +142,12 @@ mod tests {
         assert_eq!(anchors(text).next().as_deref(), Some("a-b-c"));
         let invocations: Vec<&str> = commands(text, "roost ").collect();
         assert_eq!(invocations, ["node list", "status"]);
+    }
+
+    #[test]
+    fn expands_source_paths() {
+        let paths: Vec<_> = source_paths("`node/a::f`, `roost` and `node/{b,c}.rs`").collect();
+        assert_eq!(paths, ["node/a", "node/b.rs", "node/c.rs"]);
     }
 
     #[test]
