@@ -350,3 +350,25 @@ async fn probe_refuses_to_scale_down_until_the_node_has_left() -> Result<()> {
     .await?;
     cluster.finish().await
 }
+
+/// Nodes can end up in too few zones without any failure, for example after scaling down.
+#[tokio::test]
+async fn status_warns_while_one_zone_holds_a_majority() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
+    for (node, zone, expects_warning) in [(2, "a/2", false), (3, "a/3", true), (3, "b/3", false)] {
+        cluster.local.node_mut(node).overrides_mut().toml = format!("[cluster]\nzone = '{zone}'");
+        cluster.kill(node).await?;
+        cluster.restart(node).await?;
+        let warnings = poll_until(STEP_TIMEOUT, "the node's new zone", async || {
+            let status = cluster.admin()?.status().await?;
+            let has_moved = status.nodes.iter().any(|node| node.zone == zone);
+            Ok(has_moved.then_some(status.warnings))
+        })
+        .await?;
+        let has_warning = warnings
+            .iter()
+            .any(|text| text.contains("if zone a failed"));
+        ensure!(has_warning == expects_warning, "{zone}: {warnings:?}");
+    }
+    cluster.tear_down().await
+}

@@ -1,5 +1,7 @@
 //! The cluster status, aggregated from the responses of all nodes.
 
+use std::collections::BTreeSet;
+
 use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::rebalance::ClusterView;
@@ -66,6 +68,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .flatten()
             .flat_map(|status| status.warnings)
             .chain(split_advice)
+            .chain(zone_warnings(&placement))
             .collect(),
         moves: placement.moves().to_vec(),
         moves_paused: placement.moves_paused,
@@ -96,6 +99,46 @@ fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<Strin
         _ => return None,
     };
     Some(format!("{reason}; add shards with `roost shard double`"))
+}
+
+/// Returns a warning for each zone whose failure would leave a shard without a quorum.
+fn zone_warnings(placement: &Placement) -> impl Iterator<Item = String> {
+    let zones = placement.all_shards().filter_map(|shard| {
+        let replicas = placement.replicas(shard).iter();
+        let nodes = replicas.filter_map(|(_, node)| placement.nodes().get(node));
+        let zones: Vec<&str> = nodes.map(|node| node.zone.as_str()).collect();
+        majority_zone(&zones)
+    });
+    zones.collect::<BTreeSet<_>>().into_iter().map(|zone| {
+        format!(
+            "shards would be unavailable if zone {zone} failed, because it holds a majority of \
+             their replicas; run nodes in at least three zones (see `roost node list`)"
+        )
+    })
+}
+
+/// Returns the zone that holds a majority of a shard's replicas, given each replica's
+/// `cluster.zone`.
+///
+/// Ignores two layouts that are usually deliberate: fewer than three replicas, and an outer zone
+/// that contains all replicas, such as a single data center.
+fn majority_zone<'a>(zones: &[&'a str]) -> Option<&'a str> {
+    if zones.len() < 3 {
+        return None;
+    }
+    let majority = |names: &[&'a str]| {
+        names.iter().copied().find(|name| {
+            let count = names.iter().filter(|other| *other == name).count();
+            !name.is_empty() && 2 * count > names.len()
+        })
+    };
+    let outer_zones: Vec<&str> = zones
+        .iter()
+        .filter_map(|zone| zone.split('/').next())
+        .collect();
+    majority(&outer_zones)
+        .filter(|zone| outer_zones.iter().any(|other| other != zone))
+        .or_else(|| majority(zones))
 }
 
 fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
@@ -151,4 +194,29 @@ fn queue_totals(responses: &NodeStatuses) -> Queues {
         queues.oldest_entry_age_ms = queues.oldest_entry_age_ms.max(replica.oldest_entry_age_ms);
     }
     queues
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_zone_that_holds_a_majority() {
+        for (zones, expected) in [
+            (&["a", "b", "b"][..], Some("b")),
+            (&["a", "a", "a"], Some("a")),
+            (&["a/1", "b/2", "b/3"], Some("b")),
+            (&["a/1", "a/2", "a/2"], Some("a/2")),
+            (&["/1", "/2", "/2"], Some("/2")),
+            (&["a", "b", "c"], None),
+            (&["a", "a", "b", "c"], None),
+            (&["a", "a", "b", "b", "c"], None),
+            (&["a/1", "a/2", "a/3"], None),
+            (&["/1", "/2", "/3"], None),
+            (&["", "", ""], None),
+            (&["a"], None),
+        ] {
+            assert_eq!(majority_zone(zones), expected, "{zones:?}");
+        }
+    }
 }
