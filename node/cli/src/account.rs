@@ -30,7 +30,7 @@ enum Action {
         /// The device name.
         #[arg(long, value_name = "NAME", value_parser = parse_device)]
         device: String,
-        /// Print the device's credentials instead of storing them on this host. They are secret, so
+        /// Print the device's credentials and then delete them from this host. They are secret, so
         /// transfer them to the device securely.
         #[arg(long)]
         print: bool,
