@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::cli_runner::Output;
+use roost_chaos_tests::cli_runner::{Cli, Output};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::{cli_runner, test_cluster};
 use roost_client::{
@@ -21,6 +21,7 @@ use crate::media::{Bucket, count_copies, file_content};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 300_000;
+const MEDIA_BUCKET: &str = "s3://pictures/roost";
 
 fn setup() -> Setup {
     Setup::nodes(1).shards(2)
@@ -594,85 +595,166 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     cluster.finish().await
 }
 
-/// Backups can be stored in a bucket, and a restored cluster gets its own copy of each tiered file.
-/// The old cluster's copies are deleted only on request, and never while that cluster may still be
-/// running.
-#[tokio::test]
-async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
-    /// Large enough for a multipart upload.
-    const BYTES: usize = 6 << 20;
-    let bucket = Bucket::start().await?;
-    let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
-    let mut test_cluster = TestCluster::prepare(setup().toml(settings), |config| config)?;
-    bucket.configure(&mut test_cluster);
-    test_cluster.restart(1).await?;
-    let (ann, bob) = (
-        test_cluster.add_device(ANN, "phone").await?,
-        test_cluster.add_device(BOB, "phone").await?,
-    );
-    let file = upload(&test_cluster, &ann, BYTES).await?;
-    poll_until(
-        STEP_TIMEOUT,
-        "the file to exist only in the bucket",
-        async || Ok((count_copies(&test_cluster, &[1])? == 0).then_some(())),
+fn tiering_settings(purge_deadline_ms: u64) -> String {
+    format!(
+        "[storage]\npurge_deadline_ms = {purge_deadline_ms}\n[media]\nbucket = '{MEDIA_BUCKET}'"
     )
-    .await?;
-    let mut backups = Backups::create(&test_cluster).await?;
-    backups.cli = backups.cli.env(bucket.env());
-    "s3://pictures/backups".clone_into(&mut backups.location);
-    backups
-        .run(&["backup"], &[])
-        .await?
-        .expect(cli_runner::REJECTED)?;
-    backups
-        .run(&["backup", "init"], &[])
-        .await?
-        .expect(cli_runner::OK)?;
-    for _ in 0..2 {
+}
+
+/// A cluster with one tiered file, restored from a backup in a bucket.
+struct TieredRestore {
+    cluster: TestCluster,
+    bucket: Bucket,
+    cli: Cli,
+    /// Id of the cluster that was backed up.
+    old_id: String,
+    bob: Credentials,
+    file: File,
+}
+
+impl TieredRestore {
+    /// Large enough for a multipart upload.
+    const FILE_BYTES: usize = 6 << 20;
+
+    async fn start() -> Result<Self> {
+        let bucket = Bucket::start().await?;
+        let settings = tiering_settings(60_000);
+        let mut cluster = TestCluster::prepare(setup().toml(&settings), |config| config)?;
+        bucket.configure(&mut cluster);
+        cluster.restart(1).await?;
+        let (ann, bob) = (
+            cluster.add_device(ANN, "phone").await?,
+            cluster.add_device(BOB, "phone").await?,
+        );
+        let file = upload(&cluster, &ann, Self::FILE_BYTES).await?;
+        poll_until(
+            STEP_TIMEOUT,
+            "the file to exist only in the bucket",
+            async || Ok((count_copies(&cluster, &[1])? == 0).then_some(())),
+        )
+        .await?;
+        let mut backups = Backups::create(&cluster).await?;
+        backups.cli = backups.cli.env(bucket.env());
+        "s3://pictures/backups".clone_into(&mut backups.location);
         backups
-            .run(&["backup"], &["--keep-last", "1"])
-            .await?
-            .expect(cli_runner::OK)?;
-    }
-    let old_id = test_cluster.admin()?.status().await?.cluster_id;
-    restore(&mut test_cluster, &backups, &[]).await?;
-    let new_id = test_cluster.admin()?.status().await?.cluster_id;
-    let delete = async |cluster: &str, options: &[&str]| {
-        let args = [
-            "bucket",
-            "delete",
-            "s3://pictures/roost",
-            "--cluster",
-            cluster,
-        ];
-        backups.cli.run(&[&args, options].concat()).await
-    };
-    for running_id in [&old_id, &new_id] {
-        delete(running_id, &[])
+            .run(&["backup"], &[])
             .await?
             .expect(cli_runner::REJECTED)?;
+        backups
+            .run(&["backup", "init"], &[])
+            .await?
+            .expect(cli_runner::OK)?;
+        for _ in 0..2 {
+            backups
+                .run(&["backup"], &["--keep-last", "1"])
+                .await?
+                .expect(cli_runner::OK)?;
+        }
+        let old_id = cluster.admin()?.status().await?.cluster_id;
+        restore(&mut cluster, &backups, &[]).await?;
+        Ok(Self {
+            cluster,
+            bucket,
+            cli: backups.cli,
+            old_id,
+            bob,
+            file,
+        })
     }
-    bucket.delete_heartbeat(&old_id).await?;
-    delete(&old_id, &["--dry-run"])
+
+    /// Moves the clock of later commands forward. Requires the `failpoints` feature.
+    fn advance_cli_clock(&mut self, hours: u64) -> Result<()> {
+        let skew_file = self.cluster.directory().join("cli-clock");
+        fs::write(&skew_file, format!("{} 0", hours * 3_600_000))?;
+        let mut env = self.bucket.env();
+        env.push((
+            "ROOST_FAILPOINT_CLOCK".into(),
+            skew_file.display().to_string(),
+        ));
+        self.cli = self.cli.env(env);
+        Ok(())
+    }
+
+    async fn delete(&self, cluster_id: &str, options: &[&str]) -> Result<Output> {
+        let args = ["bucket", "delete", MEDIA_BUCKET, "--cluster", cluster_id];
+        self.cli.run(&[&args, options].concat()).await
+    }
+
+    /// Checks that the bucket has `expected` copies of the file, and that Bob can download it.
+    async fn expect_copies(&self, expected: usize) -> Result<()> {
+        let copies = self.bucket.file_count().await?;
+        ensure!(
+            copies == expected,
+            "expected {expected} copies, found {copies}"
+        );
+        let saved_path = account_client(&self.cluster, &self.bob)?
+            .download(ANN, &self.file, self.cluster.directory(), |_, _| ())
+            .await?;
+        ensure!(
+            fs::read(saved_path)? == file_content(Self::FILE_BYTES),
+            "the file differs from the original"
+        );
+        Ok(())
+    }
+}
+
+/// Backups can be stored in a bucket, and a restored cluster gets its own copy of each tiered file.
+/// Recent copies cannot be deleted even without a heartbeat, which a restore does not write.
+#[tokio::test]
+async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
+    let restored = TieredRestore::start().await?;
+    let old_id = &restored.old_id;
+    restored
+        .delete(old_id, &[])
+        .await?
+        .expect(cli_runner::REJECTED)?;
+    restored.bucket.delete_heartbeat(old_id).await?;
+    restored
+        .delete(old_id, &[])
+        .await?
+        .expect(cli_runner::REJECTED)?;
+    restored.expect_copies(2).await?;
+    restored.cluster.finish().await
+}
+
+#[tokio::test]
+async fn bucket_delete_removes_only_an_inactive_clusters_files() -> Result<()> {
+    let mut restored = TieredRestore::start().await?;
+    restored.advance_cli_clock(4)?;
+    let old_id = &restored.old_id;
+    let new_id = restored.cluster.admin()?.status().await?.cluster_id;
+    restored
+        .delete(&new_id, &[])
+        .await?
+        .expect(cli_runner::REJECTED)?;
+    restored
+        .delete(old_id, &["--dry-run"])
         .await?
         .expect(cli_runner::OK)?;
     ensure!(
-        bucket.file_count().await? == 2,
-        "each cluster should have its own copy"
+        restored.bucket.file_count().await? == 2,
+        "the dry run deleted a file"
     );
-    delete(&old_id, &[]).await?.expect(cli_runner::OK)?;
-    ensure!(
-        bucket.file_count().await? == 1,
-        "the old cluster's copy was not deleted"
-    );
-    let saved_path = account_client(&test_cluster, &bob)?
-        .download(ANN, &file, test_cluster.directory(), |_, _| ())
-        .await?;
-    ensure!(
-        fs::read(saved_path)? == file_content(BYTES),
-        "the file differs from the original"
-    );
-    test_cluster.finish().await
+    restored.delete(old_id, &[]).await?.expect(cli_runner::OK)?;
+    restored.expect_copies(1).await?;
+    restored.cluster.finish().await
+}
+
+#[tokio::test]
+async fn node_writes_a_bucket_heartbeat_at_startup() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    // With this deadline, the first tiering round starts after 24 minutes.
+    let settings = tiering_settings(24 * 3_600_000);
+    let mut cluster = TestCluster::prepare(setup().toml(&settings), |config| config)?;
+    bucket.configure(&mut cluster);
+    cluster.restart(1).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?.env(bucket.env());
+    poll_until(STEP_TIMEOUT, "the first heartbeat", async || {
+        let output = cli.run(&["bucket", "list", MEDIA_BUCKET]).await?;
+        Ok(output.stdout.contains("(this cluster)").then_some(()))
+    })
+    .await?;
+    cluster.finish().await
 }
 
 /// Records a backup with a file, a queued message and a receipt that was just relayed.

@@ -584,7 +584,7 @@ impl Bucket {
         Ok(listing.matches("<Key>").count() - listing.matches("/heartbeat</Key>").count())
     }
 
-    /// Deletes the heartbeat of a cluster, as if it had stopped long ago.
+    /// Deletes the heartbeat of a cluster, as if it had never written one.
     pub(crate) async fn delete_heartbeat(&self, cluster_id: &str) -> Result<()> {
         let delete = format!(
             "DELETE /{}/roost/{cluster_id}/heartbeat HTTP/1.1\r\n\

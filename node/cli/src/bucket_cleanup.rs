@@ -78,16 +78,17 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     };
     let reject =
         |reason: &str| Failure::new(Exit::Rejected, format!("nothing was deleted: {reason}"));
-    let usage = clusters.get(cluster);
-    let usage = usage.ok_or_else(|| reject("the bucket has no files for that cluster id"))?;
+    let usage = clusters.get(cluster).ok_or_else(|| {
+        reject("no cluster in the bucket has that id; use a full id from `roost bucket list`")
+    })?;
     if *cluster == own_cluster_id {
         return Err(reject("that id belongs to the current cluster"));
     }
     if usage.may_be_running(system_wall_clock()()) {
         let reason = format!(
-            "that cluster was still running at {}. Stop it permanently and try again in three \
+            "that cluster was still active at {}. Stop it permanently and try again in three \
              hours",
-            format_time(usage.heartbeat_ms)
+            format_time(usage.last_write_ms)
         );
         return Err(reject(&reason));
     }
@@ -108,13 +109,10 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 fn format_usage(usage: &Usage) -> String {
-    let text = format!(
-        "{} ({:.1} MB)",
+    format!(
+        "{} ({:.1} MB), last active at {}",
         format_count(usage.files, "file"),
-        usage.bytes as f64 / 1e6
-    );
-    match usage.heartbeat_ms {
-        0 => text,
-        seen_ms => format!("{text}, last seen running at {}", format_time(seen_ms)),
-    }
+        usage.bytes as f64 / 1e6,
+        format_time(usage.last_write_ms)
+    )
 }

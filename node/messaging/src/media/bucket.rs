@@ -19,7 +19,7 @@ use roost_base::ids::ShardId;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId, PARTITIONS};
 use roost_cluster::tls;
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::BLOCK_TIMEOUT;
 
@@ -34,9 +34,11 @@ const CONCURRENT_DELETES_MAX: usize = 16;
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
 
 /// Interval between a cluster's heartbeats.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// Time without a heartbeat after which a cluster is considered stopped.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
+/// Delay before a failed heartbeat is retried.
+const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time without a write after which a cluster is considered stopped.
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
 const HEARTBEAT_OBJECT: &str = "heartbeat";
 
@@ -47,16 +49,16 @@ pub struct Usage {
     pub files: u64,
     /// Total size of the files, in bytes.
     pub bytes: u64,
-    /// Time of the last heartbeat by the bucket's clock, in milliseconds since the Unix epoch; 0 if
-    /// there is none.
-    pub heartbeat_ms: u64,
+    /// Time at which the newest object was written, by the bucket's clock, in milliseconds since
+    /// the Unix epoch. Files count too, because a restore writes them before the first heartbeat.
+    pub last_write_ms: u64,
 }
 
 impl Usage {
-    /// Returns whether the cluster has sent a heartbeat in the three hours before `now_ms`.
+    /// Returns whether the cluster has written to the bucket in the three hours before `now_ms`.
     #[must_use]
     pub fn may_be_running(&self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.saturating_sub(self.heartbeat_ms)) < HEARTBEAT_TIMEOUT
+        Duration::from_millis(now_ms.saturating_sub(self.last_write_ms)) < INACTIVITY_TIMEOUT
     }
 }
 
@@ -127,9 +129,9 @@ impl Bucket {
                 continue;
             }
             let usage = clusters.entry(cluster.clone()).or_default();
-            if rest == [HEARTBEAT_OBJECT] {
-                usage.heartbeat_ms = object.last_modified.timestamp_millis().unsigned_abs();
-            } else {
+            let written_ms = object.last_modified.timestamp_millis().unsigned_abs();
+            usage.last_write_ms = usage.last_write_ms.max(written_ms);
+            if rest != [HEARTBEAT_OBJECT] {
                 usage.files += 1;
                 usage.bytes += object.size;
             }
@@ -152,9 +154,20 @@ impl Bucket {
             .await
     }
 
-    pub(super) async fn write_heartbeat(&self) -> Result<(), Error> {
+    /// Writes a heartbeat immediately and then periodically. Never returns.
+    pub(super) async fn write_heartbeats(&self) {
         let path = self.prefix.clone().join(HEARTBEAT_OBJECT);
-        self.store.put(&path, Bytes::new().into()).await.map(drop)
+        loop {
+            let delay = match self.store.put(&path, Bytes::new().into()).await {
+                Ok(_) => HEARTBEAT_INTERVAL,
+                // If the bucket is down, tiering reports the failure.
+                Err(error) => {
+                    tracing::debug!(%error, "failed to write the heartbeat to the bucket");
+                    HEARTBEAT_RETRY_DELAY
+                }
+            };
+            sleep(delay).await;
+        }
     }
 
     fn relative_parts(&self, path: &Path) -> Vec<String> {

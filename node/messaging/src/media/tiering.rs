@@ -14,7 +14,7 @@ use roost_proto::storage::{ChangeMedia, change_media, command};
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
-use super::bucket::{Bucket, HEARTBEAT_INTERVAL};
+use super::bucket::Bucket;
 use super::{Media, reconciler};
 
 /// Maximum number of files that are moved to the bucket concurrently.
@@ -25,24 +25,19 @@ pub(super) async fn run(media: Arc<Media>) {
     let Some(bucket) = &media.bucket else {
         return;
     };
+    // Heartbeats must not wait for a round, which can be slow or infrequent.
+    tokio::join!(bucket.write_heartbeats(), run_rounds(&media, bucket));
+}
+
+async fn run_rounds(media: &Media, bucket: &Bucket) {
     let mut last_sweep = Instant::now();
-    let mut last_heartbeat: Option<Instant> = None;
     loop {
-        sleep(reconciler::interval(&media)).await;
-        let should_sweep = last_sweep.elapsed() >= reconciler::purge_deadline(&media) / 2;
+        sleep(reconciler::interval(media)).await;
+        let should_sweep = last_sweep.elapsed() >= reconciler::purge_deadline(media) / 2;
         if should_sweep {
             last_sweep = Instant::now();
         }
-        if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
-            match bucket.write_heartbeat().await {
-                Ok(()) => last_heartbeat = Some(Instant::now()),
-                // If the bucket is down, `run_round` reports the failure below.
-                Err(error) => {
-                    tracing::debug!(%error, "failed to write the heartbeat to the bucket")
-                }
-            }
-        }
-        if let Err(error) = run_round(&media, bucket, should_sweep).await {
+        if let Err(error) = run_round(media, bucket, should_sweep).await {
             metrics::TIERING_FAILURES.handle().increment(1);
             tracing::warn!("failed to use the media bucket: {error:#}");
         }
