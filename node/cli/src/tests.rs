@@ -605,6 +605,7 @@ fn top_shows_rates_and_problems() {
     let snapshot = |load| admin::StatusResponse {
         nodes: vec![node("1", Some(load)), node("2", None)],
         shards: vec![shard(0, "1"), shard(1, "")],
+        warnings: vec!["a long warning ".repeat(10)],
         ..admin::StatusResponse::default()
     };
     let view = top::render(
@@ -620,6 +621,7 @@ fn top_shows_rates_and_problems() {
         "2 shards, 1 without a leader",
         "accepted 300/s",
         "shard 1 has no leader",
+        "... see `roost status`",
         "not responding",
     ] {
         assert!(

@@ -159,6 +159,17 @@ fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> Strin
     )
 }
 
+/// Shortens a problem to one line, which then refers to the command that prints all of it.
+fn truncate_problem(problem: &str) -> String {
+    const COLUMNS: usize = 80;
+    const SUFFIX: &str = "... see `roost status`";
+    if problem.chars().count() <= COLUMNS {
+        return problem.to_owned();
+    }
+    let start: String = problem.chars().take(COLUMNS - SUFFIX.len()).collect();
+    start + SUFFIX
+}
+
 /// Formats the shards that need attention and the nodes' warnings.
 fn format_problems(status: &StatusResponse) -> String {
     let shards = status.shards.iter().filter_map(|shard| {
@@ -179,7 +190,7 @@ fn format_problems(status: &StatusResponse) -> String {
     let problems: Vec<String> = shards.chain(status.warnings.iter().cloned()).collect();
     let mut text = String::new();
     for problem in problems.iter().take(PROBLEMS_MAX) {
-        let line: String = problem.chars().take(80).collect();
+        let line = truncate_problem(problem);
         text += &format!("{}{line}\n", if text.is_empty() { "\n" } else { "" });
     }
     if problems.len() > PROBLEMS_MAX {
