@@ -618,6 +618,8 @@ impl TieredRestore {
 
     async fn start() -> Result<Self> {
         let bucket = Bucket::start().await?;
+        // By this host's clock, every object appears old enough to delete.
+        bucket.set_clock_offset(-4)?;
         let settings = tiering_settings(60_000);
         let mut cluster = TestCluster::prepare(setup().toml(&settings), |config| config)?;
         bucket.configure(&mut cluster);
@@ -662,19 +664,6 @@ impl TieredRestore {
         })
     }
 
-    /// Moves the clock of later commands forward. Requires the `failpoints` feature.
-    fn advance_cli_clock(&mut self, hours: u64) -> Result<()> {
-        let skew_file = self.cluster.directory().join("cli-clock");
-        fs::write(&skew_file, format!("{} 0", hours * 3_600_000))?;
-        let mut env = self.bucket.env();
-        env.push((
-            "ROOST_FAILPOINT_CLOCK".into(),
-            skew_file.display().to_string(),
-        ));
-        self.cli = self.cli.env(env);
-        Ok(())
-    }
-
     async fn delete(&self, cluster_id: &str, options: &[&str]) -> Result<Output> {
         let args = ["bucket", "delete", MEDIA_BUCKET, "--cluster", cluster_id];
         self.cli.run(&[&args, options].concat()).await
@@ -699,7 +688,8 @@ impl TieredRestore {
 }
 
 /// Backups can be stored in a bucket, and a restored cluster gets its own copy of each tiered file.
-/// Recent copies cannot be deleted even without a heartbeat, which a restore does not write.
+/// Recent copies cannot be deleted even without a heartbeat, which a restore does not write, and
+/// even if this host's clock is ahead of the bucket's.
 #[tokio::test]
 async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     let restored = TieredRestore::start().await?;
@@ -719,8 +709,8 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
 
 #[tokio::test]
 async fn bucket_delete_removes_only_an_inactive_clusters_files() -> Result<()> {
-    let mut restored = TieredRestore::start().await?;
-    restored.advance_cli_clock(4)?;
+    let restored = TieredRestore::start().await?;
+    restored.bucket.set_clock_offset(0)?;
     let old_id = &restored.old_id;
     let new_id = restored.cluster.admin()?.status().await?.cluster_id;
     restored

@@ -516,6 +516,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
 pub(crate) struct Bucket {
     server: Child,
     address: String,
+    clock_offset: tempfile::NamedTempFile,
 }
 
 impl Bucket {
@@ -524,15 +525,18 @@ impl Bucket {
     pub(crate) async fn start() -> Result<Self> {
         let python = Python::prepare().await?;
         let port = (roost_local::free_base_port(1)? + 1).to_string();
+        let clock_offset = tempfile::NamedTempFile::new()?;
         let server = python
-            .command("-m")
-            .args(["moto.server", "-H", "127.0.0.1", "-p", &port])
+            .command("-c")
+            .args([include_str!("s3_server.py"), &port])
+            .arg(clock_offset.path())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
         let bucket = Self {
             server,
             address: format!("127.0.0.1:{port}"),
+            clock_offset,
         };
         let create = format!("PUT /{} HTTP/1.1", Self::NAME);
         poll_until(STEP_TIMEOUT, "the S3 server to start", async || {
@@ -582,6 +586,11 @@ impl Bucket {
         ensure!(status == 200, "failed to list the bucket: status {status}");
         let listing = String::from_utf8_lossy(&listing);
         Ok(listing.matches("<Key>").count() - listing.matches("/heartbeat</Key>").count())
+    }
+
+    /// Sets the server's clock to `hours` ahead of this host's.
+    pub(crate) fn set_clock_offset(&self, hours: i32) -> Result<()> {
+        Ok(fs::write(&self.clock_offset, hours.to_string())?)
     }
 
     /// Deletes the heartbeat of a cluster, as if it had never written one.

@@ -3,11 +3,11 @@
 //! A restored cluster has its own copy of each file. It never deletes the old cluster's files
 //! automatically, because the restore may be a drill while the old cluster is still serving users.
 
+use std::fmt::Display;
 use std::io::{Write as _, stdout};
 
 use clap::Subcommand;
 use roost_base::config;
-use roost_cluster::context::system_wall_clock;
 use roost_messaging::media::{Bucket, Usage};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
@@ -56,39 +56,53 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     };
     let bucket = Bucket::open(&settings).ok().flatten();
     let bucket = bucket.ok_or_else(|| Failure::usage("expected a URL like s3://bucket/files"))?;
-    let to_failure =
-        |error| Failure::new(Exit::Unavailable, format!("bucket request failed: {error}"));
+    match &args.action {
+        Action::List(_) => list(&bucket, &target.url, &own_cluster_id).await,
+        Action::Delete {
+            cluster, dry_run, ..
+        } => delete(bucket, cluster, &own_cluster_id, *dry_run).await,
+    }
+}
+
+async fn list(bucket: &Bucket, url: &str, own_cluster_id: &str) -> Result<Exit, Failure> {
     let clusters = bucket.usage().await.map_err(to_failure)?;
-    let Action::Delete {
-        cluster, dry_run, ..
-    } = &args.action
-    else {
-        for (id, usage) in &clusters {
-            let suffix = if *id == own_cluster_id {
-                " (this cluster)"
-            } else {
-                ""
-            };
-            writeln!(stdout(), "{id}{suffix}: {}", format_usage(usage))?;
-        }
-        if clusters.is_empty() {
-            eprintln!("no files found at {}", target.url);
-        }
-        return Ok(Exit::Done);
-    };
+    for (id, usage) in &clusters {
+        let suffix = if id == own_cluster_id {
+            " (this cluster)"
+        } else {
+            ""
+        };
+        writeln!(stdout(), "{id}{suffix}: {}", format_usage(usage))?;
+    }
+    if clusters.is_empty() {
+        eprintln!("no files found at {url}");
+    }
+    Ok(Exit::Done)
+}
+
+async fn delete(
+    bucket: Bucket,
+    cluster: &str,
+    own_cluster_id: &str,
+    dry_run: bool,
+) -> Result<Exit, Failure> {
+    // Read the time first, so that a slow listing cannot make a running cluster appear inactive.
+    let now_ms = bucket.now_ms().await.map_err(to_failure)?;
+    let clusters = bucket.usage().await.map_err(to_failure)?;
     let reject =
         |reason: &str| Failure::new(Exit::Rejected, format!("nothing was deleted: {reason}"));
     let usage = clusters.get(cluster).ok_or_else(|| {
         reject("no cluster in the bucket has that id; use a full id from `roost bucket list`")
     })?;
-    if *cluster == own_cluster_id {
+    if cluster == own_cluster_id {
         return Err(reject("that id belongs to the current cluster"));
     }
-    if usage.may_be_running(system_wall_clock()()) {
+    if now_ms < usage.inactive_at_ms() {
         let reason = format!(
-            "that cluster was still active at {}. Stop it permanently and try again in three \
-             hours",
-            format_time(usage.last_write_ms)
+            "that cluster was active at {} and may still be running. Check the id; if that \
+             cluster has been shut down permanently, try again after {}",
+            format_time(usage.last_write_ms),
+            format_time(usage.inactive_at_ms())
         );
         return Err(reject(&reason));
     }
@@ -99,13 +113,17 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             .await
             .map_err(to_failure)?;
     }
-    let verb = if *dry_run { "would delete" } else { "deleted" };
+    let verb = if dry_run { "would delete" } else { "deleted" };
     writeln!(
         stdout(),
         "{verb} the files of cluster {cluster}: {}",
         format_usage(usage)
     )?;
     Ok(Exit::Done)
+}
+
+fn to_failure(error: impl Display) -> Failure {
+    Failure::new(Exit::Unavailable, format!("bucket request failed: {error}"))
 }
 
 fn format_usage(usage: &Usage) -> String {

@@ -9,8 +9,7 @@ use crate::workspace::{Workspace, run};
 use crate::{chaos, dist, system_packages};
 
 /// The process tests that need a binary with the `failpoints` feature.
-const FAILPOINT_TESTS: [&str; 4] = [
-    "backups::bucket_delete_removes_only_an_inactive_clusters_files",
+const FAILPOINT_TESTS: [&str; 3] = [
     "clock_skew::",
     "upgrades::feature_level_is_not_raised_while_a_node_is_down",
     "splits::cleaner_that_ignores_splits_is_detected",

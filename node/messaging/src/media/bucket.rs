@@ -55,10 +55,11 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns whether the cluster has written to the bucket in the three hours before `now_ms`.
+    /// Returns the time from which the cluster is considered stopped unless it writes again, in
+    /// milliseconds since the Unix epoch. Compare it only with [`Bucket::now_ms`].
     #[must_use]
-    pub fn may_be_running(&self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.saturating_sub(self.last_write_ms)) < INACTIVITY_TIMEOUT
+    pub fn inactive_at_ms(&self) -> u64 {
+        self.last_write_ms + INACTIVITY_TIMEOUT.as_millis() as u64
     }
 }
 
@@ -109,6 +110,20 @@ impl Bucket {
             prefix: self.prefix.join(cluster_id),
             ..self
         }
+    }
+
+    /// Returns the time by the bucket's clock, in milliseconds since the Unix epoch. Reads it from
+    /// an empty, temporary object.
+    ///
+    /// # Errors
+    /// Fails if the object cannot be written, read or deleted.
+    pub async fn now_ms(&self) -> Result<u64, Error> {
+        let name = format!("clock-{:032x}", rand::random::<u128>());
+        let path = self.prefix.clone().join(name);
+        self.store.put(&path, Bytes::new().into()).await?;
+        let object = self.store.head(&path).await;
+        self.store.delete(&path).await?;
+        Ok(object?.last_modified.timestamp_millis().unsigned_abs())
     }
 
     /// Returns the usage of each cluster in the bucket, by cluster id.
