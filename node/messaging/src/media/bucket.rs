@@ -175,9 +175,12 @@ impl Bucket {
         loop {
             let delay = match self.store.put(&path, Bytes::new().into()).await {
                 Ok(_) => HEARTBEAT_INTERVAL,
-                // If the bucket is down, tiering reports the failure.
                 Err(error) => {
-                    tracing::debug!(%error, "failed to write the heartbeat to the bucket");
+                    tracing::warn!(
+                        %error,
+                        "failed to write the heartbeat that protects this cluster's files from \
+                         `roost bucket delete`; check access to media.bucket"
+                    );
                     HEARTBEAT_RETRY_DELAY
                 }
             };
