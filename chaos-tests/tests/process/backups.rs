@@ -492,7 +492,7 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
 #[tokio::test]
 async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
-    let backups = Backups::create(&cluster).await?;
+    let mut backups = Backups::create(&cluster).await?;
     cluster.add_device(ANN, "old").await?;
     backups
         .run(&["backup"], &[])
@@ -533,6 +533,14 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
         ["backup", "prune"],
         ["--delete-cluster", &original_id, "--force"],
     );
+    // Setting the command's clock three days ahead must not bypass the check.
+    let skew_file = cluster.directory().join("cli-clock");
+    fs::write(&skew_file, format!("{} 0", 3 * 86_400_000))?;
+    let skew = (
+        "ROOST_FAILPOINT_CLOCK".into(),
+        skew_file.display().to_string(),
+    );
+    backups.cli = backups.cli.env(vec![skew]);
     backups
         .run(&prune, &delete[..2])
         .await?

@@ -111,8 +111,8 @@ struct PruneArgs {
     /// intact backup.
     #[arg(long, value_name = "ID", conflicts_with_all = ["retention", "cluster"])]
     delete_cluster: Option<String>,
-    /// Allow --delete-cluster even if that cluster was backed up in the last two days and may still
-    /// be running.
+    /// Allow --delete-cluster even if that cluster may still be running, because it was backed up
+    /// within two days of the repository's latest backup.
     #[arg(long, requires = "delete_cluster")]
     force: bool,
     /// Show what would be deleted without deleting anything.
@@ -258,13 +258,16 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
 /// Fails if the cluster may still be running. This guards against deleting the production cluster's
 /// backups because a cluster from a restore drill was mistaken for its successor.
 async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
-    let now = Duration::from_millis(system_wall_clock()());
+    // A later backup must confirm that the time has passed, in case this host's clock is ahead.
+    let backups = repository.list_backups().await?;
+    let latest = Duration::from_secs(backups.last().map_or(0, |name| name.time_s));
+    let now = Duration::from_millis(system_wall_clock()()).min(latest);
     for newest in repository.select(None, Some(cluster)).await? {
         anyhow::ensure!(
             Duration::from_secs(newest.time_s) + RECENT_BACKUP_AGE < now,
-            "nothing was deleted: that cluster recently wrote backup {newest} and may still be \
-             running. Check its id against `roost status`; if it has been shut down permanently, \
-             add --force"
+            "nothing was deleted: that cluster may still be running, because its backup {newest} \
+             is not two days older than the latest backup. Check its id against `roost status`; \
+             if it has been shut down permanently, add --force"
         );
     }
     Ok(())
