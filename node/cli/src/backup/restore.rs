@@ -80,9 +80,9 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     output.print_line(format!(
         "All changes since {} have been rolled back{replay_hint}: removed devices, erased \
          accounts and revoked tokens are active again, and accounts and blocks added since then \
-         are lost.\nNext: make sure that all nodes of the old cluster are stopped. Start this \
-         node with the same settings, then start the other nodes with empty data directories. The \
-         new admin token will be in {}.",
+         are lost.\nNext: unless this is a rehearsal on an isolated host, make sure that all \
+         nodes of the old cluster are stopped. Start this node with the same settings, then start \
+         any other nodes with empty data directories. The new admin token will be in {}.",
         format_time(manifest.time_ms),
         config.data_dir.join("admin.token").display(),
     ))?;
