@@ -10,7 +10,7 @@ use roost_proto::admin::ExportedRow;
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::sanitize;
+use crate::message_output::{format_count, sanitize};
 use crate::service_account;
 
 #[derive(Debug, clap::Args)]
@@ -154,14 +154,14 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             };
             write_result = writeln!(
                 out,
-                "{}{log_name}  devices: {}  queued: {} messages, {} bytes",
+                "{}{log_name}  devices: {}  queued: {}, {} bytes",
                 sanitize(&account.user),
                 if devices.is_empty() {
                     "none".to_owned()
                 } else {
                     devices.join(", ")
                 },
-                account.queued_entries,
+                format_count(account.queued_entries, "message"),
                 account.queued_bytes,
             );
         })

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
+use crate::message_output::format_count;
 
 /// Maximum number of lines for shard problems and warnings. More lines would push the node table
 /// off a 24-line terminal.
@@ -80,7 +81,7 @@ pub(crate) fn render(
     let mut text = format!(
         "{ready_count} of {} nodes ready   {} shards, {} without a leader\n\
          accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\
-         queued {} messages, {} MB, oldest {}\n\n\
+         queued {}, {} MB, oldest {}\n\n\
          {:20} {:>5} {:>7} {:>8} {:>10} {:>11} {:>7} {:>5}\n",
         current.nodes.len(),
         current.shards.len(),
@@ -88,7 +89,7 @@ pub(crate) fn render(
         sum(|rates| rates.accepted),
         sum(|rates| rates.delivered),
         sum(|rates| rates.rejected),
-        queues.entries,
+        format_count(queues.entries, "message"),
         queues.bytes / 1_000_000,
         humantime::format_duration(oldest),
         "NODE",

@@ -101,8 +101,9 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         .count();
     if unresolved_count > 0 {
         eprintln!(
-            "warning: {unresolved_count} lines were NOT replayed or only PARTLY replayed; review \
-             them before clients connect"
+            "warning: {} NOT replayed or only PARTLY replayed; review the report before clients \
+             connect",
+            format_count(unresolved_count as u64, "line")
         );
     }
     output.finish(Ok(()))
@@ -172,9 +173,11 @@ fn replay_report(entries: &[Entry]) -> Vec<String> {
                 format!("{first}-{last}")
             }
         };
+        let is_single = matches!(ranges[..], [(first, last)] if first == last);
+        let noun = if is_single { "line" } else { "lines" };
         let numbers: Vec<String> = ranges.into_iter().map(text).collect();
         format!(
-            "{file}, lines {}: {}",
+            "{file}, {noun} {}: {}",
             numbers.join(","),
             verdict.describe()
         )
