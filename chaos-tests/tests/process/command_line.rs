@@ -639,3 +639,24 @@ async fn status_json_has_the_documented_format() -> Result<()> {
     ensure!(completions.stdout.contains("complete "), "{completions:?}");
     cluster.finish().await
 }
+
+#[tokio::test]
+async fn account_list_marks_suspended_accounts() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    cluster.admin()?.suspend_account(ANN, true).await?;
+    let output = cli
+        .run(&["account", "list"])
+        .await?
+        .expect(cli_runner::OK)?;
+    let marked: Vec<_> = output
+        .stdout
+        .lines()
+        .filter(|line| line.ends_with("suspended"))
+        .collect();
+    ensure!(
+        matches!(marked[..], [line] if line.starts_with(ANN)),
+        "{}",
+        output.stdout
+    );
+    cluster.finish().await
+}

@@ -154,7 +154,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             };
             write_result = writeln!(
                 out,
-                "{}{log_name}  devices: {}  queued: {}, {} bytes",
+                "{}{log_name}  devices: {}  queued: {}, {} bytes{}",
                 sanitize(&account.user),
                 if devices.is_empty() {
                     "none".to_owned()
@@ -163,6 +163,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
                 },
                 format_count(account.queued_entries, "message"),
                 account.queued_bytes,
+                if account.suspended { "  suspended" } else { "" },
             );
         })
         .await?;

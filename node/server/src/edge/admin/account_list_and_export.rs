@@ -87,6 +87,7 @@ fn to_account(router: &Router, user: UserSummary) -> Account {
         user: user.user,
         queued_entries: user.entries,
         queued_bytes: user.bytes,
+        suspended: user.suspended,
         devices: user
             .devices
             .into_iter()

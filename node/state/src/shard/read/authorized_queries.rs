@@ -108,6 +108,7 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
             user: user.to_string(),
             entries: row.entries,
             bytes: row.bytes,
+            suspended: row.suspended,
             devices: row
                 .devices
                 .iter()
