@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use roost_proto::admin::{Load, Node, StatusResponse};
+use rustix::termios::tcgetwinsize;
 use tokio::time::{Instant, sleep};
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
@@ -13,6 +14,8 @@ use crate::message_output::format_count;
 /// Maximum number of lines for shard problems and warnings. More lines would push the node table
 /// off a 24-line terminal.
 const PROBLEMS_MAX: usize = 8;
+/// Number of lines above the first node row.
+const HEADER_LINES: usize = 5;
 /// Moves the cursor to the upper left corner and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
@@ -41,11 +44,15 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         match current {
             Ok(current) => {
                 let sampled_at = Instant::now();
-                write!(
-                    out,
-                    "{}",
-                    render(&previous.0, &current, sampled_at - previous.1)
-                )?;
+                let mut view = render(&previous.0, &current, sampled_at - previous.1);
+                if let Ok(size) = tcgetwinsize(&out)
+                    && size.ws_row > 1
+                    && !args.once
+                {
+                    // The cursor occupies the last row.
+                    view = fit_to_height(&view, current.nodes.len(), usize::from(size.ws_row) - 1);
+                }
+                write!(out, "{view}")?;
                 previous = (current, sampled_at);
             }
             Err(error) if args.once => return Err(error.into()),
@@ -106,6 +113,22 @@ pub(crate) fn render(
     }
     text += &format_problems(current);
     text
+}
+
+/// Shortens a view to `height` lines, so that the summary does not scroll off the screen. Node rows
+/// are omitted before problems.
+fn fit_to_height(view: &str, node_count: usize, height: usize) -> String {
+    let mut lines: Vec<&str> = view.lines().collect();
+    if lines.len() > height {
+        let omitted_count = (lines.len() - height + 1).min(node_count);
+        let end = HEADER_LINES + node_count;
+        lines.splice(
+            end - omitted_count..end,
+            ["... see `roost top --once` for all nodes"],
+        );
+        lines.truncate(height);
+    }
+    lines.join("\n") + "\n"
 }
 
 fn node_load(status: &StatusResponse, id: &str) -> Option<Load> {
@@ -201,4 +224,27 @@ fn format_problems(status: &StatusResponse) -> String {
         );
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_terminal_keeps_the_summary_and_problems() {
+        let status = StatusResponse {
+            nodes: vec![Node::default(); 30],
+            warnings: vec!["disk is full".to_owned()],
+            ..StatusResponse::default()
+        };
+        let view = render(&status, &status, Duration::from_secs(1));
+        let full_height = view.lines().count();
+        assert_eq!(fit_to_height(&view, 30, full_height), view);
+        for height in 1..full_height {
+            let fitted = fit_to_height(&view, 30, height);
+            assert_eq!(fitted.lines().count(), height);
+            assert!(fitted.starts_with("0 of 30 nodes ready"));
+            assert_eq!(fitted.ends_with("all nodes\n\ndisk is full\n"), height >= 8);
+        }
+    }
 }
