@@ -2,7 +2,7 @@
 
 use roost_proto::v1::{Code, Error};
 
-/// Creates a permanent error: the same request will never succeed.
+/// Creates a permanent error: the client must not retry the request as is.
 pub fn permanent(code: Code, message: &str) -> Error {
     Error {
         code: code.into(),
