@@ -1,9 +1,9 @@
-//! Tests for the interactive CLI commands `listen --no-ack` and `chat`.
+//! Tests for the interactive CLI commands `listen --no-ack`, `chat` and `lock`.
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli_runner;
 use roost_chaos_tests::cli_runner::Cli;
-use roost_chaos_tests::test_cluster::poll_until;
+use roost_chaos_tests::test_cluster::{binary, poll_until};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
@@ -166,5 +166,29 @@ async fn send_exits_when_its_session_closes() -> Result<()> {
         Ok(send.has_exited()?.then_some(()))
     })
     .await?;
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn lock_hides_and_confirms_the_code_on_a_terminal() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/type_secrets.py");
+    let program = ("PROGRAM".into(), binary()?.display().to_string());
+    let terminal = cli.with_binary(script.into()).env(vec![program]);
+    for (cli, input, code) in [
+        (&terminal, "first-code\nmistyped\n", cli_runner::USAGE),
+        (&terminal, "first-code\nfirst-code\n", cli_runner::OK),
+        // A script supplies the current code and the new one, without repeating it.
+        (&cli, "first-code\nsecond-code\n", cli_runner::OK),
+        (
+            &terminal,
+            "second-code\nthird-code\nthird-code\n",
+            cli_runner::OK,
+        ),
+    ] {
+        cli.run_with_input(&["lock", "--as", ANN], input.as_bytes())
+            .await?
+            .expect(code)?;
+    }
     cluster.finish().await
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::connection_args::{Identity, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::registration_lock;
-use crate::stdin::Prompter;
+use crate::stdin;
 
 /// Time to wait after connecting before concluding that the old number has no queued messages. The
 /// server sends them immediately.
@@ -57,24 +57,19 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     if let Some(old_identity) = &args.from {
         return change_number(&args, old_identity, &dir, server).await;
     }
-    let credentials = sign_up(&args, &dir, server, &mut Prompter::new()).await?;
+    let credentials = sign_up(&args, &dir, server).await?;
     print_next_steps(&credentials, &dir, server)?;
     Ok(Exit::Done)
 }
 
-async fn sign_up(
-    args: &Args,
-    dir: &Path,
-    server: &ServerArgs,
-    prompter: &mut Prompter,
-) -> Result<Credentials, Failure> {
+async fn sign_up(args: &Args, dir: &Path, server: &ServerArgs) -> Result<Credentials, Failure> {
     let accounts = server.accounts()?;
     // Fail before an SMS is sent if the device already has credentials.
     NewDevice::begin(dir, args.phone.as_str(), &args.device)?;
     let sent_pin = accounts.request_pin(args.phone.as_str()).await?;
     let new_device = NewDevice::begin(dir, &sent_pin.user, &args.device)?;
     let mut lock = args.lock.clone();
-    let mut pin = prompt_for_pin(prompter, &format!("PIN sent to {}", sent_pin.user)).await?;
+    let mut pin = prompt_for_pin(&format!("PIN sent to {}", sent_pin.user)).await?;
     loop {
         let error = match accounts
             .verify_pin(&sent_pin, &pin, &lock, &new_device)
@@ -85,12 +80,12 @@ async fn sign_up(
         };
         match &error {
             Error::Rejected(rejection) if rejection.code == Code::WrongPin => {
-                let input = prompt_for_pin(prompter, "Incorrect PIN. Try again").await;
+                let input = prompt_for_pin("Incorrect PIN. Try again").await;
                 // If no more input is available, report the wrong PIN as the error.
                 pin = input.map_err(|_| error)?;
             }
             Error::Rejected(rejection) if rejection.code == Code::Locked && lock.is_empty() => {
-                let input = prompter.prompt("Registration lock code").await;
+                let input = stdin::prompt_secret("Registration lock code").await;
                 lock = input.map_err(|_| error)?;
             }
             _ => return Err(error.into()),
@@ -99,8 +94,8 @@ async fn sign_up(
 }
 
 /// Prompts for a PIN, stripping any spaces and dashes copied from the SMS.
-async fn prompt_for_pin(prompter: &mut Prompter, prompt: &str) -> Result<String, Failure> {
-    let response = prompter.prompt(prompt).await?;
+async fn prompt_for_pin(prompt: &str) -> Result<String, Failure> {
+    let response = stdin::prompt(prompt).await?;
     Ok(response.replace([' ', '-'], ""))
 }
 
@@ -156,11 +151,10 @@ async fn change_number(
         );
         return Err(Failure::new(Exit::Rejected, message));
     }
-    let mut prompter = Prompter::new();
     let credentials = if is_registered {
         Credentials::load(dir, new_phone.as_str(), Some(&args.device))?
     } else {
-        sign_up(args, dir, server, &mut prompter).await?
+        sign_up(args, dir, server).await?
     };
     let account = server.accounts()?.login(&credentials)?;
     for user in &blocked {
@@ -178,7 +172,7 @@ async fn change_number(
     }
     let profile = old_account.profile(old_identity.user.as_str()).await?;
     account.set_profile(profile).await?;
-    let lock = registration_lock::prompt_for_current_code(&old_account, &mut prompter).await?;
+    let lock = registration_lock::prompt_for_current_code(&old_account).await?;
     old_account.delete(&lock).await?;
     Credentials::remove_all(dir, old_identity.user.as_str())?;
     print_next_steps(&credentials, dir, server)?;

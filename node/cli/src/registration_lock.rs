@@ -1,12 +1,12 @@
 //! `roost lock`: sets or removes an account's registration lock.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use roost_client::AccountClient;
 
 use crate::connection_args::{Identity, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::stdin::Prompter;
+use crate::stdin;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -28,14 +28,19 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let account = server.account_client(&args.identity)?;
     let user = args.identity.user;
     let mut out = std::io::stdout();
-    let mut prompter = Prompter::new();
-    let current_code = prompt_for_current_code(&account, &mut prompter).await?;
+    let current_code = prompt_for_current_code(&account).await?;
     if args.remove {
         account.set_registration_lock("", &current_code).await?;
         writeln!(out, "removed the registration lock for {user}")?;
         return Ok(Exit::Done);
     }
-    let code = prompter.prompt("New code (6 to 64 characters)").await?;
+    let code = stdin::prompt_secret("New code (6 to 64 characters)").await?;
+    if std::io::stdin().is_terminal() && stdin::prompt_secret("Repeat the new code").await? != code
+    {
+        return Err(Failure::usage(
+            "the codes do not match; nothing was changed",
+        ));
+    }
     account.set_registration_lock(&code, &current_code).await?;
     writeln!(
         out,
@@ -45,12 +50,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 /// Prompts for the account's registration lock code. Returns an empty string if there is no lock.
-pub(crate) async fn prompt_for_current_code(
-    account: &AccountClient,
-    prompter: &mut Prompter,
-) -> Result<String, Failure> {
+pub(crate) async fn prompt_for_current_code(account: &AccountClient) -> Result<String, Failure> {
     if account.list_devices().await?.has_registration_lock {
-        prompter.prompt("Current registration lock code").await
+        stdin::prompt_secret("Current registration lock code").await
     } else {
         Ok(String::new())
     }

@@ -4,7 +4,7 @@
 use std::io::{self, BufRead, IsTerminal as _};
 use std::thread;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::exit_code::{Exit, Failure};
 
@@ -36,44 +36,55 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
     lines
 }
 
-/// Prompts the user for input. Responses are read from standard input, so scripts can supply them
-/// too.
-#[derive(Debug)]
-pub(crate) struct Prompter {
-    lines: mpsc::Receiver<io::Result<Line>>,
+/// Returns the next non-empty line of standard input, trimmed. The prompt is shown only on a
+/// terminal, so scripts can supply responses too.
+///
+/// # Errors
+/// Fails if the input has ended or cannot be read, or if the line is too long.
+pub(crate) async fn prompt(label: &str) -> Result<String, Failure> {
+    prompt_with(label, |text| {
+        if io::stdin().is_terminal() {
+            eprint!("{text}");
+        }
+        read_line(&mut io::stdin().lock())
+    })
+    .await
 }
 
-impl Prompter {
-    pub(crate) fn new() -> Self {
-        Self { lines: lines() }
+/// Like [`prompt`], but a terminal does not echo the response.
+pub(crate) async fn prompt_secret(label: &str) -> Result<String, Failure> {
+    if !io::stdin().is_terminal() {
+        return prompt(label).await;
     }
+    prompt_with(label, |text| match rpassword::prompt_password(text) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        secret => Ok(Some(Line::Complete(secret?.into_bytes()))),
+    })
+    .await
+}
 
-    /// Returns the next non-empty line, trimmed. The prompt is shown only on a terminal.
-    ///
-    /// # Errors
-    /// Fails if the input has ended or cannot be read, or if the line is too long.
-    pub(crate) async fn prompt(&mut self, label: &str) -> Result<String, Failure> {
-        loop {
-            if io::stdin().is_terminal() {
-                eprint!("{label}: ");
+async fn prompt_with(
+    label: &str,
+    read: fn(&str) -> io::Result<Option<Line>>,
+) -> Result<String, Failure> {
+    loop {
+        let text = format!("{label}: ");
+        let (sender, line) = oneshot::channel();
+        thread::spawn(move || sender.send(read(&text)));
+        let response = match line.await.map_err(io::Error::other).flatten() {
+            Ok(Some(Line::Complete(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
+            Ok(Some(Line::TooLong)) => return Err(Failure::usage("the input line is too long")),
+            Ok(None) => {
+                let message = format!("unexpected end of input at the prompt: {label}");
+                return Err(Failure::new(Exit::Credentials, message));
             }
-            let response = match self.lines.recv().await {
-                Some(Ok(Line::Complete(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
-                Some(Ok(Line::TooLong)) => {
-                    return Err(Failure::usage("the input line is too long"));
-                }
-                Some(Err(error)) => {
-                    let message = format!("failed to read standard input: {error}");
-                    return Err(Failure::internal(message));
-                }
-                None => {
-                    let message = format!("unexpected end of input at the prompt: {label}");
-                    return Err(Failure::new(Exit::Credentials, message));
-                }
-            };
-            if !response.is_empty() {
-                return Ok(response);
+            Err(error) => {
+                let message = format!("failed to read standard input: {error}");
+                return Err(Failure::internal(message));
             }
+        };
+        if !response.is_empty() {
+            return Ok(response);
         }
     }
 }

@@ -7,7 +7,7 @@ use roost_client::Credentials;
 use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::registration_lock;
-use crate::stdin::Prompter;
+use crate::stdin;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -22,17 +22,16 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let user = &args.identity.user;
     let account = server.account_client(&args.identity)?;
-    let mut prompter = Prompter::new();
     if std::io::stdin().is_terminal() {
         let prompt = format!("To delete the account {user}, type its phone number again");
-        let response = prompter.prompt(&prompt).await?;
+        let response = stdin::prompt(&prompt).await?;
         if parse_user(&response).as_ref() != Ok(user) {
             return Err(Failure::usage(
                 "the number does not match; nothing was deleted",
             ));
         }
     }
-    let lock = registration_lock::prompt_for_current_code(&account, &mut prompter).await?;
+    let lock = registration_lock::prompt_for_current_code(&account).await?;
     account.delete(&lock).await?;
     Credentials::remove_all(&server.credentials_dir()?, user.as_str())?;
     writeln!(std::io::stdout(), "deleted {user}")?;
