@@ -261,13 +261,19 @@ async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyho
     // A later backup must confirm that the time has passed, in case this host's clock is ahead.
     let backups = repository.list_backups().await?;
     let latest = Duration::from_secs(backups.last().map_or(0, |name| name.time_s));
-    let now = Duration::from_millis(system_wall_clock()()).min(latest);
+    let now = Duration::from_millis(system_wall_clock()());
     for newest in repository.select(None, Some(cluster)).await? {
+        let inactive_at = Duration::from_secs(newest.time_s) + RECENT_BACKUP_AGE;
         anyhow::ensure!(
-            Duration::from_secs(newest.time_s) + RECENT_BACKUP_AGE < now,
+            inactive_at < latest,
             "nothing was deleted: that cluster may still be running, because its backup {newest} \
              is not two days older than the latest backup. Check its id against `roost status`; \
              if it has been shut down permanently, add --force"
+        );
+        anyhow::ensure!(
+            inactive_at < now,
+            "nothing was deleted: the latest backup is dated in the future. Check the clocks of \
+             this host and the cluster"
         );
     }
     Ok(())
