@@ -175,6 +175,10 @@ async fn lock_hides_and_confirms_the_code_on_a_terminal() -> Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/type_secrets.py");
     let program = ("PROGRAM".into(), binary()?.display().to_string());
     let terminal = cli.with_binary(script.into()).env(vec![program]);
+    // Lossy decoding would make different codes equal.
+    cli.run_with_input(&["lock", "--as", ANN], &[0xff; 6])
+        .await?
+        .expect(cli_runner::USAGE)?;
     for (cli, input, code) in [
         (&terminal, "first-code\nmistyped\n", cli_runner::USAGE),
         (&terminal, "first-code\nfirst-code\n", cli_runner::OK),

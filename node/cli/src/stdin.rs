@@ -72,7 +72,10 @@ async fn prompt_with(
         let (sender, line) = oneshot::channel();
         thread::spawn(move || sender.send(read(&text)));
         let response = match line.await.map_err(io::Error::other).flatten() {
-            Ok(Some(Line::Complete(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
+            Ok(Some(Line::Complete(line))) => String::from_utf8(line)
+                .map_err(|_| Failure::usage("the input is not valid UTF-8"))?
+                .trim()
+                .to_owned(),
             Ok(Some(Line::TooLong)) => return Err(Failure::usage("the input line is too long")),
             Ok(None) => {
                 let message = format!("unexpected end of input at the prompt: {label}");
