@@ -47,10 +47,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 let mut view = render(&previous.0, &current, sampled_at - previous.1);
                 if let Ok(size) = tcgetwinsize(&out)
                     && size.ws_row > 1
+                    && size.ws_col > 0
                     && !args.once
                 {
                     // The cursor occupies the last row.
                     view = fit_to_height(&view, current.nodes.len(), usize::from(size.ws_row) - 1);
+                    view = fit_to_width(&view, size.ws_col.into());
                 }
                 write!(out, "{view}")?;
                 previous = (current, sampled_at);
@@ -129,6 +131,17 @@ fn fit_to_height(view: &str, node_count: usize, height: usize) -> String {
         lines.truncate(height);
     }
     lines.join("\n") + "\n"
+}
+
+/// Shortens lines that would wrap. They end with `>`, so that a truncated number is not misread.
+fn fit_to_width(view: &str, width: usize) -> String {
+    let fit = |line: &str| {
+        if line.chars().count() <= width {
+            return format!("{line}\n");
+        }
+        line.chars().take(width - 1).chain(['>', '\n']).collect()
+    };
+    view.lines().map(fit).collect()
 }
 
 fn node_load(status: &StatusResponse, id: &str) -> Option<Load> {
@@ -229,6 +242,11 @@ fn format_problems(status: &StatusResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn narrow_terminal_truncates_lines() {
+        assert_eq!(fit_to_width("1234\n\n12345\n", 4), "1234\n\n123>\n");
+    }
 
     #[test]
     fn short_terminal_keeps_the_summary_and_problems() {
