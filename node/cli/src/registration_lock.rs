@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Your account. DEVICE is optional if only one of the account's devices is on this host.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
     identity: Identity,
-    /// Remove the lock.
+    /// Remove the lock. Until a first lock takes effect, any code is accepted.
     #[arg(long)]
     remove: bool,
 }
