@@ -23,7 +23,8 @@ const PACKAGES: [&str; 7] = [
     "grpcio-reflection",
     "slixmpp",
     // An S3 server.
-    "moto[s3]",
+    // Pinned, because s3_server.py replaces an internal function.
+    "moto[s3]==5.2.7",
     "flask",
     "flask-cors",
 ];
