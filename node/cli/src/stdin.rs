@@ -40,7 +40,7 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
 /// terminal, so scripts can supply responses too.
 ///
 /// # Errors
-/// Fails if the input has ended or cannot be read, or if the line is too long.
+/// Fails if the input has ended or cannot be read, or if the line is too long or not UTF-8.
 pub(crate) async fn prompt(label: &str) -> Result<String, Failure> {
     prompt_with(label, |text| {
         if io::stdin().is_terminal() {
