@@ -629,6 +629,8 @@ impl Bucket {
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
     let bucket = Bucket::start().await?;
+    // Clock skew must not delay the deletion.
+    bucket.set_clock_offset(4)?;
     // Files move to the bucket every second, and are deleted from the disks after 10 s.
     let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut cluster = TestCluster::prepare(Setup::nodes(3).toml(settings), |config| config)?;

@@ -2,7 +2,7 @@
 //! replica is still the leader. Responses that depend only on rows are built by
 //! [`authorized_queries`].
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 use roost_base::auth;
@@ -11,7 +11,7 @@ use roost_proto::peer::{
     Authenticate, AuthenticateResponse, CheckQuorumResponse, Contacts, EphemeralRequest,
     LogPosition, ReadContacts,
 };
-use roost_proto::storage::{ClusterEpoch, ClusterState, Device, User};
+use roost_proto::storage::{ClusterEpoch, ClusterState, Device, Media, User};
 use roost_proto::v1::{self, Code, Cursor, ephemeral_event};
 use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::storage;
@@ -20,6 +20,7 @@ use roost_state::storage::{Read, value};
 
 use super::delivery::device_rejection;
 use super::{Error, Replica, reader, rejection};
+use crate::blobs::BlobId;
 
 /// Suggested retry delay after a login with a wrong key from a network that has had too many failed
 /// logins.
@@ -227,24 +228,57 @@ impl Replica {
 
     /// Returns the subset of the given files that must be stored on node disks.
     pub(super) async fn find_media(&self, ids: Vec<String>) -> Result<Vec<String>, Error> {
-        self.barrier.confirm().await?;
         let requested_ids: HashSet<String> = ids.into_iter().collect();
-        let (mut found_ids, mut after) = (Vec::new(), None);
+        let mut found_ids = Vec::new();
+        self.scan_media(|id, row| {
+            if !row.is_in_bucket && requested_ids.contains(&id) {
+                found_ids.push(id);
+            }
+        })
+        .await?;
+        Ok(found_ids)
+    }
+
+    /// Returns the subset of the given files that belong to this shard but have no row. A file's
+    /// row is committed before the file is stored, so if the caller listed the files before this
+    /// call, it can safely delete them.
+    ///
+    /// # Errors
+    /// Fails unless a quorum confirms that this replica is the leader; see [`Error`].
+    pub async fn find_orphan_media(
+        &self,
+        mut ids: BTreeSet<BlobId>,
+    ) -> Result<BTreeSet<BlobId>, Error> {
+        let scan = self.scan_media(|id, _| {
+            if let Some(id) = BlobId::parse(&id) {
+                ids.remove(&id);
+            }
+        });
+        self.unless_disk_stalled(scan).await?;
+        // If the shard has split in the meantime, the child's files also have no row here.
+        let view = self.view();
+        ids.retain(|id| view.owns(id.owner_hash()));
+        Ok(ids)
+    }
+
+    /// Calls `visit` with the id and row of every file. Callers delete files that are not visited,
+    /// so this must be a confirmed read: a deposed leader lacks the newest rows.
+    async fn scan_media(&self, mut visit: impl FnMut(String, Media) + Send) -> Result<(), Error> {
+        self.barrier.confirm().await?;
+        let mut after = None;
         loop {
             let page = reader(&self.view()).media_page(&mut after);
             let page = page.map_err(|error| self.handle_read_error(error))?;
             if page.is_empty() {
                 break;
             }
-            let matches = page.into_iter();
-            let matches =
-                matches.filter(|(_, id, row)| !row.is_in_bucket && requested_ids.contains(id));
-            found_ids.extend(matches.map(|(_, id, _)| id));
+            for (_, id, row) in page {
+                visit(id, row);
+            }
             tokio::task::yield_now().await;
         }
         // Confirm again, because a replica that was removed during the scan has lost its rows.
-        self.barrier.confirm().await?;
-        Ok(found_ids)
+        self.barrier.confirm().await
     }
 
     /// Reads the cluster state from the meta shard. The caller already has the state as of

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -124,6 +124,10 @@ async fn parent_redirects_requests_for_moved_users_and_their_files() {
         assert!(matches!(response, Err(Error::Moved { .. })), "{response:?}");
         child.handle(request).await.unwrap();
     }
+    let files = BTreeSet::from([file]);
+    let orphans = fixture.parent.find_orphan_media(files.clone()).await;
+    assert_eq!(orphans.unwrap(), BTreeSet::new());
+    assert_eq!(child.find_orphan_media(files.clone()).await.unwrap(), files);
 }
 
 #[tokio::test(start_paused = true)]

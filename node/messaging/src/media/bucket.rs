@@ -3,7 +3,7 @@
 //! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
 //! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
@@ -234,25 +234,21 @@ impl Bucket {
         }
     }
 
-    /// Lists the files of one of `shards` shards that were stored before `before_ms`, in
-    /// milliseconds since the Unix epoch.
+    /// Lists the files of one of `shards` shards.
     pub(super) async fn list(
         &self,
         shard: ShardId,
         shards: u32,
-        before_ms: u64,
-    ) -> Result<Vec<BlobId>, Error> {
+    ) -> Result<BTreeSet<BlobId>, Error> {
         // A shard has several partitions or, in a large cluster, shares one with other shards.
         let coarse_shard = |hash: u32| ShardId::of_hash(hash.into(), shards.min(PARTITIONS));
         let partitions = (0..PARTITIONS).filter(|it| coarse_shard(*it) == coarse_shard(shard.0));
-        let mut ids = Vec::new();
+        let mut ids = BTreeSet::new();
         for partition in partitions {
             let mut objects = self.store.list(Some(&self.partition_prefix(partition)));
             while let Some(object) = objects.try_next().await? {
-                let stored_ms = u64::try_from(object.last_modified.timestamp_millis());
                 let id = object.location.filename().and_then(BlobId::parse);
-                let id = id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard);
-                ids.extend(id.filter(|_| stored_ms.is_ok_and(|at| at < before_ms)));
+                ids.extend(id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard));
             }
         }
         Ok(ids)

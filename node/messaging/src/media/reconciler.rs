@@ -40,7 +40,7 @@ pub(super) fn interval(media: &Media) -> Duration {
 /// Returns the minimum age at which a file may be deleted: ten minutes by default. The upload of a
 /// newer file may have begun after the shard was queried, so the file could wrongly appear
 /// unreferenced.
-pub(super) fn grace_period(media: &Media) -> Duration {
+fn grace_period(media: &Media) -> Duration {
     purge_deadline(media) / 6
 }
 

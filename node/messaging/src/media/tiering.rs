@@ -2,7 +2,6 @@
 //! not referenced by any row. The shard's leader does both. While the bucket is unavailable, files
 //! stay on a majority of disks and clients are unaffected.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -125,35 +124,21 @@ async fn copy_to_bucket(media: &Media, bucket: &Bucket, id: BlobId, size: u64) -
 /// Deletes a shard's objects whose rows no longer exist.
 async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let shard = replica.shard();
-    let now_ms = (media.context().wall_clock)();
-    let grace_ms = reconciler::grace_period(media).as_millis() as u64;
-    let candidates = bucket.list(
-        shard,
-        media.router.placement().shards,
-        now_ms.saturating_sub(grace_ms),
-    );
-    let candidates = candidates.await.context("failed to list objects")?;
-    let (mut referenced, mut after) = (BTreeSet::new(), None);
-    loop {
-        let page = reconciler::next_page(replica, &mut after)?;
-        if page.is_empty() {
-            break;
-        }
-        referenced.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
-        tokio::task::yield_now().await;
-    }
-    // If the replica was removed from this node in the meantime, its rows are gone and every object
-    // would appear unreferenced.
-    if !replica.is_serving() {
+    let objects = bucket.list(shard, media.router.placement().shards).await;
+    let objects = objects.context("failed to list objects")?;
+    if objects.is_empty() {
         return Ok(());
     }
-    // If the shard has split in the meantime, the child's objects also appear unreferenced.
-    let view = replica.view();
-    let is_orphan = |id: &BlobId| !referenced.contains(id) && view.owns(id.owner_hash());
-    let orphans: Vec<_> = candidates.into_iter().filter(is_orphan).collect();
-    drop(view);
-    for id in orphans {
-        bucket.delete(id).await;
+    match replica.find_orphan_media(objects).await {
+        Ok(orphans) => {
+            for id in orphans {
+                bucket.delete(id).await;
+            }
+        }
+        // This is not a failure of the bucket, so the round continues with the other shards.
+        Err(error) => {
+            tracing::warn!(%shard, %error, "deferring the cleanup of the shard's objects");
+        }
     }
     Ok(())
 }

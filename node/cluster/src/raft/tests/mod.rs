@@ -11,3 +11,4 @@ mod openraft_storage_suite;
 mod power_loss;
 mod quiescence;
 mod replication;
+mod stale_leader;
