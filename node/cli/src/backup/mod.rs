@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use roost_admin_client::AdminError;
 use roost_base::config;
-use roost_cluster::context::system_wall_clock;
 use roost_server::backup;
 use roost_server::backup::{Backup, Key, Plan, Repository, Retention, Scope};
 use serde_json::{Value, json};
@@ -24,9 +23,6 @@ use crate::exit_code::{Exit, Failure};
 
 /// Intervals between progress lines: the first for a terminal, the second for a log.
 const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
-
-/// A cluster whose latest backup is more recent than this may still be running.
-const RECENT_BACKUP_AGE: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -111,8 +107,8 @@ struct PruneArgs {
     /// intact backup.
     #[arg(long, value_name = "ID", conflicts_with_all = ["retention", "cluster"])]
     delete_cluster: Option<String>,
-    /// Allow --delete-cluster even if that cluster may still be running, because it was backed up
-    /// within two days of the repository's latest backup.
+    /// Allow --delete-cluster even if that cluster may still be running, because no other cluster
+    /// has been backed up for two days since its last backup.
     #[arg(long, requires = "delete_cluster")]
     force: bool,
     /// Show what would be deleted without deleting anything.
@@ -229,13 +225,11 @@ async fn write(
 
 async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     let repository = args.repository.open().await?;
-    if let (Some(cluster), false) = (&args.delete_cluster, args.force) {
-        ensure_cluster_stopped(&repository, cluster)
-            .await
-            .map_err(to_failure)?;
-    }
     let scope = match &args.delete_cluster {
-        Some(cluster) => Scope::Cluster(cluster),
+        Some(id) => Scope::Cluster {
+            id,
+            force: args.force,
+        },
         None => Scope::Expired(args.retention.policy(), args.cluster.as_deref()),
     };
     let work = async {
@@ -253,30 +247,6 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     let mut output = Output::new(args.repository.json);
     output.report_prune(&plan, args.dry_run, true)?;
     output.finish(Ok(()))
-}
-
-/// Fails if the cluster may still be running. This guards against deleting the production cluster's
-/// backups because a cluster from a restore drill was mistaken for its successor.
-async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
-    // A later backup must confirm that the time has passed, in case this host's clock is ahead.
-    let backups = repository.list_backups().await?;
-    let latest = Duration::from_secs(backups.last().map_or(0, |name| name.time_s));
-    let now = Duration::from_millis(system_wall_clock()());
-    for newest in repository.select(None, Some(cluster)).await? {
-        let inactive_at = Duration::from_secs(newest.time_s) + RECENT_BACKUP_AGE;
-        anyhow::ensure!(
-            inactive_at < latest,
-            "nothing was deleted: that cluster may still be running, because its backup {newest} \
-             is not two days older than the latest backup. Check its id against `roost status`; \
-             if it has been shut down permanently, add --force"
-        );
-        anyhow::ensure!(
-            inactive_at < now,
-            "nothing was deleted: the latest backup is dated in the future. Check the clocks of \
-             this host and the cluster"
-        );
-    }
-    Ok(())
 }
 
 async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {

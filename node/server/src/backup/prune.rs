@@ -20,6 +20,11 @@ use super::repository::{
 };
 use super::{Lock, Name, PART_CONCURRENCY};
 
+/// Time for which a cluster must have been backed up to count as the successor of a cluster that
+/// has had no backup meanwhile, in seconds. This prevents a restore rehearsal from being mistaken
+/// for the production cluster's successor.
+const SUCCESSOR_SPAN_S: u64 = 2 * 86_400;
+
 /// The retention policy for one cluster's backups. A backup is kept if any rule selects it. The
 /// default policy keeps all backups.
 ///
@@ -44,7 +49,13 @@ pub enum Scope<'a> {
     /// when it was written.
     ReplacedBy(Retention, &'a Name),
     /// All backups of this cluster. Another cluster must have a newer, intact backup.
-    Cluster(&'a str),
+    Cluster {
+        /// The cluster's id, or its prefix in the backup names.
+        id: &'a str,
+        /// Whether to delete the backups even if the cluster may still be running, because no other
+        /// cluster has two days of newer backups.
+        force: bool,
+    },
 }
 
 /// The decision for one backup.
@@ -82,7 +93,8 @@ impl Plan {
     ///
     /// # Errors
     /// Fails if the repository cannot be read or the scope names a cluster without backups. With
-    /// [`Scope::Cluster`], also fails unless another cluster has a newer, intact backup.
+    /// [`Scope::Cluster`], also fails unless another cluster has a newer, intact backup and,
+    /// without `force`, two days of newer backups.
     pub async fn new(repository: &Repository, scope: Scope<'_>) -> Result<Self> {
         let mut manifests = Manifests::new();
         for name in repository.list_backups().await? {
@@ -196,7 +208,7 @@ async fn decide(
     let (retention, cluster_filter, verified) = match scope {
         Scope::Expired(retention, cluster) => (Some(retention), cluster, None),
         Scope::ReplacedBy(retention, name) => (Some(retention), Some(&*name.cluster), Some(name)),
-        Scope::Cluster(cluster) => (None, Some(cluster), None),
+        Scope::Cluster { id, .. } => (None, Some(id), None),
     };
     let names = manifests
         .keys()
@@ -229,6 +241,14 @@ async fn decide(
                 let newer_backups: Vec<&Name> = newest_first
                     .take_while(|name| *name > cluster_backups[0])
                     .collect();
+                let is_forced = matches!(scope, Scope::Cluster { force: true, .. });
+                ensure!(
+                    is_forced || has_successor(&newer_backups),
+                    "nothing was deleted: that cluster may still be running, because no other \
+                     cluster has been backed up for two days since its backup {}. Check its id \
+                     against `roost status`; if it has been shut down permanently, add --force",
+                    cluster_backups[0]
+                );
                 ensure!(
                     first_intact(repository, manifests, &newer_backups, None)
                         .await?
@@ -244,6 +264,16 @@ async fn decide(
         }
     }
     Ok(verdicts)
+}
+
+/// Returns whether the backups of any one cluster in `newest_first` span [`SUCCESSOR_SPAN_S`].
+/// Timestamps are compared only within a cluster, so skew between hosts has no effect.
+fn has_successor(newest_first: &[&Name]) -> bool {
+    let mut latest_times = BTreeMap::new();
+    newest_first.iter().any(|name| {
+        let latest_s = *latest_times.entry(&name.cluster).or_insert(name.time_s);
+        latest_s >= name.time_s + SUCCESSOR_SPAN_S
+    })
 }
 
 /// Returns the files that no remaining backup references, with their sizes. Returns `None` if a

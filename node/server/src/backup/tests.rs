@@ -220,16 +220,39 @@ async fn retention_is_per_cluster() {
     assert_eq!(list_files(&repository).await, ["a", "b"]);
     assert_eq!(repository.select(None, None).await.unwrap().len(), 2);
 
-    assert!(
-        Plan::new(&repository, Scope::Cluster(CLONED_CLUSTER))
-            .await
-            .is_err()
-    );
+    let scope = Scope::Cluster {
+        id: CLONED_CLUSTER,
+        force: true,
+    };
+    assert!(Plan::new(&repository, scope).await.is_err());
     write_backup(&repository, ORIGINAL_CLUSTER, 5, &[]).await;
-    assert_eq!(
-        prune(&repository, Scope::Cluster(CLONED_CLUSTER)).await,
-        [1, 2, 5]
-    );
+    assert_eq!(prune(&repository, scope).await, [1, 2, 5]);
+}
+
+#[tokio::test]
+async fn deleting_a_cluster_requires_two_days_of_newer_backups_despite_clock_skew() {
+    let scope = Scope::Cluster {
+        id: ORIGINAL_CLUSTER,
+        force: false,
+    };
+    for first_day in [MONDAY - 30, MONDAY, MONDAY + 30] {
+        let repository = repository();
+        let is_rejected = async || {
+            let plan = Plan::new(&repository, scope).await;
+            plan.is_err_and(|error| error.to_string().contains("may still be running"))
+        };
+        // This backup does not count, because the original cluster was still running afterward.
+        write_backup(&repository, CLONED_CLUSTER, first_day - 5, &[]).await;
+        write_backup(&repository, ORIGINAL_CLUSTER, MONDAY, &[]).await;
+        write_backup(&repository, CLONED_CLUSTER, first_day, &[]).await;
+        assert!(is_rejected().await, "after one backup");
+        write_backup(&repository, "33333333-copy", first_day + 9, &[]).await;
+        assert!(is_rejected().await, "after backups of two clusters");
+        write_backup(&repository, CLONED_CLUSTER, first_day + 1, &[]).await;
+        assert!(is_rejected().await, "after one day");
+        write_backup(&repository, CLONED_CLUSTER, first_day + 2, &[]).await;
+        assert_eq!(prune(&repository, scope).await, [1, 3, 4, 5, 6]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
