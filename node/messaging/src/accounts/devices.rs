@@ -18,7 +18,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::LINK_TTL_MS;
 
-use super::{Accounts, Identity, ephemeral, invalid, random_code, unexpected_response};
+use super::{Accounts, Identity, ephemeral, invalid, lock_hash, random_code, unexpected_response};
 use crate::limiter::Caller;
 use crate::push;
 
@@ -211,11 +211,12 @@ impl Accounts {
                 "a registration lock must be 6 to 64 characters long",
             ));
         }
+        let (secret, user) = (self.secret(), identity.user.as_str());
         let command = command::Command::SetRegistrationLock(SetRegistrationLock {
             user: identity.user.to_string(),
             by_device: identity.device,
-            lock_hash: self.code_hash(identity, &request.lock),
-            current_lock_hash: self.code_hash(identity, &request.current),
+            lock_hash: lock_hash(&secret, user, &request.lock),
+            current_lock_hash: lock_hash(&secret, user, &request.current),
         });
         self.propose_as(identity, command).await
     }
@@ -234,22 +235,11 @@ impl Accounts {
             return Err(invalid("the user in the request does not match the caller"));
         }
         let command = command::Command::RemoveAccount(RemoveAccount {
-            current_lock_hash: self.code_hash(identity, &request.lock),
+            current_lock_hash: lock_hash(&self.secret(), &request.user, &request.lock),
             user: request.user,
             by_device: identity.device,
         });
         self.propose_as(identity, command).await
-    }
-
-    /// Hashes a code that the user entered. Returns an empty hash for an empty code.
-    fn code_hash(&self, identity: &Identity, code: &str) -> bytes::Bytes {
-        match code {
-            "" => bytes::Bytes::new(),
-            code => {
-                let hash = self.secret().code_hash(identity.user.as_str(), code);
-                hash.to_vec().into()
-            }
-        }
     }
 
     async fn load_own_account(&self, identity: &Identity) -> Result<AccountState, Error> {

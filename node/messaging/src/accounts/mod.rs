@@ -26,6 +26,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 pub use backend::{AppGroup, AppUser};
+use icu_normalizer::ComposingNormalizerBorrowed;
 use jwks::JwksCache;
 pub use login::{Credential, Identity};
 use roost_base::auth::ClusterSecret;
@@ -130,6 +131,18 @@ fn random_code(length: usize) -> String {
     const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
     let chars = (0..length).map(|_| ALPHABET[rand::random_range(0..ALPHABET.len())]);
     chars.map(char::from).collect()
+}
+
+/// Hashes a registration lock code. Returns an empty hash for an empty code.
+///
+/// The code is normalized to NFC first (RFC 8265, section 4.2.2), because keyboards encode accented
+/// characters in different ways.
+fn lock_hash(secret: &ClusterSecret, user: &str, code: &str) -> bytes::Bytes {
+    if code.is_empty() {
+        return bytes::Bytes::new();
+    }
+    let code = ComposingNormalizerBorrowed::new_nfc().normalize(code);
+    secret.code_hash(user, &code).to_vec().into()
 }
 
 fn invalid(error: impl Display) -> Error {

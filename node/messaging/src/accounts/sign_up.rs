@@ -12,7 +12,7 @@ use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, comma
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::PIN_TTL_MS;
 
-use super::{Accounts, invalid, phone, unexpected_response};
+use super::{Accounts, invalid, lock_hash, phone, unexpected_response};
 use crate::limiter::Caller;
 
 impl Accounts {
@@ -161,10 +161,6 @@ fn register_command(
         input.device_name.as_bytes(),
         &key_hash,
     ];
-    let lock_hash = match input.lock.as_str() {
-        "" => bytes::Bytes::new(),
-        lock => secret.code_hash(&input.user, lock).to_vec().into(),
-    };
     Register {
         attempt_hash: secret.hash_u64("attempt", &fields),
         pin_hash: secret
@@ -172,7 +168,7 @@ fn register_command(
             .to_vec()
             .into(),
         request_secret_hash: request,
-        lock_hash,
+        lock_hash: lock_hash(secret, &input.user, &input.lock),
         user: input.user,
         name: input.device_name,
         key_hash,

@@ -267,3 +267,10 @@ async fn only_failed_logins_count_against_address() {
         "other users behind the address should still be able to log in"
     );
 }
+
+#[test]
+fn lock_code_matches_in_any_unicode_normalization_form() {
+    let hash = |code| lock_hash(&ClusterSecret::new(b"secret"), ANN, code);
+    assert_eq!(hash("caf\u{e9} 123"), hash("cafe\u{301} 123"));
+    assert_ne!(hash("caf\u{e9} 123"), hash("cafe 123"));
+}
