@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::format_time;
+use crate::message_output::{format_count, format_time};
 
 /// A shard's clock offset is shown only if the shard is at least this far ahead. Smaller offsets
 /// are normal clock skew.
@@ -190,9 +190,9 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         ""
     };
     text += &format!(
-        "queues {} messages {} bytes oldest {}{note}\n",
-        queues.entries,
-        queues.bytes,
+        "queues {} {} oldest {}{note}\n",
+        format_count(queues.entries, "message"),
+        format_count(queues.bytes, "byte"),
         humantime::format_duration(Duration::from_millis(queues.oldest_entry_age_ms)),
     );
     text
