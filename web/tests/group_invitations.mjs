@@ -4,6 +4,8 @@ import { runTest, signUpAnnAndBob, TestUser } from './app_driver.mjs'
 
 const [, , url] = process.argv
 
+const GROUPS = ['Choir', 'Lottery']
+
 async function createGroup(user, name) {
   await user.press('New chat')
   await user.press('New group')
@@ -16,22 +18,32 @@ async function createGroup(user, name) {
 /** Waits until the open chat can be written to, which is not the case for a message request. */
 const waitForComposer = (user) => user.page.waitForSelector('textarea', { visible: true })
 
+/**
+ * Links a device and waits until it lists both groups. They arrive one by one, and each moves the
+ * other rows, so an earlier click could open the wrong group.
+ */
+async function linkDevice(user) {
+  const device = await TestUser.link(user, url)
+  for (const name of GROUPS) await device.waitForText(name)
+  return device
+}
+
 await runTest(async () => {
   const [ann, bob] = await signUpAnnAndBob()
   await ann.startChat(bob.phone)
   await ann.sendText('Hello, stranger')
-  for (const name of ['Choir', 'Lottery']) await createGroup(ann, name)
+  for (const name of GROUPS) await createGroup(ann, name)
   await bob.waitForText('Lottery')
 
   // Neither group has a message, so there is nothing to read when Bob accepts one on a new device.
-  const laptop = await TestUser.link(bob, url)
+  const laptop = await linkDevice(bob)
   await bob.openChat('Choir')
   await bob.waitForText('Accept')
   await laptop.accept('Choir')
   await waitForComposer(bob)
   await bob.press('Back to chats')
 
-  const tablet = await TestUser.link(bob, url)
+  const tablet = await linkDevice(bob)
   await tablet.openChat('Lottery')
   await tablet.waitForText('Accept')
   await tablet.openChat('Choir')
