@@ -18,7 +18,10 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::LINK_TTL_MS;
 
-use super::{Accounts, Identity, ephemeral, invalid, lock_hash, random_code, unexpected_response};
+use super::{
+    Accounts, Identity, ephemeral, invalid, lock_hash, normalize_lock, random_code,
+    unexpected_response,
+};
 use crate::limiter::Caller;
 use crate::push;
 
@@ -205,7 +208,7 @@ impl Accounts {
         identity: &Identity,
         request: SetRegistrationLockRequest,
     ) -> Result<(), Error> {
-        let length = request.lock.chars().count();
+        let length = normalize_lock(&request.lock).chars().count();
         if length != 0 && !LOCK_CHARS.contains(&length) {
             return Err(invalid(
                 "a registration lock must be 6 to 64 characters long",

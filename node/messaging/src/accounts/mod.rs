@@ -22,6 +22,7 @@ mod sign_up;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -134,15 +135,18 @@ fn random_code(length: usize) -> String {
 }
 
 /// Hashes a registration lock code. Returns an empty hash for an empty code.
-///
-/// The code is normalized to NFC first (RFC 8265, section 4.2.2), because keyboards encode accented
-/// characters in different ways.
 fn lock_hash(secret: &ClusterSecret, user: &str, code: &str) -> bytes::Bytes {
     if code.is_empty() {
         return bytes::Bytes::new();
     }
-    let code = ComposingNormalizerBorrowed::new_nfc().normalize(code);
-    secret.code_hash(user, &code).to_vec().into()
+    let hash = secret.code_hash(user, &normalize_lock(code));
+    hash.to_vec().into()
+}
+
+/// Normalizes a registration lock code to NFC (RFC 8265, section 4.2.2), because keyboards encode
+/// accented characters in different ways.
+fn normalize_lock(code: &str) -> Cow<'_, str> {
+    ComposingNormalizerBorrowed::new_nfc().normalize(code)
 }
 
 fn invalid(error: impl Display) -> Error {

@@ -4,7 +4,8 @@ use roost_base::auth::{Hash, PasswordKeys};
 use roost_base::config::SmsProvider;
 use roost_cluster::testing::{MockPeers, SHARD, outcome_response, proposed_command, router};
 use roost_proto::accounts::{
-    AddPasswordDeviceRequest, LinkDeviceRequest, RequestPinRequest, VerifyPinRequest,
+    AddPasswordDeviceRequest, LinkDeviceRequest, RequestPinRequest, SetRegistrationLockRequest,
+    VerifyPinRequest,
 };
 use roost_proto::peer::{
     AuthenticateResponse, Request, Response, ShardRequest, ShardResponse, request, response,
@@ -273,4 +274,19 @@ fn lock_code_matches_in_any_unicode_normalization_form() {
     let hash = |code| lock_hash(&ClusterSecret::new(b"secret"), ANN, code);
     assert_eq!(hash("caf\u{e9} 123"), hash("cafe\u{301} 123"));
     assert_ne!(hash("caf\u{e9} 123"), hash("cafe 123"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_code_length_is_measured_after_normalization() {
+    let accounts = accounts(&accepting_shard());
+    let set_lock = async |length| {
+        let request = SetRegistrationLockRequest {
+            lock: "e\u{301}".repeat(length),
+            current: String::new(),
+        };
+        let result = accounts.set_registration_lock(&ann(), request).await;
+        result.map_err(|error| error.code())
+    };
+    assert_eq!(set_lock(5).await, Err(Code::Invalid));
+    assert_eq!(set_lock(64).await, Ok(()));
 }
