@@ -107,8 +107,8 @@ struct PruneArgs {
     /// intact backup.
     #[arg(long, value_name = "ID", conflicts_with_all = ["retention", "cluster"])]
     delete_cluster: Option<String>,
-    /// Allow --delete-cluster even if that cluster may still be running, because no other cluster
-    /// has been backed up for two days since its last backup.
+    /// Allow --delete-cluster before another cluster's newer backups span two days. Make sure that
+    /// the old cluster has been shut down permanently.
     #[arg(long, requires = "delete_cluster")]
     force: bool,
     /// Show what would be deleted without deleting anything.

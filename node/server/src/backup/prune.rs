@@ -243,10 +243,11 @@ async fn decide(
                     .collect();
                 let is_forced = matches!(scope, Scope::Cluster { force: true, .. });
                 ensure!(
-                    is_forced || has_successor(&newer_backups),
-                    "nothing was deleted: that cluster may still be running, because no other \
-                     cluster has been backed up for two days since its backup {}. Check its id \
-                     against `roost status`; if it has been shut down permanently, add --force",
+                    is_forced || newer_backups.is_empty() || has_successor(&newer_backups),
+                    "nothing was deleted: that cluster may still be running, because the backups \
+                     after {} do not yet span two days for any other cluster. Check the id against \
+                     `roost status`. If that cluster has been shut down permanently, try again \
+                     after two days of backups, or add --force",
                     cluster_backups[0]
                 );
                 ensure!(

@@ -244,6 +244,8 @@ async fn deleting_a_cluster_requires_two_days_of_newer_backups_despite_clock_ske
         // This backup does not count, because the original cluster was still running afterward.
         write_backup(&repository, CLONED_CLUSTER, first_day - 5, &[]).await;
         write_backup(&repository, ORIGINAL_CLUSTER, MONDAY, &[]).await;
+        let error = Plan::new(&repository, scope).await.unwrap_err().to_string();
+        assert!(!error.contains("--force"), "it would not help: {error}");
         write_backup(&repository, CLONED_CLUSTER, first_day, &[]).await;
         assert!(is_rejected().await, "after one backup");
         write_backup(&repository, "33333333-copy", first_day + 9, &[]).await;
