@@ -608,6 +608,19 @@ impl Bucket {
         Ok(())
     }
 
+    /// Writes a file that no row references, as if its deletion had failed.
+    async fn put_orphan(&self, cluster_id: &str) -> Result<()> {
+        let put = format!(
+            "PUT /{}/roost/{cluster_id}/0/{:032x} HTTP/1.1\r\n\
+             Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request",
+            Self::NAME,
+            1
+        );
+        let (status, ..) = http_request(&self.address, None, &put, b"orphan").await?;
+        ensure!(status == 200, "failed to write the orphan: status {status}");
+        Ok(())
+    }
+
     /// Pauses or resumes the server process.
     fn set_running(&self, is_running: bool) -> Result<()> {
         let pid = self.server.id().and_then(|pid| Pid::from_raw(pid as i32));
@@ -629,7 +642,7 @@ impl Bucket {
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
     let bucket = Bucket::start().await?;
-    // Clock skew must not delay the deletion.
+    // Clock skew must not delay the deletion of orphans.
     bucket.set_clock_offset(4)?;
     // Files move to the bucket every second, and are deleted from the disks after 10 s.
     let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
@@ -692,10 +705,12 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
         fs::read(saved_path)? == file_content(BYTES),
         "the file differs from the original"
     );
-    poll_until(STEP_TIMEOUT, "the bucket to be empty", async || {
-        Ok((bucket.file_count().await? == 0).then_some(()))
-    })
-    .await?;
+    let is_empty = async || Ok((bucket.file_count().await? == 0).then_some(()));
+    poll_until(STEP_TIMEOUT, "the bucket to be empty", &is_empty).await?;
+
+    let cluster_id = cluster.admin()?.status().await?.cluster_id;
+    bucket.put_orphan(&cluster_id).await?;
+    poll_until(STEP_TIMEOUT, "the orphan to be deleted", &is_empty).await?;
     cluster.finish().await
 }
 
