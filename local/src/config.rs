@@ -23,8 +23,8 @@ const DEFAULT_CLUSTER_TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0
 const SMS_PER_DAY_MAX: i64 = 1_000_000_000;
 
 /// Value of `storage.disk_reserve_percent`. A local cluster shares its disk with everything else on
-/// the machine. With the production default, it would reject uploads once that disk is 80% full.
-const DISK_RESERVE_PERCENT: i64 = 1;
+/// the machine. On a large disk, even 1% would reject uploads while many gigabytes are free.
+const DISK_RESERVE_PERCENT: i64 = 0;
 
 /// Cluster configuration: the binary, the data directory, the number of nodes, and non-default
 /// settings.
@@ -395,7 +395,7 @@ mod tests {
             shards = 16
             replication_factor = 3
             [storage]
-            disk_reserve_percent = 1
+            disk_reserve_percent = 0
         "#
         .parse()
         .unwrap_or_else(|error| panic!("{error}"));

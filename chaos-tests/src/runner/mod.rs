@@ -212,12 +212,16 @@ fn settings(scenario: &Scenario) -> String {
     if requirements.wan {
         toml += "election_timeout_ms = 1500\n";
     }
+    toml += "[storage]\n";
+    if requirements.disks {
+        toml += "disk_reserve_percent = 1\n";
+    }
     if requirements.fast_compaction {
-        toml += "[storage]\npurge_deadline_ms = 60000\n";
+        toml += "purge_deadline_ms = 60000\n";
     } else if requirements.membership {
         // With this setting, nodes reconcile the placement of user files every ten seconds. A
         // leaving node has to wait for that reconciliation.
-        toml += "[storage]\npurge_deadline_ms = 600000\n";
+        toml += "purge_deadline_ms = 600000\n";
     }
     if requirements.membership {
         toml += nemesis::membership::SETTINGS;
