@@ -41,9 +41,11 @@ jobs:
             /usr/local/cargo/registry
             /usr/local/lib/roost/rocksdb
             /var/cache/roost-target/tools
-          key: test-${{ hashFiles('Cargo.lock', '.cargo/config.toml', 'xtask/src/tools.rs') }}
+            /var/cache/roost-target/debug
+            /var/cache/roost-target/fast
+          key: test-${{ hashFiles('Cargo.*', '.cargo/config.toml', 'xtask/src/tools.rs') }}
           restore-keys: test-
-      - name: Run the default checks
+      - name: Run the default and extended checks
         if: env.FULL != 'true'
         run: .ci/run
       - name: Run the full checks

@@ -6,11 +6,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::workspace::{Workspace, run};
-use crate::{demo, system_packages};
+use crate::system_packages;
+use crate::workspace::{Profile, Workspace, run};
 
-/// The release profile, so that the measured build is the one that ships.
-const PROFILE: &str = "release";
 /// The baseline systems, and strace to count their sync calls. Each entry is a file path and the
 /// Debian package that provides it.
 const BASELINE_TOOLS: [(&str, &str); 6] = [
@@ -38,7 +36,7 @@ const FLAME_GRAPH_TOOLS: [(&str, &str); 2] = [
 /// Fails if a build or installation fails, or if a cluster or load generator fails.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if options.iter().any(|option| option.starts_with("--table")) {
-        let binaries = demo::build(workspace, &["bench"], &[])?;
+        let binaries = workspace.prepare(Profile::Dev)?.build(&["bench"])?;
         let mut tables = Command::new(binaries.join("bench"));
         tables.arg("run").args(options);
         return run(tables.current_dir(&workspace.root));
@@ -55,13 +53,10 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         // OpenSSL generates the certificate.
         system_packages::ensure_openssl()?;
     }
-    // Unlike other commands, build only these two packages, so that shared dependencies are not
-    // compiled with test-only features that do not ship.
-    let mut build = workspace.cargo();
-    build.args(["build", "--locked", "--profile", PROFILE]);
-    build.args(["--package", "roost", "--package", "roost-bench"]);
-    run(build.args(["--bin", "roost", "--bin", "bench"]))?;
-    let binaries = workspace.target.join(PROFILE);
+    let release = workspace.prepare(Profile::Release)?;
+    let mut build = release.compile("build");
+    run(build.args(["--package=roost-bench", "--bin=roost", "--bin=bench"]))?;
+    let binaries = release.binaries();
     let mut bench = Command::new(binaries.join("bench"));
     bench
         .arg("run")

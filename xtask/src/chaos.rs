@@ -1,14 +1,14 @@
 //! `chaos`: injects faults into a cluster through the `chaos` binary, and installs the tools that
 //! it needs.
 
-use std::fs::{self, File};
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::workspace::{FEATURES, Workspace, output, run};
-use crate::{demo, next_feature_level, system_packages, web};
+use crate::workspace::{Workspace, output, run};
+use crate::{next_feature_level, system_packages, web};
 
 /// Fault injection tools. Each entry lists the possible paths of a tool's executable or library,
 /// and the Debian package that provides it.
@@ -19,7 +19,17 @@ const TOOLS: &[(&str, &str)] = &[
     ("/usr/bin/strace", "strace"),
     ("/usr/sbin/mkfs.ext4 /sbin/mkfs.ext4", "e2fsprogs"),
     ("/usr/bin/unshare", "util-linux"),
+    ("/usr/bin/openssl", "openssl"),
 ];
+
+/// The binaries of a run.
+const BINARIES: [&str; 3] = ["roost", "chaos", "native-sdk-device"];
+
+/// Scenarios for [`run_long`]: every fault, with all three-node faults on one cluster.
+const LONG_SCENARIOS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,membership,\
+    history+shard-split+mixed-versions+backup-restore";
+/// The same faults with the opposite setting for server-side history.
+const HISTORY_SCENARIOS: &str = "history+smoke,history+accounts,shard-split+backup-restore";
 
 /// Returns whether each node can get its own network namespace. Some systems and containers allow
 /// that only for root.
@@ -40,30 +50,16 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     run(&mut prepare_command(workspace, options)?).context("the chaos test failed")
 }
 
-/// Runs two chaos tests at the same time. The second one writes its reports and output to the
-/// `concurrent` subdirectory, and its output is printed at the end.
+/// Repeats the faults for longer and with other seeds, and adds an upgrade that changes formats.
 ///
 /// # Errors
 ///
-/// See [`run_with`].
-pub(crate) fn run_concurrently(
-    workspace: &Workspace,
-    first: &[&str],
-    second: &[&str],
-) -> Result<()> {
-    let directory = workspace.target.join("chaos/concurrent");
-    fs::create_dir_all(&directory)?;
-    let log_path = directory.join("output.log");
-    let log = File::create(&log_path)?;
-    let out = directory.to_string_lossy();
-    let mut first = prepare_command(workspace, first)?;
-    let mut second = prepare_command(workspace, &[second, &["--out", &out]].concat())?;
-    let mut second = second.stdout(log.try_clone()?).stderr(log).spawn()?;
-    let first_result = run(&mut first);
-    let status = second.wait()?;
-    print!("{}", String::from_utf8_lossy(&fs::read(log_path)?));
-    ensure!(status.success(), "the chaos test failed with {status}");
-    first_result.context("the chaos test failed")
+/// See [`upgrade`].
+pub(crate) fn run_long(workspace: &Workspace) -> Result<()> {
+    let args = |scenarios, seed, hold| ["--scenario", scenarios, "--seed", seed, "--hold", hold];
+    run_with(workspace, &args(LONG_SCENARIOS, "2", "6"))?;
+    run_with(workspace, &args(HISTORY_SCENARIOS, "4", "2"))?;
+    upgrade(workspace, &["--seed", "3"])
 }
 
 /// Runs the `mixed-versions` scenario with a second binary whose formats actually differ from the
@@ -83,24 +79,12 @@ pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
 
 /// Builds the binaries and returns the command that runs the chaos test.
 pub(crate) fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result<Command> {
-    if !options.contains(&"--list") {
-        system_packages::install(&missing_packages())?;
-        ensure!(
-            has_network_namespaces(),
-            "network namespaces require root on this system: rerun as root"
-        );
-        // One device in each run uses the TypeScript SDK.
-        web::build(workspace)?;
-    }
-    let binaries = demo::build(
-        workspace,
-        &["roost", "chaos", "native-sdk-device"],
-        &FEATURES,
-    )?;
-    let mut chaos = Command::new(binaries.join("chaos"));
-    chaos.args(options).env("ROOST_BIN", binaries.join("roost"));
-    if !options.contains(&"--list") {
-        chaos.env("PATH", system_packages::path_with_node(&workspace.target)?);
+    let mut chaos = Command::new(workspace.binaries().join("chaos"));
+    chaos.args(options);
+    if options.contains(&"--list") {
+        workspace.build(&["chaos"])?;
+    } else {
+        chaos.envs(prepare_environment(workspace)?);
     }
     // Run in the checkout, which contains the matrix file.
     chaos.current_dir(&workspace.root);
@@ -109,7 +93,7 @@ pub(crate) fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result
         options.any(|option| option == Some(name))
     };
     if has_option("--matrix") {
-        chaos.args(["--commit", describe_commit(workspace)?.trim()]);
+        chaos.args(["--commit", &workspace.describe_commit()?]);
     }
     if !has_option("--out") {
         chaos.arg("--out").arg(workspace.target.join("chaos"));
@@ -117,11 +101,18 @@ pub(crate) fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result
     Ok(chaos)
 }
 
-/// Returns the commit under test, marked as dirty if the checkout has uncommitted changes.
-pub(crate) fn describe_commit(workspace: &Workspace) -> Result<String> {
-    let mut git = Command::new("git");
-    git.args(["describe", "--always", "--dirty", "--exclude", "*"]);
-    output(git.current_dir(&workspace.root)).context("failed to determine the commit under test")
+/// Installs and builds everything that a run needs, and returns its environment variables.
+pub(crate) fn prepare_environment(workspace: &Workspace) -> Result<[(&'static str, OsString); 2]> {
+    system_packages::install(&missing_packages())?;
+    ensure!(
+        has_network_namespaces(),
+        "network namespaces require root on this system: rerun as root"
+    );
+    // One device in each run uses the TypeScript SDK.
+    web::build(workspace)?;
+    let roost = workspace.build(&BINARIES)?.join("roost");
+    let path = system_packages::path_with_node(&workspace.target)?;
+    Ok([("ROOST_BIN", roost.into()), ("PATH", path)])
 }
 
 fn missing_packages() -> Vec<&'static str> {

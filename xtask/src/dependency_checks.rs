@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 
 use crate::tools::{CARGO_DENY, CARGO_MACHETE};
-use crate::workspace::{FEATURES, Workspace, output, run};
+use crate::workspace::{Workspace, output, run};
 
 /// Packages as named by `cargo tree`, each with its enabled features.
 type Packages = BTreeSet<(String, String)>;
@@ -66,7 +66,7 @@ fn enabled_features(workspace: &Workspace, edges: &str) -> Result<Packages> {
     let mut tree = workspace.cargo();
     tree.args(["tree", "--locked", "--workspace", "--edges", edges]);
     tree.args(["--prefix=none", "--format={p}|{f}"]);
-    let tree = output(tree.args(FEATURES))?;
+    let tree = output(&mut tree)?;
     let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(lines
         .filter_map(|line| line.split_once('|'))

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::workspace::{PROFILE, Workspace, output, run};
+use crate::workspace::{Workspace, output, run};
 
 /// Default run time per target.
 const DEFAULT_SECONDS: u64 = 60;
@@ -70,9 +70,8 @@ pub(crate) fn run_all(workspace: &Workspace, seconds: u64) -> Result<()> {
 }
 
 fn build(workspace: &Workspace) -> Result<std::path::PathBuf> {
-    let mut cargo = workspace.cargo();
+    let mut cargo = workspace.compile("build");
     cargo
-        .args(["build", "--locked", "--workspace", "--profile", PROFILE])
         .args(["--features", "roost-fuzz/libfuzzer", "--bin", "fuzz"])
         .env(
             "RUSTC_WORKSPACE_WRAPPER",

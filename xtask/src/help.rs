@@ -15,14 +15,16 @@ pub(crate) const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
 Commands:
-  up [-- OPTIONS]   Install prerequisites, build, run the demo, then start `roost dev OPTIONS`
-  demo              Run the demo: kill a node with SIGKILL and verify that no message is lost
-  build             Build the roost binary and print its path
+  up [--release] [-- OPTIONS]
+                    Install prerequisites, build, run `roost demo`, then start `roost dev OPTIONS`.
+                    The build is unoptimized unless you pass --release
+  build [--release] Build an optimized roost binary and print its path. Without --release, it
+                    compiles faster and has assertions and failpoints
   web               Build the web app and print its directory
   sdk [TARGET...]   Build the native SDK's packages and print their directory
-  test [--quick | --full] [NAME...]
-                    Run the CI checks, or only the named ones. --quick runs a fast subset; --full
-                    adds slow checks and random seeds. See `test --help` for the names
+  test [--extended | --full] [NAME...] [-- NEXTEST-ARGS]
+                    Run the default checks, or only the named ones. --extended runs the rest of CI;
+                    --full runs both, slow checks and random seeds. See `test --help` for the names
   chaos [OPTIONS]   Inject faults into a cluster under load and verify its guarantees; see
                     `chaos --help`
   next [OPTIONS]    Build the example format change and test a rolling upgrade to it under load;
@@ -38,7 +40,7 @@ Commands:
   kubernetes-test [OPTIONS]
                     Deploy the chart from `dist` to the current kubectl context and verify the
                     guarantees while pods and hosts fail; see `kubernetes-test --help`
-  rocksdb           Build the static RocksDB library if it is missing, and print its location";
+  rocksdb           Download or compile RocksDB for plain cargo commands, and print its location";
 
 /// Commands that forward their options to a binary: the command name, the binary and its
 /// subcommand, and the help text.

@@ -14,14 +14,14 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::system_packages;
-use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output};
+use crate::workspace::{NODE_TESTS, Workspace, output};
 
 /// Path of the baseline file, relative to the checkout.
 const BASELINE_FILE: &str = "node/instruction-counts.txt";
 /// Architecture of the baselines. Other CPUs have different instruction sets.
 const BASELINE_ARCH: &str = "x86_64";
 /// Substring of every benchmark's name.
-const BENCHMARK_MARKER: &str = "::instruction_counts::";
+const BENCHMARK_MARKER: &str = "instruction_counts::";
 /// Allowed deviation from the baseline, in percent.
 const TOLERANCE_PERCENT: f64 = 5.0;
 /// Allowed deviation if the baselines come from another compiler, which generates slightly
@@ -106,38 +106,34 @@ fn run_all_benchmarks(workspace: &Workspace) -> Result<Option<Counts>> {
     let profiles = profile_dir(workspace);
     fs::create_dir_all(&profiles)?;
     let mut counts = Counts::new();
-    for binary in test_binaries(workspace)? {
-        let tests = output(Command::new(&binary).arg("--list"))?;
-        let tests = tests.lines().filter_map(|line| line.strip_suffix(": test"));
-        for benchmark in tests.filter(|name| name.contains(BENCHMARK_MARKER)) {
-            let count = run_benchmark(&binary, benchmark, &profiles.join(benchmark));
-            counts.insert(benchmark.to_owned(), count.context(benchmark.to_owned())?);
-        }
+    let binary = test_binary(workspace)?;
+    let tests = output(Command::new(&binary).arg("--list"))?;
+    let tests = tests.lines().filter_map(|line| line.strip_suffix(": test"));
+    for benchmark in tests.filter(|name| name.contains(BENCHMARK_MARKER)) {
+        let count = run_benchmark(&binary, benchmark, &profiles.join(benchmark));
+        counts.insert(benchmark.to_owned(), count.context(benchmark.to_owned())?);
     }
     ensure!(!counts.is_empty(), "no tests match {BENCHMARK_MARKER}");
     Ok(Some(counts))
 }
 
-/// Builds and returns the test binaries that may contain benchmarks: unit tests and the node's
-/// integration tests. They already exist after a full build.
-fn test_binaries(workspace: &Workspace) -> Result<Vec<PathBuf>> {
-    let mut build = workspace.cargo();
+/// Builds and returns the test binary that contains the benchmarks.
+fn test_binary(workspace: &Workspace) -> Result<PathBuf> {
+    let mut build = workspace.compile("test");
     build
-        .args(["test", "--locked", "--workspace", "--no-run"])
-        .args(["--lib", "--test", NODE_TESTS, "--profile", PROFILE])
-        .args(FEATURES)
+        .args(["--no-run", "--test", NODE_TESTS])
         .arg("--message-format=json-render-diagnostics")
         .stderr(Stdio::inherit());
     let messages = output(&mut build)?;
-    let binaries = messages.lines().filter_map(|line| {
+    let mut binaries = messages.lines().filter_map(|line| {
         let (_, rest) = line.split_once(r#""executable":""#)?;
         rest.split('"').next().map(PathBuf::from)
     });
     // Keep only test binaries, which are in `deps`. Regular binaries built for the tests are one
     // directory up.
-    let tests =
-        binaries.filter(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")));
-    Ok(tests.collect())
+    binaries
+        .find(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")))
+        .context("cargo did not build the test binary")
 }
 
 /// Returns the directory for the benchmarks' callgrind profiles, which are kept until the next run.

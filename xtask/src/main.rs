@@ -1,23 +1,23 @@
-//! Developer commands: `cargo xtask up`, `demo`, `test`, `chaos`, `fuzz`, `bench`, `counts`, `web`.
+//! Developer commands: `cargo xtask up`, `test`, `chaos`, `fuzz`, `bench`, `counts`, `web`.
 //!
 //! xtask sets up a machine to build Roost, runs the CI checks, and launches the binaries that other
 //! packages build. It does not depend on any other workspace package, so it compiles in seconds
-//! before anything is installed. It writes only to the target directory and `.cargo/rocksdb.toml`,
+//! before anything is installed. It writes only to the target directory and `.cargo/`,
 //! except for the RocksDB library and system packages, which it reports as it installs them.
 //!
 //! Modules: [`workspace`] locates the checkout and runs cargo, [`system_packages`] installs system
-//! packages, [`rocksdb`] compiles the library once per machine, [`dependency_checks`] audits the
+//! packages, [`rocksdb`] sets up the library once per machine, [`dependency_checks`] audits the
 //! dependencies, [`tools`] installs third-party tools, [`doc_checks`] checks links and
 //! commands in the documentation, [`checks`] implements `test`, [`mod@chaos`] injects faults into a
 //! cluster, [`fuzz`] fuzzes the decoders, [`mod@bench`] runs benchmarks, [`instruction_counts`]
 //! counts instructions, [`mod@web`] builds the web app, [`dist`] builds the release packages,
-//! [`chart`] checks the Helm chart, and [`mod@demo`] implements `up` and `demo`.
+//! [`chart`] checks the Helm chart, and [`up`] starts a local cluster.
 
 mod bench;
 mod chaos;
 mod chart;
 mod checks;
-mod demo;
+mod conda;
 mod dependency_checks;
 mod dist;
 mod doc_checks;
@@ -30,6 +30,7 @@ mod rocksdb;
 mod sdk;
 mod system_packages;
 mod tools;
+mod up;
 mod web;
 mod workspace;
 
@@ -37,7 +38,7 @@ use std::io::Write as _;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Result, bail};
-use workspace::{Workspace, run};
+use workspace::{Profile, Workspace, run};
 
 const EXIT_USAGE: u8 = 64;
 
@@ -54,32 +55,33 @@ fn main() -> ExitCode {
             );
             Ok(())
         }
-        ["up"] => up(&[]),
-        ["up", "--", options @ ..] => up(options),
-        ["demo"] => demo(),
+        ["up"] => up::run_with(Profile::Dev, &[]),
+        ["up", "--", options @ ..] => up::run_with(Profile::Dev, options),
+        ["up", "--release"] => up::run_with(Profile::Release, &[]),
+        ["up", "--release", "--", options @ ..] => up::run_with(Profile::Release, options),
         ["test", options @ ..] => test(options),
         ["chaos", options @ ..] => chaos(options),
         ["next", options @ ..] => {
-            prepare_workspace().and_then(|workspace| chaos::upgrade(&workspace, options))
+            fast_workspace().and_then(|workspace| chaos::upgrade(&workspace, options))
         }
         ["fuzz", options @ ..] => {
-            prepare_workspace().and_then(|workspace| fuzz::run_with(&workspace, options))
+            fast_workspace().and_then(|workspace| fuzz::run_with(&workspace, options))
         }
         ["bench", options @ ..] => {
-            prepare_workspace().and_then(|workspace| bench::run_with(&workspace, options))
+            Workspace::locate().and_then(|workspace| bench::run_with(&workspace, options))
         }
-        ["counts"] => {
-            prepare_workspace().and_then(|workspace| instruction_counts::check(&workspace))
-        }
+        ["counts"] => fast_workspace().and_then(|workspace| instruction_counts::check(&workspace)),
         ["counts", "--accept"] => {
-            prepare_workspace().and_then(|workspace| instruction_counts::accept(&workspace))
+            fast_workspace().and_then(|workspace| instruction_counts::accept(&workspace))
         }
-        ["build"] => build(),
+        ["build"] => build(Profile::Fast),
+        ["build", "--release"] => build(Profile::Release),
         ["sdk", targets @ ..] => Workspace::locate()
             .and_then(|workspace| sdk::build(&workspace, targets))
             .map(|directory| println!("{}", directory.display())),
         ["web"] => web(),
-        ["dist", parts @ ..] => prepare_workspace()
+        ["dist", parts @ ..] => system_packages::ensure()
+            .and_then(|()| Workspace::locate())
             .and_then(|workspace| dist::build(&workspace, parts))
             .map(|directory| println!("{}", directory.display())),
         ["kubernetes-test", options @ ..] => kubernetes_test(options),
@@ -98,24 +100,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the workspace after installing all build prerequisites.
-fn prepare_workspace() -> Result<Workspace> {
-    let workspace = Workspace::locate()?;
-    system_packages::ensure()?;
-    rocksdb::ensure(&workspace)?;
-    Ok(workspace)
-}
-
-fn up(options: &[&str]) -> Result<()> {
-    let workspace = prepare_workspace()?;
-    // Build the web app first, because this step fails immediately if npm is missing.
-    web::build(&workspace)?;
-    demo::demo(&workspace)?;
-    demo::dev(&workspace, options)
-}
-
-fn demo() -> Result<()> {
-    demo::demo(&prepare_workspace()?)
+/// Returns a workspace that compiles in the `fast` profile.
+fn fast_workspace() -> Result<Workspace> {
+    Workspace::locate()?.prepare(Profile::Fast)
 }
 
 fn test(options: &[&str]) -> Result<()> {
@@ -127,25 +114,21 @@ fn test(options: &[&str]) -> Result<()> {
 }
 
 fn chaos(options: &[&str]) -> Result<()> {
-    chaos::run_with(&prepare_workspace()?, options)
+    chaos::run_with(&fast_workspace()?, options)
 }
 
 fn kubernetes_test(options: &[&str]) -> Result<()> {
-    let workspace = prepare_workspace()?;
-    let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
+    let workspace = fast_workspace()?;
+    let binaries = workspace.build(&["kubernetes"])?;
     let mut test = Command::new(binaries.join("kubernetes"));
     run(test
         .args(options)
         .env("ROOST_DIST", workspace.target.join("dist")))
 }
 
-fn build() -> Result<()> {
-    println!(
-        "{}",
-        demo::build(&prepare_workspace()?, &["roost"], &[])?
-            .join("roost")
-            .display()
-    );
+fn build(profile: Profile) -> Result<()> {
+    let roost = Workspace::locate()?.prepare(profile)?.build_roost()?;
+    println!("{}", roost.display());
     Ok(())
 }
 
@@ -157,6 +140,7 @@ fn web() -> Result<()> {
 fn ensure_rocksdb() -> Result<()> {
     let workspace = Workspace::locate()?;
     system_packages::ensure()?;
-    println!("{}", rocksdb::ensure(&workspace)?.display());
+    let library = rocksdb::ensure(&workspace, Profile::Dev)?;
+    println!("{}", library.directory.display());
     Ok(())
 }

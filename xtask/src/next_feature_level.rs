@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::workspace::{FEATURES, PROFILE, Workspace, output, run};
+use crate::workspace::{Workspace, output, run};
 
 const PATCH: &str = "docs/examples/next-level.patch";
 const BINARY: &str = "roost-next";
@@ -51,16 +51,8 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let binary = format!("[[bin]]\nname = \"{BINARY}\"\npath = \"src/main.rs\"\n");
     fs::write(&manifest, fs::read_to_string(&manifest)? + &binary)?;
     let mut cargo = workspace.cargo();
-    cargo
-        .args([
-            "build",
-            "--workspace",
-            "--profile",
-            PROFILE,
-            "--bin",
-            BINARY,
-        ])
-        .args(FEATURES);
+    cargo.args(["build", "--workspace", "--bin", BINARY]);
+    cargo.args(["--profile", workspace.profile.name()]);
     run(cargo.arg("--manifest-path").arg(copy.join("Cargo.toml")))?;
     Ok(workspace.binaries().join(BINARY))
 }

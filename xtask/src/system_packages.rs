@@ -11,6 +11,7 @@ use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail};
 
+use crate::conda;
 use crate::workspace::{output, run};
 
 /// The location of JNA on Debian and Ubuntu.
@@ -40,13 +41,39 @@ pub(crate) fn ensure() -> Result<()> {
     }
 }
 
-/// Ensures that strace is installed. The root-only tests use it to inject sync failures.
+/// Ensures that the clients, servers and tools of the process tests are installed. None is started
+/// as a service.
 ///
 /// # Errors
 ///
 /// See [`ensure`].
-pub(crate) fn ensure_strace() -> Result<()> {
-    ensure_command("strace", &["--version"], "strace")
+pub(crate) fn ensure_test_tools() -> Result<()> {
+    ensure_python()?;
+    let commands: [(&str, &str, &[&str]); 6] = [
+        ("go-sendxmpp", "go-sendxmpp", &["--version"]),
+        ("mcabber", "mcabber", &["-V"]),
+        ("bsdutils", "script", &["--version"]),
+        ("openssl", "openssl", &["version"]),
+        ("prometheus", "promtool", &["--version"]),
+        ("strace", "strace", &["--version"]),
+    ];
+    let eatmydata = format!("/usr/lib/{}-linux-gnu/libeatmydata.so", env::consts::ARCH);
+    let files = [
+        ("nginx", "/usr/sbin/nginx"),
+        (
+            "libnginx-mod-stream",
+            "/usr/lib/nginx/modules/ngx_stream_module.so",
+        ),
+        ("haproxy", "/usr/sbin/haproxy"),
+        ("libeatmydata1", &eatmydata),
+    ];
+    let commands = commands.map(|(package, command, args)| {
+        (package, output(Command::new(command).args(args)).is_ok())
+    });
+    let files = files.map(|(package, file)| (package, Path::new(file).exists()));
+    let packages = commands.into_iter().chain(files);
+    let missing = packages.filter_map(|(package, is_present)| (!is_present).then_some(package));
+    install_without_services(&missing.collect::<Vec<_>>())
 }
 
 /// Ensures that the example tests can create a Python virtual environment. Debian ships the `venv`
@@ -72,7 +99,7 @@ pub(crate) fn ensure_java() -> Result<()> {
 }
 
 /// Returns a `PATH` value that provides `node` and `npm`. If the system's Node.js is missing or too
-/// old, installs version 22 under `target`: from conda-forge if `micromamba` is available,
+/// old, installs version 22 under `target`: from conda-forge if possible,
 /// otherwise from npm.
 ///
 /// # Errors
@@ -101,9 +128,7 @@ fn install_node(prefix: &Path) -> Result<()> {
     println!("installing Node.js 22 into {}", prefix.display());
     // Discard an incomplete installation.
     let _ = fs::remove_dir_all(prefix);
-    let mut conda = Command::new("micromamba");
-    conda.args(["create", "--quiet", "--yes", "-c", "conda-forge"]);
-    if run(conda.args(["nodejs=22", "--prefix"]).arg(prefix)).is_ok() {
+    if conda::create(prefix, &["nodejs=22"]).is_ok() {
         return Ok(());
     }
     ensure_command("npm", &["--version"], "npm")?;
@@ -155,18 +180,6 @@ pub(crate) fn ensure_browsers() -> Result<bool> {
     Ok(true)
 }
 
-/// Ensures that small third-party XMPP clients are installed, along with `script`, which provides a
-/// terminal for one of them.
-///
-/// # Errors
-///
-/// See [`ensure`].
-pub(crate) fn ensure_xmpp_clients() -> Result<()> {
-    ensure_command("go-sendxmpp", &["--version"], "go-sendxmpp")?;
-    ensure_command("mcabber", &["-V"], "mcabber")?;
-    ensure_command("script", &["--version"], "bsdutils")
-}
-
 /// Ensures that the `openssl` command is installed. The tests use it to generate certificates.
 ///
 /// # Errors
@@ -174,40 +187,6 @@ pub(crate) fn ensure_xmpp_clients() -> Result<()> {
 /// See [`ensure`].
 pub(crate) fn ensure_openssl() -> Result<()> {
     ensure_command("openssl", &["version"], "openssl")
-}
-
-/// Ensures that Prometheus is installed for the dashboard and alert tests. It is not started as a
-/// service.
-///
-/// # Errors
-///
-/// See [`ensure`].
-pub(crate) fn ensure_prometheus() -> Result<()> {
-    match output(Command::new("promtool").arg("--version")) {
-        Ok(_) => Ok(()),
-        Err(_) => install_without_services(&["prometheus"]),
-    }
-}
-
-/// Ensures that nginx and HAProxy are installed, for testing their configurations in `deploy/`.
-/// They are not started as services.
-///
-/// # Errors
-///
-/// See [`ensure`].
-pub(crate) fn ensure_proxies() -> Result<()> {
-    let packages = [
-        ("nginx", "/usr/sbin/nginx"),
-        (
-            "libnginx-mod-stream",
-            "/usr/lib/nginx/modules/ngx_stream_module.so",
-        ),
-        ("haproxy", "/usr/sbin/haproxy"),
-    ];
-    let missing = packages
-        .into_iter()
-        .filter(|(_, file)| !Path::new(file).exists());
-    install_without_services(&missing.map(|(package, _)| package).collect::<Vec<_>>())
 }
 
 /// Installs `package` unless `command` runs successfully.

@@ -1,22 +1,16 @@
 //! The current checkout: its directories, its locked versions, and how to invoke cargo in it.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 
-/// Cargo profile for everything that xtask runs: optimized, fast to link, with assertions.
-pub(crate) const PROFILE: &str = "fast";
+use crate::{rocksdb, system_packages};
 
-/// Cargo features for everything that xtask builds. `failpoints` adds faults that deliberately
-/// violate guarantees (node/base/src/failpoints.rs), for the mutation tests. It is always enabled,
-/// because a second feature set would compile the node twice. The faults are inert unless
-/// `ROOST_FAILPOINT` selects one. Only the lint checks compile the node without `failpoints`, as a
-/// release build does. `test-util` adds test fixtures that are shared between crates.
-pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
 /// Name of the integration test target of `roost-server`, which contains the simulation, the
-/// mutation tests and some instruction count benchmarks.
+/// mutation tests and the instruction count benchmarks.
 pub(crate) const NODE_TESTS: &str = "it";
 
 /// Environment variables set by the files that `.cargo/config.toml` includes. `cargo run` passes
@@ -24,13 +18,45 @@ pub(crate) const NODE_TESTS: &str = "it";
 /// therefore do not inherit them, unless they point to a user-supplied library.
 pub(crate) const ROCKSDB_VARIABLES: [&str; 2] = ["ROCKSDB_LIB_DIR", "ROCKSDB_STATIC"];
 
-/// The checkout that this xtask was built from.
+/// A cargo profile; see `Cargo.toml`.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Profile {
+    Dev,
+    Fast,
+    Release,
+}
+
+impl Profile {
+    pub(crate) const ALL: [Self; 3] = [Self::Dev, Self::Fast, Self::Release];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Dev => "dev",
+            Self::Fast => "fast",
+            Self::Release => "release",
+        }
+    }
+
+    /// Returns the name of the profile's subdirectory in the target directory.
+    pub(crate) fn directory(self) -> &'static str {
+        match self {
+            Self::Dev => "debug",
+            Self::Fast | Self::Release => self.name(),
+        }
+    }
+}
+
+/// The checkout that this xtask was built from, and the profile to compile it in.
+#[derive(Clone)]
 pub(crate) struct Workspace {
     pub(crate) root: PathBuf,
     pub(crate) target: PathBuf,
     /// A RocksDB library that the user specified in the environment. The user must keep it up to
     /// date.
     pub(crate) custom_rocksdb: Option<PathBuf>,
+    pub(crate) profile: Profile,
+    /// Environment variables for compiling in that profile.
+    variables: Vec<(&'static str, String)>,
 }
 
 impl Workspace {
@@ -62,17 +88,76 @@ impl Workspace {
             root,
             target,
             custom_rocksdb: library.filter(|library| !is_managed(library)),
+            profile: Profile::Dev,
+            variables: Vec::new(),
         })
     }
 
-    /// Returns the directory of the [`PROFILE`] binaries.
+    /// Installs the build prerequisites, and returns a workspace that compiles in `profile`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a system package or RocksDB cannot be installed.
+    pub(crate) fn prepare(&self, profile: Profile) -> Result<Self> {
+        system_packages::ensure()?;
+        let mut variables = match self.custom_rocksdb {
+            Some(_) => Vec::new(),
+            None => rocksdb::ensure(self, profile)?.variables(),
+        };
+        // A source archive has no commit.
+        if profile == Profile::Release
+            && let Ok(commit) = self.describe_commit()
+        {
+            let version = format!("{} (commit {commit})", env!("CARGO_PKG_VERSION"));
+            variables.push(("ROOST_BUILD_VERSION", version));
+        }
+        Ok(Self {
+            profile,
+            variables,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the directory of the profile's binaries.
     pub(crate) fn binaries(&self) -> PathBuf {
-        self.target.join(PROFILE)
+        self.target.join(self.profile.directory())
+    }
+
+    /// Builds the named binaries and returns their directory.
+    pub(crate) fn build(&self, binaries: &[&str]) -> Result<PathBuf> {
+        let targets = binaries.iter().flat_map(|binary| ["--bin", binary]);
+        run(self.compile("build").args(targets))?;
+        Ok(self.binaries())
+    }
+
+    /// Builds the `roost` binary and returns its path.
+    pub(crate) fn build_roost(&self) -> Result<PathBuf> {
+        Ok(self.build(&["roost"])?.join("roost"))
+    }
+
+    /// Returns a cargo command, such as `build` or `clippy`, that compiles in this profile.
+    ///
+    /// Cargo unifies features across the selected packages. Selecting the whole workspace every
+    /// time compiles each crate only once. A release must not have the features that tests enable.
+    pub(crate) fn compile(&self, command: &str) -> Command {
+        let packages = match self.profile {
+            Profile::Dev | Profile::Fast => "--workspace",
+            Profile::Release => "--package=roost",
+        };
+        let mut cargo = self.cargo();
+        cargo.args([command, "--locked", packages]);
+        cargo.args(["--profile", self.profile.name()]);
+        cargo
     }
 
     /// Returns a cargo command that runs in the workspace root with the same target directory.
     pub(crate) fn cargo(&self) -> Command {
-        let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        self.command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    }
+
+    /// Like [`Self::cargo`], but for a program that runs cargo itself.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut cargo = Command::new(program);
         for (name, _) in env::vars_os() {
             let text = name.to_string_lossy();
             // `cargo run` sets these variables for the xtask package. `ring`'s build script tracks
@@ -88,37 +173,18 @@ impl Workspace {
         }
         cargo
             .current_dir(&self.root)
+            .envs(self.variables.iter().cloned())
             .env("CARGO_TARGET_DIR", &self.target);
         cargo
     }
 
-    /// Returns the config file that selects the RocksDB library for this checkout.
-    pub(crate) fn rocksdb_config(&self) -> PathBuf {
-        self.root.join(".cargo/rocksdb.toml")
-    }
-
-    /// Returns the machine-wide config file shared by all checkouts whose lockfile pins the RocksDB
-    /// package to `version`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `.cargo/config.toml` does not include a machine-wide file, or includes the file for
-    /// a different version.
-    pub(crate) fn machine_rocksdb_config(&self, version: &str) -> Result<PathBuf> {
-        let config = fs::read_to_string(self.root.join(".cargo/config.toml"))
-            .context("failed to read .cargo/config.toml")?;
-        let path = config.split('"').find(|part| part.starts_with('/'));
-        let path = path.context(".cargo/config.toml does not include a machine-wide file")?;
-        if Path::new(path)
-            .file_stem()
-            .is_none_or(|stem| stem != version)
-        {
-            bail!(
-                "Cargo.lock pins the RocksDB package to {version}, but .cargo/config.toml includes \
-                 {path}; update the file name in .cargo/config.toml"
-            );
-        }
-        Ok(path.into())
+    /// Returns the current commit, marked as dirty if the checkout has uncommitted changes.
+    pub(crate) fn describe_commit(&self) -> Result<String> {
+        let mut git = Command::new("git");
+        git.args(["describe", "--always", "--dirty", "--exclude", "*"]);
+        let commit =
+            output(git.current_dir(&self.root)).context("failed to determine the commit")?;
+        Ok(commit.trim().to_owned())
     }
 
     /// Returns the locked version of `package`, which must appear exactly once in the lockfile.

@@ -1,6 +1,6 @@
 //! Makes one node's wall clock jump or drift.
 //!
-//! A node built with the `failpoints` feature reads its clock skew from a file whenever it reads
+//! A node built with debug assertions reads its clock skew from a file whenever it reads
 //! the time (`roost_base::failpoints::wall_clock_ms`). As with real skew, the monotonic clock
 //! (timeouts, heartbeats) is unaffected.
 
@@ -222,6 +222,6 @@ async fn wait_for_offset(
     })
     .await
     .context(
-        "the metric does not show the offset; was the node built with the `failpoints` feature?",
+        "the metric does not show the offset; is the node a release build, which has no failpoints?",
     )
 }

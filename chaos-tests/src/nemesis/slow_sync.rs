@@ -1,7 +1,7 @@
 //! Slows down disk syncs on all nodes while a leader is killed.
 //!
-//! Votes are synced to disk, so each election involves several slow syncs. A node built with the
-//! `failpoints` feature reads the delay from a file on every sync
+//! Votes are synced to disk, so each election involves several slow syncs. A node built with
+//! debug assertions reads the delay from a file on every sync
 //! (`roost_base::failpoints::sync_delay`).
 
 use std::fs;
@@ -131,6 +131,6 @@ async fn wait_for_slow_syncs(ctx: &FaultContext, node_number: u16) -> Result<()>
     })
     .await
     .context(
-        "the metrics do not show slow syncs; was the node built with the `failpoints` feature?",
+        "the metrics do not show slow syncs; is the node a release build, which has no failpoints?",
     )
 }

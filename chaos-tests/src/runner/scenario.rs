@@ -276,21 +276,6 @@ mod tests {
         });
         assert_eq!(rootless, Some((35, 0)));
         assert!(parse("no-such-thing").is_none());
-        // The scenarios that `cargo xtask test` runs.
-        let regular_faults = parse(
-            "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+\
-             shard-split+\
-             membership",
-        )
-        .map(|regular_faults| regular_faults.faults);
-        let regular_faults = regular_faults.unwrap_or_default();
-        for spec in FAULTS {
-            assert!(
-                regular_faults.iter().any(|fault| fault.name == spec.name),
-                "{}",
-                spec.name
-            );
-        }
         let combined_scenario = parse("links+kill-one*2");
         assert_eq!(
             combined_scenario.map(|combined_scenario| combined_scenario.faults.len()),

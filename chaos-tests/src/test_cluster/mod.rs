@@ -11,7 +11,7 @@ mod setup;
 mod shard_lookup;
 
 use std::env;
-use std::fs::{self, File};
+use std::fs;
 use std::future::Future;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,6 @@ pub struct TestCluster {
     trust: Trust,
     directory: Option<TempDir>,
     _ports: PortReservation,
-    _exclusive_lock: Option<File>,
 }
 
 impl TestCluster {
@@ -75,7 +74,6 @@ impl TestCluster {
     /// # Errors
     /// Fails if the binary under test is missing, no port is free, or files cannot be created.
     pub fn prepare(setup: Setup, configure: impl FnOnce(Config) -> Config) -> Result<Self> {
-        let lock = setup.exclusive.then(acquire_exclusive_lock).transpose()?;
         let directory = tempfile::Builder::new()
             .prefix("roost-test-")
             .tempdir()
@@ -115,7 +113,6 @@ impl TestCluster {
             trust,
             directory: Some(directory),
             _ports: ports,
-            _exclusive_lock: lock,
         })
     }
 
@@ -385,19 +382,6 @@ impl Drop for TestCluster {
             );
         }
     }
-}
-
-/// Acquires a machine-wide lock that is held until the file is closed.
-fn acquire_exclusive_lock() -> Result<File> {
-    let path = env::temp_dir().join("roost-test-exclusive.lock");
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .with_context(|| format!("failed to open {}", path.display()))?;
-    file.lock()?;
-    Ok(file)
 }
 
 /// Returns the device that the credentials belong to.

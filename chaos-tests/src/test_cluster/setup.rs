@@ -9,8 +9,6 @@ pub struct Setup {
     pub shards: u32,
     /// TOML that overrides the defaults on every node.
     pub toml: String,
-    /// Whether to wait until no other exclusive cluster is running on this machine.
-    pub exclusive: bool,
     /// Whether clients use TLS.
     pub tls: bool,
 }
@@ -23,18 +21,7 @@ impl Setup {
             nodes,
             shards: 8,
             toml: String::new(),
-            exclusive: false,
             tls: false,
-        }
-    }
-
-    /// Prevents this cluster from running alongside other exclusive clusters. On a small machine,
-    /// two loaded clusters distort each other's results.
-    #[must_use]
-    pub fn exclusive(self) -> Self {
-        Self {
-            exclusive: true,
-            ..self
         }
     }
 

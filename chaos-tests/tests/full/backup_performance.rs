@@ -80,6 +80,7 @@ async fn measure_latency<T>(
 
 /// A backup of several hundred megabytes, taken under load, contains all queued messages.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn large_backup_under_load_is_restored() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;
     let sender = cluster.add_device("+4915199999999", "phone").await?;

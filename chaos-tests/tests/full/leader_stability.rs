@@ -41,12 +41,10 @@ const ELECTED_LOG_MARKER: &str = "became leader";
 /// A saturated cluster keeps its leaders and does not lose messages. Eight senders send pipelined
 /// messages to eight offline users for 25 s. Leader changes are counted in the nodes' logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn saturated_nodes_keep_their_leaders() -> Result<()> {
     let large_queues = "[queue]\nentries_max = 100_000_000\nbytes_max = 60_000_000_000\n";
-    let setup = Setup::nodes(3)
-        .shards(SHARDS)
-        .toml(large_queues)
-        .exclusive();
+    let setup = Setup::nodes(3).shards(SHARDS).toml(large_queues);
     let cluster = TestCluster::start(setup).await?;
     let mut pairs = Vec::new();
     for number in 0..SENDERS {

@@ -1,9 +1,8 @@
-//! Tests that take minutes: repeated kills, heavy load, and system call tracing.
+//! Tests that take minutes: heavy load and system call tracing.
 //!
-//! Run by `cargo xtask test --full`. `ROOST_BIN` names the binary under test.
+//! Run by `cargo xtask test slow`. `ROOST_BIN` names the binary under test.
 
 mod backup_performance;
-mod kills;
 mod leader_stability;
 mod openapi;
 mod push_outage;

@@ -14,7 +14,7 @@ use tokio::process::Command;
 const SCRIPT: &str = r#"
     python3 -m venv "$TOOLS"
     . "$TOOLS/bin/activate"
-    pip install -q --disable-pip-version-check schemathesis==4.32.5 openapi-python-client==0.29.1
+    pip install -q --disable-pip-version-check -r "$REQUIREMENTS"
     openapi-python-client generate --url "$API/openapi.json" --meta none --output-path roost --fail-on-warning
     PYTHONPATH=. python "$CLIENT_TEST"
     schemathesis run "$API/openapi.json" --header "Authorization: Bearer $TOKEN" --seed 1 --max-examples 50 \
@@ -24,6 +24,7 @@ const SCRIPT: &str = r#"
 /// A generated client works, and a fuzzer cannot trigger a server error or a response that deviates
 /// from the spec.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let grant = [
@@ -50,6 +51,13 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
             concat!(
                 env!("CARGO_MANIFEST_DIR"),
                 "/tests/full/generated_client.py"
+            ),
+        )
+        .env(
+            "REQUIREMENTS",
+            concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/third-party/openapi-requirements.txt"
             ),
         )
         .env("NO_PROXY", "127.0.0.1")

@@ -24,6 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// during or after the outage, and each phone is notified once. A webhook rejects all calls for ten
 /// minutes while each of 100 offline phones has a message queued.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut sink = SmsSink::start(directory.path()).await?;

@@ -16,8 +16,9 @@ const GROWTH_KIB_MAX: u64 = 100_000_000 / 1024;
 /// 100 MB to any node, even at peak. The test fills twenty queues with 50,000 entries each, using
 /// default settings, and compares each process's initial RSS with its peak RSS.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(3).shards(32).exclusive()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).shards(32)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let sender = |number| format!("+15551{number:04}");
     let recipient = |number, index| format!("+15552{number:02}{index:02}");

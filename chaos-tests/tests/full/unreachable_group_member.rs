@@ -37,8 +37,9 @@ async fn receive_seqs(client: &Client, count: usize) -> Result<Vec<u64>> {
 /// every message exactly once and in order. Two of five nodes, both with a replica of Bob's shard,
 /// are down for a minute. The group's shard and the shards of Ann and Carol keep their majorities.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn unavailable_member_does_not_block_group() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(5).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(5)).await?;
     let placement = cluster.replica_nodes().await?;
     let nodes_of = |user: &str| {
         placement

@@ -59,6 +59,7 @@ async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
 /// message to an offline user must arrive, and the cluster record must be updated. The test then
 /// repeats this with previously unused ports.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn all_nodes_change_addresses_simultaneously() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
@@ -123,8 +124,9 @@ async fn send_and_listen(cli: &Cli, text: &str) -> Result<()> {
 /// old address. The cluster record is updated, and the node's replicas catch up, which requires
 /// their leaders to connect to it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn one_node_changes_its_address() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     cluster.kill(2).await?;
     let new_port = free_base_port(2)? + 2;
@@ -176,8 +178,9 @@ fn change_address(cluster: &mut TestCluster, client_port: u16) {
 /// because both would vote. Such a node, started on different ports, exits with an error that gives
 /// the reason.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4)).await?;
     cluster.kill(2).await?;
     let copy = cluster.directory().join("copy");
     copy_tree(&cluster.local.node(2).data_dir(), &copy)?;

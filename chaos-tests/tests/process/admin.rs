@@ -35,8 +35,9 @@ async fn wait_for_new_token(file: &Path, old_token: &str) -> Result<String> {
 /// in a session. The test first starts one of three nodes, which cannot serve requests on its own,
 /// then starts the others and triggers each code.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn each_rejection_has_a_stable_code() -> Result<()> {
-    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4), |config| config)?;
     cluster.local.node_mut(1).start()?;
     let early_admin = Admin::new(vec![cluster.local.node(1).admin_url()], "any")?;
     let rejection = poll_until(
@@ -102,6 +103,7 @@ async fn each_rejection_has_a_stable_code() -> Result<()> {
 /// learn the new token. The audit log shows how the leaked token was used, and that it was tried
 /// again after the rotation.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
     let leaked_token = cluster.local.admin_token()?;
@@ -165,8 +167,9 @@ async fn admin_token_rotation_reaches_all_nodes() -> Result<()> {
 /// node, which does not hold a meta replica, recovers the shard from the former leader's stale
 /// replica.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(4).shards(1).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(4).shards(1)).await?;
     let meta_nodes = poll_until(
         STEP_TIMEOUT,
         "the meta shard to elect a leader",

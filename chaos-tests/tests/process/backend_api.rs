@@ -95,6 +95,7 @@ async fn kill_and_restart_all(cluster: &mut TestCluster) -> Result<()> {
 
 /// Each operation works with its scope alone, and is forbidden with all other scopes together.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn every_operation_requires_exactly_its_scope() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (url, operations) = (cluster.local.node(1).web_url(), operations()?);
@@ -123,6 +124,7 @@ async fn every_operation_requires_exactly_its_scope() -> Result<()> {
 /// With all scopes, no operation reads or changes the account, group or file of a user who signed
 /// up by phone number. Sending works.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
     const SECRET: &str = "confidential";
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
@@ -170,6 +172,7 @@ async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
 /// After all nodes are killed in the middle of a broadcast, a retry leaves each user with exactly
 /// one message.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn broadcast_survives_kill() -> Result<()> {
     const USERS: usize = 999;
     // The rate limit stretches the broadcast over 10 s.
@@ -227,6 +230,7 @@ async fn broadcast_survives_kill() -> Result<()> {
 /// After all nodes are killed while users are being erased, a retry leaves no account, membership
 /// or pair behind.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn erasure_survives_kill() -> Result<()> {
     // More than one page, and more peers than one step of an erasure removes.
     const USERS: usize = 600;
@@ -293,6 +297,7 @@ async fn erasure_survives_kill() -> Result<()> {
 
 /// Concurrent calls that allow and end a pair never leave only one of its directions.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn pair_stays_symmetric_under_concurrent_changes() -> Result<()> {
     const USERS: usize = 100;
     let cluster = TestCluster::start(Setup::nodes(3)).await?;

@@ -82,8 +82,8 @@ struct Fixture {
 }
 
 #[tokio::test]
-#[ignore = "slow; runs with --full"]
-async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message_slow() -> Result<()> {
     let seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(Ok(0), |seed| seed.parse())?;
     let mut fixture = Fixture::new(seed + 1).await?;
     let mut steps = vec![Step::Recover];

@@ -130,6 +130,7 @@ fn list_objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
 /// backup. Restoring the same backup again must not reuse the seqs assigned after the first
 /// restore.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
@@ -219,6 +220,7 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
 /// A flipped bit in any object, or a missing object, is detected, and a restore from such a backup
 /// writes nothing.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     upload(
@@ -313,6 +315,7 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
 /// references it. Running a backup from a newly bootstrapped cluster, or with a different key,
 /// never deletes existing backups.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
@@ -364,6 +367,7 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
 /// could not undo such a leak. A file that is corrupt in the repository is copied again. A file
 /// that the cluster has lost makes one backup fail, but does not block later backups.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -429,6 +433,7 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
 /// Ann's first account is erased only milliseconds before the backup, and that erasure must not
 /// affect her second account.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<()> {
     let mut cluster =
         TestCluster::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
@@ -490,6 +495,7 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
 /// These lines predate the correct backup, so replaying them in the second restore must not erase
 /// the account that was created after them.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let mut backups = Backups::create(&cluster).await?;
@@ -550,6 +556,7 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -570,6 +577,7 @@ async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<
 /// A backup survives an outage of the node that serves it, even if the outage is longer than the
 /// total retry time for one file.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Result<()> {
     let mut cluster =
         TestCluster::start(setup().toml("[raft]\nsnapshot_bytes_per_second = 1048576")).await?;
@@ -699,6 +707,7 @@ impl TieredRestore {
 /// Recent copies cannot be deleted even without a heartbeat, which a restore does not write, and
 /// even if this host's clock is ahead of the bucket's.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     let restored = TieredRestore::start().await?;
     let old_id = &restored.old_id;
@@ -716,6 +725,7 @@ async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn bucket_delete_removes_only_an_inactive_clusters_files() -> Result<()> {
     let restored = TieredRestore::start().await?;
     restored.bucket.set_clock_offset(0)?;
@@ -739,6 +749,7 @@ async fn bucket_delete_removes_only_an_inactive_clusters_files() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn node_writes_a_bucket_heartbeat_at_startup() -> Result<()> {
     let bucket = Bucket::start().await?;
     // With this deadline, the first tiering round starts after 24 minutes.
@@ -783,6 +794,7 @@ async fn record_golden_backup(golden: &Path) -> Result<()> {
 /// A backup written by an earlier version restores to a working cluster. The backup is recorded if
 /// its directory is missing.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn restores_golden_backup() -> Result<()> {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
     if !golden.exists() {
@@ -821,6 +833,7 @@ async fn restores_golden_backup() -> Result<()> {
 /// A restore neither loses nor duplicates messages between two devices that use the TypeScript SDK.
 /// The script contains the steps and the assertions.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
     const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
     let mut cluster = TestCluster::start(setup()).await?;

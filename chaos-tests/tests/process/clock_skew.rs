@@ -30,8 +30,9 @@ const TOLERANCE_S: i64 = 600;
 /// Another node is then killed, so that the skewed node is needed for a quorum. Every message must
 /// be delivered, some through the skewed node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn clock_ten_years_ahead_does_not_expire_messages() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let offline_devices = [
         cluster.add_device(BOB, "phone").await?,
@@ -126,8 +127,9 @@ async fn clock_ten_years_ahead_does_not_expire_messages() -> Result<()> {
 /// immediately. This also holds for a client that stays connected, and after a restart of all
 /// nodes. The cluster reports how far shard time is ahead of the wall clock.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn timestamps_recover_immediately_after_clocks_are_corrected() -> Result<()> {
-    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).exclusive(), |config| config)?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4), |config| config)?;
     (1..=3).try_for_each(|node_number| clock_skew::prepare(&mut cluster, node_number))?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;

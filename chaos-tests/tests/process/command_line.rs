@@ -32,6 +32,7 @@ pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
 /// Messages to an offline user are queued and arrive in order, whether they are passed as an
 /// argument or on stdin with a shared `--id`. A second `listen` finds no messages and times out.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let sent = cli
@@ -94,6 +95,7 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
 /// The listening session must stay connected and print Bob's reply once. Resending the same ID
 /// returns the stored result without creating a second entry.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let mut ann_listener = cli.start(&["listen", "--as", ANN, "--timeout", "60s", "--json"])?;
@@ -163,6 +165,7 @@ async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<
 /// A line that exceeds the body size limit is reported as rejected, in input order, and the other
 /// lines are still sent.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let input = format!("first\n{}\nlast\n", "x".repeat(64 * 1024 + 1));
@@ -189,6 +192,7 @@ async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
 
 /// Each kind of failure has its documented exit code, and prints one clear line on stderr.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn exit_codes_have_their_documented_meaning() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let send = ["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "3s"];
@@ -252,6 +256,7 @@ async fn exit_codes_have_their_documented_meaning() -> Result<()> {
 /// Regression test: `https://` was treated as `http://`, and `status` reported the peer port as a
 /// broken server.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn reports_wrong_server_address() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let node = cluster.local.node(1);
@@ -299,6 +304,7 @@ async fn reports_wrong_server_address() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn listen_reports_an_outage_once_while_it_retries() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let cli = cli.with_server("http://127.0.0.1:9");
@@ -336,6 +342,7 @@ fn corrupt_key(cli: &Cli) -> Result<()> {
 /// Accounts can be added, listed and removed, and files with secrets are readable only by their
 /// owner.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn adds_lists_and_removes_accounts() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let token = cluster.local.node(1).admin_token_file();
@@ -403,6 +410,7 @@ async fn adds_lists_and_removes_accounts() -> Result<()> {
 /// created, and rerunning it finishes the job. In the second case, the connection breaks, and the
 /// command completes on a new connection.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
@@ -529,6 +537,7 @@ async fn forward(
 /// lines. Covers an empty line, a trailing carriage return, invalid UTF-8, a line too long for the
 /// server, a line too long for the CLI's input reader, and a final line without a newline.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn every_input_line_is_one_message() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let long_lines = [b"x".repeat(64 * 1024 + 1), b"y".repeat((4 << 20) + 1)];
@@ -583,6 +592,7 @@ async fn every_input_line_is_one_message() -> Result<()> {
 
 /// `status --json` has the documented fields that scripts read.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn status_json_has_the_documented_format() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
@@ -629,7 +639,12 @@ async fn status_json_has_the_documented_format() -> Result<()> {
         .expect(cli_runner::OK)?
         .stdout;
     ensure!(version.starts_with("roost "), "{version}");
-    for word in ["commit", "feature level", "wire format", "storage format"] {
+    for word in [
+        env!("CARGO_PKG_VERSION"),
+        "feature level",
+        "wire format",
+        "storage format",
+    ] {
         ensure!(version.contains(word), "{word} not found in {version}");
     }
     let completions = cli
@@ -641,6 +656,7 @@ async fn status_json_has_the_documented_format() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn account_list_marks_suspended_accounts() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     cluster.admin()?.suspend_account(ANN, true).await?;

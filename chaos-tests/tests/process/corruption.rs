@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     async fn start_with(setup: Setup, users: &[&str]) -> Result<Self> {
-        let cluster = TestCluster::start(setup.shards(SHARDS).exclusive()).await?;
+        let cluster = TestCluster::start(setup.shards(SHARDS)).await?;
         let ann = cluster.add_device(ANN, "phone").await?;
         let mut offline_devices = Vec::new();
         for user in users {
@@ -242,6 +242,7 @@ async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
 /// log makes every start fail with a clear error. The corrupt data is neither mistaken for a torn
 /// tail nor deleted: the node starts once the bit is flipped back.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     const VICTIM: u16 = 1;
     let mut fixture = Fixture::start_with(Setup::nodes(1), &[BOB, CAROL]).await?;
@@ -258,6 +259,7 @@ async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
 /// Corruption in the synced part of the write-ahead log is never mistaken for a torn tail, and the
 /// node is rebuilt with new replica IDs. See [`check_rebuild`].
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn corrupt_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
@@ -269,6 +271,7 @@ async fn corrupt_wal_triggers_rebuild() -> Result<()> {
 /// Synced bytes missing from the end of the write-ahead log count as corruption. See
 /// [`check_rebuild`].
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
@@ -285,6 +288,7 @@ async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
 /// A node that has lost its store but kept its identity never reuses its former replica IDs. See
 /// [`check_rebuild`].
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn lost_store_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         fixture.cluster.kill(victim).await?;
@@ -299,6 +303,7 @@ async fn lost_store_triggers_rebuild() -> Result<()> {
 /// machine, has lost votes and messages. The other nodes reject it, and it is rebuilt. See
 /// [`check_rebuild`].
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         let copy = fixture.copy_and_keep_running(victim).await?;
@@ -312,6 +317,7 @@ async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
 /// A rollback is detected even after all nodes have restarted and lost their in-memory state,
 /// because the meta shard records the store's sync count each time the node starts.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
     check_rebuild(Fixture::start().await?, async |fixture, victim| {
         let copy = fixture.copy_and_keep_running(victim).await?;
@@ -329,6 +335,7 @@ async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
 /// If all nodes are rolled back to the same point, they remain consistent with each other, and the
 /// cluster keeps serving.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture.cluster.local.kill_all().await?;
@@ -357,6 +364,7 @@ async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
 /// Bits are flipped in table file rows that are never read. Acknowledging another user's rows in
 /// the same file triggers the compaction.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
     let setup = Setup::nodes(3).toml(FAST_FLUSH_SETTINGS);
     let fixture = Fixture::start_with(setup, &[BOB, CAROL]).await?;
@@ -408,6 +416,7 @@ async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
 /// unchanged, byte for byte, after two starts. The repair procedure in docs/RUNBOOK.md then
 /// recovers everything.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture.cluster.record_fault("killing all nodes");
@@ -458,6 +467,7 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
 /// A node that has lost its entire data directory is treated as a new node, and does not replace an
 /// existing one. It starts and reports why it is not ready, while the other nodes keep serving.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn wiped_node_is_treated_as_new() -> Result<()> {
     const VICTIM: u16 = 2;
     let mut fixture = Fixture::start().await?;
@@ -537,6 +547,7 @@ async fn check_rebuild(
 /// An unsynced record torn by a crash is truncated without losing messages. Kills all nodes, and
 /// appends a partial record to each log.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn torn_unsynced_record_is_truncated() -> Result<()> {
     let mut fixture = Fixture::start().await?;
     fixture
@@ -562,6 +573,7 @@ async fn torn_unsynced_record_is_truncated() -> Result<()> {
 /// when it reads the row for delivery. It then logs the error, stops, and is replaced by a new
 /// replica, while the cluster keeps serving all users. See [`check_replica_replacement`].
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn corrupt_row_on_leader_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(true).await
 }
@@ -569,6 +581,7 @@ async fn corrupt_row_on_leader_triggers_replica_replacement() -> Result<()> {
 /// A follower with a corrupt row is also replaced. It reads the row when it applies the
 /// acknowledgment.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
     check_replica_replacement(false).await
 }

@@ -161,6 +161,7 @@ fn panel_links_open_the_named_runbook_section() -> Result<()> {
 /// Each alert fires when it should, and only then. Runs `promtool` on the test series stored next
 /// to the rules.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
     test.args(["test", "rules"]).arg(project_path(RULE_TESTS));
@@ -191,6 +192,7 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
 /// Every panel has data, and every metric used in a rule exists. A real Prometheus scrapes three
 /// nodes under a light load that covers all panels, and evaluates every query.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn every_query_returns_data() -> Result<()> {
     let cluster =
         TestCluster::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;

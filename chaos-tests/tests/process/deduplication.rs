@@ -24,8 +24,9 @@ async fn send_repeatedly(client: &RecordingClient, count: usize) -> Result<Vec<S
 /// on each. The recipient's shard leader is killed during the last 50 sends. The next message must
 /// be the second entry.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn hundred_sends_of_one_id_create_one_entry() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     let leader = cluster.leader_of(BOB).await?;

@@ -3,16 +3,17 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::with_timeout;
+use roost_chaos_tests::test_cluster::{binary, with_timeout};
 use tokio::process::Command;
 
 use crate::STEP_TIMEOUT;
 
-/// The binary behind `cargo xtask demo` runs to completion.
+/// `roost demo` runs to completion.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn demo_succeeds() -> Result<()> {
-    let mut demo = Command::new(env!("CARGO_BIN_EXE_demo"));
-    demo.stdin(Stdio::null()).kill_on_drop(true);
+    let mut demo = Command::new(binary()?);
+    demo.arg("demo").stdin(Stdio::null()).kill_on_drop(true);
     let output = with_timeout(2 * STEP_TIMEOUT, "the demo to finish", demo.output()).await??;
     let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(

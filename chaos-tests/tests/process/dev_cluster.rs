@@ -98,6 +98,7 @@ async fn expect_failure(mut command: Command) -> Result<String> {
 /// still there after the next restart. A fresh cluster has no accounts, and prompts the user to
 /// delete credentials from the old cluster.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
@@ -225,6 +226,7 @@ fn kill_node(dev: &Child, node_number: u16) -> Result<Pid> {
 /// With `--respawn`, a dead node is reported and restarted with its data every time, and Ctrl-C
 /// still stops all processes.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn respawn_restarts_a_dead_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
@@ -264,6 +266,7 @@ async fn respawn_restarts_a_dead_node() -> Result<()> {
 /// Without `--respawn`, a dead node is reported and stays down while the other nodes keep serving.
 /// Once all nodes have exited, `dev` exits with the documented code.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn dead_node_stays_down_without_respawn() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
@@ -304,6 +307,7 @@ async fn dead_node_stays_down_without_respawn() -> Result<()> {
 
 /// `dev` is paused while its nodes die, so that it finds all of them dead at once.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn simultaneous_node_exits_are_all_reported() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");

@@ -13,6 +13,7 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
 
 /// Ann finds Bob by a phone number in human-readable format, but not Carol, who has opted out.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn contact_discovery_respects_privacy_settings() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let (bob, carol, unregistered) = ("+1 202 555 0002", "+12025550003", "+12025550004");
@@ -46,6 +47,7 @@ async fn contact_discovery_respects_privacy_settings() -> Result<()> {
 /// Bob, who was offline, does not see the text that Ann deleted or edited, in either a direct or a
 /// group chat.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;

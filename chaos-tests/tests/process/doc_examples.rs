@@ -17,17 +17,8 @@ use tokio::process::Command;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
-const PACKAGES: [&str; 7] = [
-    "grpcio",
-    "grpcio-tools",
-    "grpcio-reflection",
-    "slixmpp",
-    // An S3 server.
-    // Pinned, because s3_server.py replaces an internal function.
-    "moto[s3]==5.2.7",
-    "flask",
-    "flask-cors",
-];
+/// Directory with the pinned Python and npm packages.
+const THIRD_PARTY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/third-party");
 /// Text that precedes the error codes in the schema.
 const CODES_START: &str = "enum Code {";
 
@@ -39,6 +30,7 @@ pub(crate) fn project_root() -> PathBuf {
 /// messages. The second, which works without generated stubs, makes each documented call. Both
 /// trust only the node's certificate.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn python_examples_send_listen_and_call() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -104,6 +96,7 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
 /// The JavaScript example works over TLS: Ann sends a message to Bob, and waits for the delivery
 /// receipt.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn javascript_example_sends_and_listens() -> Result<()> {
     let modules = javascript_modules().await?;
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
@@ -157,6 +150,7 @@ async fn javascript_example_sends_and_listens() -> Result<()> {
 ///
 /// Regression test: an exception discarded the client's cursor and count.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn python_client_fails_over_to_another_node() -> Result<()> {
     const HALF: usize = 500;
     let python = Python::prepare().await?;
@@ -265,7 +259,8 @@ fn documented_error_codes_match_the_schema() -> Result<()> {
 /// A Python environment with the packages that the examples need, and the generated stubs.
 pub(crate) struct Python {
     binary: PathBuf,
-    stubs: PathBuf,
+    /// Each test has its own stubs, so that none reads them while another writes them.
+    stubs: tempfile::TempDir,
 }
 
 impl Python {
@@ -277,32 +272,34 @@ impl Python {
         lock.lock()?;
         let python = Self {
             binary: directory.join("bin/python"),
-            stubs: directory.join("stubs"),
+            stubs: tempfile::tempdir()?,
         };
-        let imports = [
-            "-c",
-            "import grpc_tools, grpc_reflection, slixmpp, moto.server",
-        ];
-        if run(Command::new(&python.binary).args(imports))
-            .await
-            .is_err()
-        {
+        let requirements = Path::new(THIRD_PARTY_DIR).join("requirements.txt");
+        let installed = directory.join("installed");
+        if fs::read(&installed).ok() != Some(fs::read(&requirements)?) {
             run(Command::new("python3")
                 .args(["-m", "venv", "--clear"])
                 .arg(&directory))
             .await
             .context("this test requires python3 with venv: apt-get install python3-venv")?;
             let install = ["-m", "pip", "install", "-q", "--disable-pip-version-check"];
-            run(Command::new(&python.binary).args(install).args(PACKAGES))
-                .await
-                .context("this test requires a package registry that pip can reach")?;
+            run(Command::new(&python.binary)
+                .args(install)
+                .arg("--no-compile")
+                .arg("-r")
+                .arg(&requirements))
+            .await
+            .context("this test requires a package registry that pip can reach")?;
+            fs::copy(requirements, installed)?;
         }
-        fs::create_dir_all(&python.stubs)?;
         let protoc = ["-m", "grpc_tools.protoc", "-I", "proto/api"];
         run(Command::new(&python.binary)
             .args(protoc)
-            .arg(format!("--python_out={}", python.stubs.display()))
-            .arg(format!("--grpc_python_out={}", python.stubs.display()))
+            .arg(format!("--python_out={}", python.stubs.path().display()))
+            .arg(format!(
+                "--grpc_python_out={}",
+                python.stubs.path().display()
+            ))
             .arg("proto/api/roost/v1/messaging.proto"))
         .await?;
         Ok(python)
@@ -311,7 +308,7 @@ impl Python {
     /// Returns the source directory of an installed package, including its tests. It is downloaded
     /// once and cached next to the environment.
     pub(crate) async fn source(&self, package: &str) -> Result<PathBuf> {
-        let directory = self.stubs.with_file_name("source");
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-sources");
         let lock = File::create(directory.with_extension("lock"))?;
         lock.lock()?;
         let print_version =
@@ -355,7 +352,7 @@ impl Python {
         let mut command = Command::new(&self.binary);
         command
             .current_dir(project_root())
-            .env("PYTHONPATH", &self.stubs)
+            .env("PYTHONPATH", self.stubs.path())
             .arg(script)
             .stdin(Stdio::null())
             .kill_on_drop(true);
@@ -384,24 +381,28 @@ impl Python {
 /// Returns the directory with the packages for the JavaScript example and the web app test. They
 /// are installed once and cached in the target directory.
 pub(crate) async fn javascript_modules() -> Result<PathBuf> {
-    const PACKAGES: [&str; 3] = [
-        "@grpc/grpc-js@1.14.7",
-        "@grpc/proto-loader@0.8.1",
-        "puppeteer-core@26.3.0",
-    ];
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("javascript");
     let lock = File::create(directory.with_extension("lock"))?;
     lock.lock()?;
-    let (marker, packages) = (directory.join("installed"), PACKAGES.join(" "));
-    if !std::fs::read_to_string(&marker).is_ok_and(|installed| installed == packages) {
+    let lockfile = Path::new(THIRD_PARTY_DIR).join("package-lock.json");
+    let installed = directory.join("installed");
+    if fs::read(&installed).ok() != Some(fs::read(&lockfile)?) {
+        fs::create_dir_all(&directory)?;
+        for file in ["package.json", "package-lock.json"] {
+            fs::copy(lockfile.with_file_name(file), directory.join(file))?;
+        }
         run(Command::new("npm")
-            .args(["install", "--no-audit", "--no-fund", "--prefix"])
-            .arg(&directory)
-            .arg("--ignore-scripts")
-            .args(PACKAGES))
+            .args([
+                "ci",
+                "--ignore-scripts",
+                "--no-audit",
+                "--no-fund",
+                "--prefix",
+            ])
+            .arg(&directory))
         .await
         .context("this test requires npm and a package registry that it can reach")?;
-        std::fs::write(marker, packages)?;
+        fs::copy(lockfile, installed)?;
     }
     Ok(directory)
 }

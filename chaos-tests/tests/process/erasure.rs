@@ -34,12 +34,13 @@ const MANIFEST_PREFIX: &str = "MANIFEST";
 /// Exchanges messages, receipts and read marks in both directions, then scans all files before the
 /// removal, after it, and after restarting each node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn erased_user_is_purged_from_all_files() -> Result<()> {
     let toml = format!(
         "[storage]\npurge_deadline_ms = {}\n",
         PURGE_DEADLINE.as_millis()
     );
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive().toml(toml)).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).toml(toml)).await?;
     let erased = cluster.add_device(ERASED_USER, "phone").await?;
     let other = cluster.add_device(OTHER_USER, "phone").await?;
     let listen = |credentials| {

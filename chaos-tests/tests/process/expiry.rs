@@ -12,6 +12,7 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 /// An expired message is removed, both its sender and its recipient are notified, and the
 /// conversation continues.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn expiry_is_reported_to_sender_and_recipient() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;

@@ -9,8 +9,9 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 /// All guarantees hold for two-way conversations between users with several devices that go online
 /// and offline. Runs the seeded workload on three nodes, and checks its history.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn fault_free_workload_upholds_all_guarantees() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let mut participants = Vec::new();
     for (user, device) in [
         (ANN, "phone"),

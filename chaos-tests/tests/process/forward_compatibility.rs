@@ -44,6 +44,7 @@ fn with_unknown_field(frame: client_frame::Frame) -> Result<NewerFrame> {
 /// Unknown fields are ignored, a message of an unknown kind is rejected without blocking later
 /// ones, and an unknown frame closes the session with a reason. Nothing is dropped silently.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).shards(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;

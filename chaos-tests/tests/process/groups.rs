@@ -22,6 +22,7 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
 /// The group commands in the README work as described. Ann sends to a group with Bob and Carol, and
 /// only Bob reads.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn readme_group_commands_work() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
@@ -132,8 +133,9 @@ async fn receive_messages(
 /// Three members send while the leaders of the group's shard and of a member's shard are killed.
 /// The fourth member connects at the end, and only then are the messages reported as delivered.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn members_receive_each_message_once_across_failovers() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let mut members = Vec::new();
     for user in [ANN, BOB, CAROL, DAVE] {
         members.push(cluster.add_device(user, "phone").await?);

@@ -61,8 +61,9 @@ async fn wait_for_status(
 /// for their peers or shutting down. Starts one of three nodes, then the other two, and then sends
 /// SIGTERM while a session is open. Every watch sees each change.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn health_service_follows_readiness() -> Result<()> {
-    let mut cluster = TestCluster::prepare(Setup::nodes(3).exclusive(), |config| config)?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config)?;
     cluster.local.node_mut(1).start()?;
     let mut health = HealthClient::new(connect(cluster.local.node(1).client_url()).await?);
     let mut watches = Vec::new();
@@ -104,6 +105,7 @@ async fn health_service_follows_readiness() -> Result<()> {
 /// Both versions of server reflection list the services of each port, but do not expose the peer
 /// service, even if it is requested by name.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn reflection_lists_only_the_services_of_each_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let node = cluster.local.node(1);

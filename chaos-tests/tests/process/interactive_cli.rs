@@ -24,6 +24,7 @@ async fn queued_entries(cli: &Cli) -> Result<u64> {
 /// `listen --no-ack` leaves entries in the queue, whether it is stopped by `--count` or by Ctrl-C.
 /// A later plain `listen` receives the same entries, and empties the queue.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let send = ["send", "--as", ANN, "--to", BOB];
@@ -75,6 +76,7 @@ async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
 /// cleanly at any moment: printed messages are acknowledged, and their sender gets a read receipt,
 /// even if SIGINT arrives right after a message is printed.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let (mut stdin, mut chat) = cli.start_with_input(&["chat", "--as", ANN, BOB])?;
@@ -123,6 +125,7 @@ async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
 /// `chat` sends every line typed before EOF or `/quit`, and ignores lines after `/quit`. If no
 /// server is reachable, the exit code shows that the lines were not sent.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn chat_sends_all_input_before_exiting() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let chat = ["chat", "--as", ANN, BOB];
@@ -153,6 +156,7 @@ async fn chat_sends_all_input_before_exiting() -> Result<()> {
 /// `send` exits when its session closes, not at the next input line, which may come hours later.
 /// The device is removed while stdin is open and idle.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn send_exits_when_its_session_closes() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let args = ["send", "--as", ANN, "--to", BOB, "--json"];
@@ -170,6 +174,7 @@ async fn send_exits_when_its_session_closes() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn lock_hides_and_confirms_the_code_on_a_terminal() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/type_secrets.py");

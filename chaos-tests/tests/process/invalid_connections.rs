@@ -70,6 +70,7 @@ async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
 /// Every port closes connections that send nothing, stall midway, or send too slowly, while an
 /// existing session keeps working.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
@@ -134,6 +135,7 @@ pub(crate) async fn send_and_expect_goodbye(
 /// A client is notified if its frame is invalid or too large to decode. Otherwise, it would
 /// reconnect and resend the same frame forever.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn reports_undecodable_frame_to_the_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;

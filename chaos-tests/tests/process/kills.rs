@@ -15,12 +15,14 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
 
-use crate::{ANN, BOB, CAROL, STEP_TIMEOUT, sample_message_bodies};
+use crate::doc_examples::project_root;
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 /// A client can use any node. Covers every pair of nodes.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn any_node_serves_any_client() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     for (sender, receiver) in [(1, 2), (2, 3), (3, 1)] {
@@ -46,9 +48,10 @@ async fn any_node_serves_any_client() -> Result<()> {
 /// No accepted message is lost if all nodes are killed simultaneously, right after the last message
 /// of a pipeline is accepted.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn accepted_messages_survive_killing_all_nodes() -> Result<()> {
     const MESSAGES: usize = 500;
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     let carol = cluster.add_device(CAROL, "phone").await?;
@@ -90,8 +93,9 @@ async fn accepted_messages_survive_killing_all_nodes() -> Result<()> {
 /// Without a quorum, no message is accepted, and the client reports this. Once the quorum is back,
 /// a message with the same ID is accepted.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn no_message_is_accepted_without_quorum() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         cluster
@@ -145,8 +149,9 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(170);
 /// recipients, with three devices in total on each side. Each node in turn is killed during one
 /// batch, and restarted during the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let dan = "+15550004";
     let senders = [
@@ -165,7 +170,7 @@ async fn delivers_exactly_once_while_nodes_are_killed_in_turn() -> Result<()> {
     for (user, name) in [(BOB, "phone"), (BOB, "laptop"), (CAROL, "phone")] {
         listener_devices.push(cluster.add_device(user, name).await?);
     }
-    let text = Arc::new(sample_message_bodies::lines(LINES * senders.len()).await?);
+    let text = Arc::new(sample_lines(LINES * senders.len())?);
 
     let released_lines = watch::Sender::new(0);
     let received = watch::Sender::new(0);
@@ -371,4 +376,13 @@ impl SenderProcess {
             },
         });
     }
+}
+
+/// Returns `count` distinct lines of real text.
+fn sample_lines(count: usize) -> Result<Vec<String>> {
+    let text = std::fs::read_to_string(project_root().join("README.md"))?;
+    let lines = (0..count).zip(text.lines().cycle());
+    Ok(lines
+        .map(|(number, line)| format!("{line} {number}"))
+        .collect())
 }

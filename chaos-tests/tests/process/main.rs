@@ -1,7 +1,8 @@
 //! Tests that drive real node processes on this host through the client library and the CLI.
 //!
-//! `ROOST_BIN` names the binary under test; without it, every test fails. Tests that take minutes
-//! are in `tests/full`, and tests that require root are in `tests/root`.
+//! `ROOST_BIN` names the binary under test, so a plain `cargo test` ignores these tests.
+//! `.config/nextest.toml` assigns each to a check. Tests that take minutes are in `tests/full` or
+//! end in `_slow`, and tests that require root are in `tests/root`.
 
 mod abuse;
 mod address_changes;
@@ -38,10 +39,10 @@ mod proxies;
 mod purge_on_delivery;
 mod push;
 mod queue_limits;
+mod random_kills;
 mod receive_window;
 mod rolling_restart;
 mod rust_sdk_examples;
-mod sample_message_bodies;
 mod service_accounts;
 mod settings_reload;
 mod sign_up;

@@ -16,6 +16,7 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 /// A native client can chat with mcabber, which predates most XMPP extensions. mcabber reads
 /// commands from a pipe, and logs its conversations to files.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (

@@ -51,6 +51,7 @@ pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize
 /// The file commands in the README work as described, and a file is deleted from the nodes once all
 /// recipients have saved it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn cli_sends_and_saves_files() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
     let save_dir = cluster.directory().join("saved");
@@ -91,9 +92,10 @@ async fn cli_sends_and_saves_files() -> Result<()> {
 /// A file arrives intact even if nodes are killed during its upload and download, and only the
 /// conversation's participants can download it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     const BYTES: usize = 12 << 20;
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let mut users = Vec::new();
     for user in [ANN, BOB, CAROL] {
         users.push(cluster.add_device(user, "phone").await?);
@@ -260,6 +262,7 @@ async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
 /// Invalid requests get the correct status and leave nothing behind, and any tus.io client can
 /// upload.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rejects_hostile_uploads() -> Result<()> {
     const CONTENT_TYPE: &str = "Content-Type: application/offset+octet-stream";
     let (cluster, _) = start_with_users().await?;
@@ -397,6 +400,7 @@ async fn rejects_hostile_uploads() -> Result<()> {
 /// XMPP-only apps can exchange images with native clients: they request an upload slot (XEP-0363),
 /// and receive a native client's file as a URL.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn xmpp_clients_exchange_files() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
@@ -639,6 +643,7 @@ impl Bucket {
 /// A file uploaded during an outage is readable. Once the bucket is back up, the file moves from
 /// the disks to the bucket. It is served from there until Bob saves it, and is then deleted.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
     let bucket = Bucket::start().await?;
@@ -716,6 +721,7 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
 
 /// After a SIM swap, the files in the history are readable only by the other user.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn registering_again_revokes_access_to_earlier_files() -> Result<()> {
     const PHONE: &str = "+4915100000001";
     let directory = tempfile::tempdir()?;

@@ -64,6 +64,7 @@ async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
 /// then rejected with a reason, and a queued message survives the loss of the first node's data
 /// directory.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn single_node_cluster_grows_to_three() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
@@ -116,9 +117,10 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
 /// completes only once the other three nodes have the queued photo. The removed node cannot rejoin
 /// with its old disk.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     // Make the nodes reconcile file placement every second instead of every minute.
-    let setup = Setup::nodes(4).shards(4).exclusive();
+    let setup = Setup::nodes(4).shards(4);
     let setup = setup.toml("[storage]\npurge_deadline_ms = 60000");
     let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(3))?;
     for node_number in 1..=3 {
@@ -200,8 +202,9 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
 /// node is still running. Afterward, the phone receives the queued message, both devices receive
 /// all new messages, and the lost nodes cannot rejoin.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn recovers_from_losing_a_majority() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
@@ -271,6 +274,7 @@ async fn recovers_from_losing_a_majority() -> Result<()> {
 /// If a majority of nodes restart without their stores, `shard recover` prints instructions, and
 /// following them recovers the cluster.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
@@ -312,6 +316,7 @@ async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
 
 /// `roost probe` reports readiness and delivery, and allows stopping a node only after its removal.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn probe_refuses_to_scale_down_until_the_node_has_left() -> Result<()> {
     let setup = Setup::nodes(4).shards(2).toml("canary_interval_ms = 500");
     let cluster = TestCluster::start(setup).await?;
@@ -353,6 +358,7 @@ async fn probe_refuses_to_scale_down_until_the_node_has_left() -> Result<()> {
 
 /// Nodes can end up in too few zones without any failure, for example after scaling down.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn status_warns_while_one_zone_holds_a_majority() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(2)).await?;
     for (node, zone, expects_warning) in [(2, "a/2", false), (3, "a/3", true), (3, "b/3", false)] {

@@ -22,6 +22,7 @@ async fn receive_and_ack(cluster: &TestCluster, device: &Credentials, count: usi
 /// to acknowledge a message triggers the sender's delivery receipt. Entries are not retained for a
 /// removed device, and a new device receives only messages sent after it was added.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn entries_are_retained_until_every_device_acks() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -80,6 +81,7 @@ async fn entries_are_retained_until_every_device_acks() -> Result<()> {
 /// to the sender. The queue is then empty, even though the sending device has not acknowledged
 /// anything.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     const MESSAGES: usize = 100;
     let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
@@ -133,6 +135,7 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
 /// leader is killed after the removal. Every client must stop permanently, so that no more messages
 /// from the device are accepted.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn removed_device_is_disconnected_from_every_node() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     cluster.add_device(BOB, "phone").await?;

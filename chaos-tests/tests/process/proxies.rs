@@ -41,6 +41,7 @@ const PIN_REQUESTS: [([u8; 4], bool); 3] = [
 
 /// `deploy/nginx.conf` proxies every protocol that it lists, and preserves client addresses.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     let deployment = Deployment::start("nginx.conf", Setup::nodes(1)).await?;
     let directory = deployment.cluster.directory().display();
@@ -70,6 +71,7 @@ async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
 /// `deploy/haproxy.cfg` proxies every protocol, and preserves client addresses. The canary still
 /// reaches its node, although the client port requires a PROXY protocol header from loopback.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let deployment = Deployment::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
     let health_port = format!(

@@ -31,12 +31,13 @@ const PURGES_MIN: f64 = 3.0;
 /// the last ack, even after several compactions, and absent after it. One node stays down until the
 /// other nodes' logs no longer hold the bodies, so it receives them in a snapshot.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn bodies_are_purged_once_every_device_has_acked() -> Result<()> {
     let toml = format!(
         "[storage]\npurge_deadline_ms = {}\n",
         PURGE_DEADLINE.as_millis()
     );
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive().toml(toml)).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).toml(toml)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let phone = cluster.add_device(BOB, "phone").await?;
     let laptop = cluster.add_device(BOB, "laptop").await?;

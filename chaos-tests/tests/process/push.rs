@@ -28,6 +28,7 @@ async fn send_to_bob(ann: &Client, urgent: bool) -> Result<SendResult> {
 /// with an urgent message: its notification must arrive next, which proves that no extra
 /// notification was sent.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn offline_device_receives_push_notifications() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut sink = SmsSink::start(directory.path()).await?;

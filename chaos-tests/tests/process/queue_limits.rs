@@ -39,6 +39,7 @@ fn seqs(responses: &[SendResult]) -> Vec<u64> {
 /// permanently rejected, and a retry gets the same rejection. Other senders are unaffected. Once
 /// there is capacity, the same client's next messages are accepted in order.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
     let cluster = TestCluster::start(Setup::nodes(1).toml(toml)).await?;
@@ -89,6 +90,7 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
 /// A device that stays offline does not block messages to the user's other device, and is notified
 /// of the entries it missed when it reconnects.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn abandoned_device_does_not_block_the_queue() -> Result<()> {
     let toml = format!("[queue]\nentries_max = {QUEUE_ENTRIES_MAX}\n");
     let cluster = TestCluster::start(Setup::nodes(1).toml(toml)).await?;

@@ -9,6 +9,7 @@ use roost_client::AttachOptions;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn ignored_entries_do_not_block_delivery() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let phone = cluster.add_device(ANN, "phone").await?;

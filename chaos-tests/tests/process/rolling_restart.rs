@@ -38,8 +38,9 @@ pub(crate) struct Load {
 /// client library call must succeed, each node must exit cleanly within its grace period, and its
 /// clients must be redirected to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let mut senders = Vec::new();
     for user in SENDERS {
         senders.push(cluster.add_device(user, "phone").await?);

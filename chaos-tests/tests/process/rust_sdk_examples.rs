@@ -22,6 +22,7 @@ const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn examples_sign_up_and_exchange_a_group_message() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");

@@ -133,6 +133,7 @@ async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
 /// Only a fresh app token can add a device, and each token adds exactly one device, regardless of
 /// which node receives it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn app_token_adds_exactly_one_device() -> Result<()> {
     const APP_USER_ID: &str = "Ann@example.com";
     let directory = tempfile::tempdir()?;
@@ -216,6 +217,7 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
 /// A service account token grants exactly its scopes until it is revoked, and calls are idempotent
 /// on every node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     const SEND: &str = "POST messages";
     const GET_RECEIPT: &str = "GET messages/user:42/order-17";
@@ -331,6 +333,7 @@ impl WebhookLog {
 /// while that node is sending the replies, then the next calling node before it receives the
 /// response, and finally the bot. Meanwhile, another bot on the same shard never responds.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()> {
     const MESSAGES_BEFORE_KILLS: usize = 80;
     const MESSAGES_TOTAL: usize = 100;
@@ -407,6 +410,7 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
 /// A bot that is too slow for a batch of 100 messages still makes progress, because the batch
 /// shrinks after a failed call. Senders then see their messages as read.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
     run_account_command(&cluster, "webhook bot --off", cli_runner::OK).await?;
@@ -434,6 +438,7 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
 /// call with Ann's messages, and the number of her messages queued ahead of Bob's is several times
 /// a session's window.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
     let webhook = Webhook::bind().await?;
@@ -462,6 +467,7 @@ async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn retry_omits_a_message_that_was_deleted() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
     let webhook = Webhook::bind().await?;
@@ -485,6 +491,7 @@ async fn retry_omits_a_message_that_was_deleted() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
     let webhook = Webhook::bind().await?;
@@ -528,6 +535,7 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
 /// exhausts the rate limit for two minutes. The second reply is dropped, but a reply to another
 /// chat is still sent.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn expensive_group_does_not_block_other_chats() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).toml(ALLOW_LOOPBACK), |config| config)?;
     let env = &mut cluster.local.node_mut(1).overrides_mut().env;
@@ -571,6 +579,7 @@ async fn expensive_group_does_not_block_other_chats() -> Result<()> {
 /// A webhook cannot reach a private host that the settings do not allow, whether by IP address, by
 /// hostname, or through a redirect.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
     let (webhook, internal_webhook) = (Webhook::bind().await?, Webhook::bind().await?);

@@ -23,6 +23,7 @@ async fn reload(cluster: &mut TestCluster, toml: &str, expected_log: &str) -> Re
 /// Reloaded limits, rates and log filters apply to open sessions, an invalid file has no effect,
 /// and the operator is warned about settings that require a restart.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sighup_reloads_settings_atomically() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).shards(2), |config| config)?;
     // Clear the environment variables, because they would override the file.
@@ -116,6 +117,7 @@ async fn sighup_reloads_settings_atomically() -> Result<()> {
 /// differs from the cluster's, and the new node does not join. Both nodes run once these settings
 /// are unset.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| {
         config.bootstrap_nodes(1)

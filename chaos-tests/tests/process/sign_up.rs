@@ -106,6 +106,7 @@ impl DevCluster {
 /// The quick tour in README.md works, from scratch to the first message. The number is given in
 /// human-readable format, and each PIN is mistyped once.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn two_users_sign_up_and_chat() -> Result<()> {
     let mut dev = DevCluster::start().await?;
     dev.register(ANN, &["+49 (151) 0000-0001", "--device", "phone"])
@@ -123,6 +124,7 @@ async fn two_users_sign_up_and_chat() -> Result<()> {
 /// after unblocking her. Ann moves to a new number, keeping her contacts, profile and block list,
 /// and then deletes her account.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn user_manages_account_without_an_administrator() -> Result<()> {
     let mut dev = DevCluster::start().await?;
     dev.register(ANN, &[ANN, "--device", "phone"]).await?;

@@ -46,9 +46,9 @@ bytes_max = 536870912
 /// node's memory limit. After the catch-up, the other nodes are killed one at a time, so that the
 /// restarted node must vote and lead. Every user must receive every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; runs with --full"]
-async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
-    let setup = Setup::nodes(3).shards(SHARDS).exclusive().toml(SETTINGS);
+#[ignore = "run with `cargo xtask test slow`"]
+async fn node_catches_up_by_snapshot_after_log_purge_slow() -> Result<()> {
+    let setup = Setup::nodes(3).shards(SHARDS).toml(SETTINGS);
     let mut cluster = TestCluster::start(setup).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let mut users = Vec::new();

@@ -18,6 +18,7 @@ const FILE_BYTES: usize = 300_000;
 /// Queues, files and logins survive two doublings and a restart. A backup from before the splits can
 /// still be restored, and the removal of a device on a child shard is replayed onto it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn doubling_keeps_messages_files_and_backups() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(1).shards(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -87,6 +88,7 @@ async fn doubling_keeps_messages_files_and_backups() -> Result<()> {
 /// `--to` prevents an accidental second doubling, and a new node may be configured with the new
 /// shard count.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn doubling_can_be_repeated_and_nodes_can_join_afterward() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(1), |config| {
         config.bootstrap_nodes(1)
@@ -112,12 +114,14 @@ async fn doubling_can_be_repeated_and_nodes_can_join_afterward() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn cleaner_keeps_the_files_of_moved_users() -> Result<()> {
     ensure!(files_after_cleanup(Overrides::default()).await? == 1);
     Ok(())
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn cleaner_that_ignores_splits_is_detected() -> Result<()> {
     let failpoint = Overrides {
         env: [("ROOST_FAILPOINT".into(), "cleaner-ignores-splits".into())].into(),

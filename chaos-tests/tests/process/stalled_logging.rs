@@ -14,6 +14,7 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 /// A node whose stdout and stderr go to a full pipe still starts, accepts messages, and counts
 /// dropped log lines. It can also exit, even if it has an error message to print.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
     let mut cluster = TestCluster::prepare(setup, |config| config)?;

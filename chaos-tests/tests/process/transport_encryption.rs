@@ -45,6 +45,7 @@ async fn try_connect(device: &Credentials, server: String, trust: Trust) -> Resu
 /// A client sends messages only to a server whose certificate it trusts. A different certificate, a
 /// client without TLS, and TLS on a plaintext port each produce a clear error.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn clients_verify_the_certificate() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -84,8 +85,8 @@ async fn clients_verify_the_certificate() -> Result<()> {
 
 /// A renewed certificate is served without a restart, and existing sessions continue.
 #[tokio::test]
-#[ignore = "slow; runs with --full"]
-async fn serves_renewed_certificate_without_restart() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn serves_renewed_certificate_without_restart_slow() -> Result<()> {
     const EXPIRY_METRIC: &str = "roost_node_certificate_expiry_timestamp_seconds";
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -126,6 +127,7 @@ async fn serves_renewed_certificate_without_restart() -> Result<()> {
 /// A node with the wrong token is not admitted, even though it is a cluster member, and it logs the
 /// reason.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
     let mut cluster =
         TestCluster::start(Setup::nodes(3).toml(token_settings(&[OLD_TOKEN]))).await?;
@@ -160,14 +162,10 @@ async fn node_with_wrong_token_is_not_admitted() -> Result<()> {
 /// the new token, switch to it, and remove the old one. Every message must be accepted and
 /// delivered exactly once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; runs with --full"]
-async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
-    let mut cluster = TestCluster::start(
-        Setup::nodes(3)
-            .toml(token_settings(&[OLD_TOKEN]))
-            .exclusive(),
-    )
-    .await?;
+#[ignore = "run with `cargo xtask test slow`"]
+async fn rolling_restarts_rotate_the_cluster_token_slow() -> Result<()> {
+    let mut cluster =
+        TestCluster::start(Setup::nodes(3).toml(token_settings(&[OLD_TOKEN]))).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let listeners = [
         cluster.add_device(BOB, "phone").await?,
@@ -230,6 +228,7 @@ async fn rolling_restarts_rotate_the_cluster_token() -> Result<()> {
 
 /// `roost dev --tls` runs a local cluster with TLS that the CLI can use.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn dev_generates_a_certificate_that_the_cli_trusts() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");

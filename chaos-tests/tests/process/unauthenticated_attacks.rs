@@ -59,6 +59,7 @@ async fn first_response(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
 /// Old TLS versions, whose encryption can be broken, are rejected. As a control, the same
 /// `ClientHello` is accepted with TLS 1.2.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn rejects_old_tls_versions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let node = cluster.local.node(1);
@@ -120,6 +121,7 @@ impl TlsConnection {
 /// The peer port does not respond to clients that lack the cluster token. Covers clients without a
 /// certificate, with a self-signed certificate, and without TLS.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn peer_port_rejects_unauthenticated_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let node = cluster.local.node(1);
@@ -154,6 +156,7 @@ async fn peer_port_rejects_unauthenticated_clients() -> Result<()> {
 /// shares a connection with the attacker's session, and other connections send invalid HTTP/2
 /// frames.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn malformed_frames_do_not_affect_other_sessions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -226,6 +229,7 @@ async fn flood_with_headers(address: SocketAddr) -> Result<()> {
 /// Users can log in while attackers flood the port with endless headers and with more half-open TLS
 /// handshakes than the node accepts.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn floods_do_not_block_logins() -> Result<()> {
     /// Limit on open files. With it, a node accepts about half that many client connections.
     const OPEN_FILES_LIMIT: &str = "--nofile=512:512";
@@ -290,6 +294,7 @@ async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
 /// A recorded session is useless without its keys. Records a device receiving a large message, and
 /// replays the device's bytes. The response must be too small to contain the message.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn replayed_session_receives_nothing() -> Result<()> {
     const BODY_BYTES: usize = 50_000;
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;

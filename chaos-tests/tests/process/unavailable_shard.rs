@@ -32,8 +32,9 @@ const ONE_MINUTE_SKEW: ClockSkew = ClockSkew {
 /// shard. Messages to available shards are accepted immediately, and the blocked messages are
 /// accepted as soon as a node is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS)).await?;
     let replica_nodes = cluster.replica_nodes().await?;
     let (dead_nodes, unavailable_shard) = choose_victims(&replica_nodes, cluster.shard_of(ANN))
         .context("failed to find a suitable pair of nodes to kill")?;
@@ -95,9 +96,9 @@ async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
 ///
 /// Regression test: in four-node clusters, a shard queried a majority of all nodes for the time.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
-    let mut cluster =
-        TestCluster::prepare(Setup::nodes(4).shards(SHARDS).exclusive(), |config| config)?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(4).shards(SHARDS), |config| config)?;
     for node_number in 1..=4 {
         clock_skew::prepare(&mut cluster, node_number)?;
     }

@@ -17,6 +17,7 @@ const TWO_DAYS_SKEW: ClockSkew = ClockSkew {
 /// A node that went down after its upgrade can still be rolled back: neither the deadline nor
 /// `upgrade finish` raises the feature level.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
     let level = cluster.admin()?.status().await?.active_level;

@@ -1,6 +1,6 @@
 //! Tests for the web app in real browsers.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -26,7 +26,6 @@ use crate::media::SAMPLE_MEDIA_DIR;
 use crate::{CAROL, STEP_TIMEOUT};
 
 const CONVERSE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/converse");
-const LOCKFILE: &str = "package-lock.json";
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
@@ -140,12 +139,14 @@ fn web_app_dir() -> Result<PathBuf> {
 /// Sent messages and images survive node failures, page reloads (even during an upload) and network
 /// outages, and GPS metadata is stripped from images. Two users chat in Chromium.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
     run_script("no_message_loss.mjs", &web_app_dir()?, &photo_path()).await
 }
 
 /// With `roost dev`, two users sign up and chat without looking at the terminal.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn development_cluster_shows_the_pin() -> Result<()> {
     let modules = javascript_modules().await?;
     let (directory, base_port) = (tempfile::tempdir()?, roost_local::free_base_port(3)?);
@@ -167,8 +168,8 @@ async fn development_cluster_shows_the_pin() -> Result<()> {
 
 /// Each example client that `cargo xtask sdk` has built chats with the web app.
 #[tokio::test]
-#[ignore = "needs large toolchains; runs with --full"]
-async fn native_sdk_examples_chat_with_the_web_app() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn native_sdk_examples_chat_with_the_web_app_slow() -> Result<()> {
     let sdk = std::env::var_os("ROOST_SDK");
     let sdk = sdk.context("set ROOST_SDK to the directory that `cargo xtask sdk` prints")?;
     let mut files = fs::read_dir(sdk)?.collect::<Result<Vec<_>, _>>()?;
@@ -184,6 +185,7 @@ async fn native_sdk_examples_chat_with_the_web_app() -> Result<()> {
 /// Users can create a group, send images, react, reply, edit, delete, leave, and join through a
 /// link. Two users chat in Chromium, one of them on a phone.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn groups_work_in_a_browser() -> Result<()> {
     run_script("group.mjs", &web_app_dir()?, &photo_path()).await
 }
@@ -191,6 +193,7 @@ async fn groups_work_in_a_browser() -> Result<()> {
 /// Accepting a stranger's group applies to all of the user's devices, including future ones, and
 /// blocking the stranger declines their other invitations.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn group_invitations_are_answered_once_for_all_devices() -> Result<()> {
     run_script("group_invitations.mjs", &web_app_dir()?, Path::new("")).await
 }
@@ -201,6 +204,7 @@ async fn group_invitations_are_answered_once_for_all_devices() -> Result<()> {
 /// Ann sends from two tabs, one of which the browser stops, then links a second device and signs it
 /// out. Bob uses the back button, and deletes the account.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
     run_script("tabs_and_devices.mjs", &web_app_dir()?, Path::new("")).await
 }
@@ -208,6 +212,7 @@ async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
 /// Chats move to a new browser with a typed code, a QR code or a file. No message is lost or
 /// duplicated although both tabs close and a node is killed during a transfer.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn history_moves_to_a_new_browser() -> Result<()> {
     run_script("history.mjs", &web_app_dir()?, &photo_path()).await
 }
@@ -215,6 +220,7 @@ async fn history_moves_to_a_new_browser() -> Result<()> {
 /// With server-side history, a new browser shows the user's chats without help from another device,
 /// unless it registers the phone number again.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn new_browser_gets_history_from_the_server() -> Result<()> {
     let settings = "[queue]\nhistory_ms = 604800000";
     run_script_with(
@@ -229,34 +235,40 @@ async fn new_browser_gets_history_from_the_server() -> Result<()> {
 
 /// Users record voice messages, and play audio and video in the chat.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn voice_and_video_play_in_place() -> Result<()> {
     run_script("voice_and_video.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// Contact names sync between devices, and groups have mentions and typing indicators.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn contacts_and_mentions_work_in_a_browser() -> Result<()> {
     run_script("contacts.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// Users format, search, select and delete messages, and mute and clear chats.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn chat_tools_work_in_a_browser() -> Result<()> {
     run_script("chat_tools.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// The core of the web app works in each browser engine, even with a hostile sender.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn web_app_works_in_chromium() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("chromium")).await
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn web_app_works_in_firefox() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("firefox")).await
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn web_app_works_in_webkit() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
@@ -264,6 +276,7 @@ async fn web_app_works_in_webkit() -> Result<()> {
 /// The example bot and page in `docs/TYPESCRIPT_SDK.md` run unmodified. They reply to each other,
 /// alongside their users' chats.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn web_examples_run() -> Result<()> {
     let static_dir = tempfile::tempdir()?;
     for file in fs::read_dir(web_app_dir()?)? {
@@ -277,6 +290,7 @@ async fn web_examples_run() -> Result<()> {
 /// browser receives an empty push message, and another page inspects its notifications. The app is
 /// served under a base path.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn closed_web_app_shows_notifications() -> Result<()> {
     run_script_with(
         "/team/chat",
@@ -292,6 +306,7 @@ async fn closed_web_app_shows_notifications() -> Result<()> {
 /// `<roost-chat>`. A message is queued until the first login, reloading the page does not add a
 /// device, and the next user of the same browser cannot see the previous user's data.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn embedded_chat_works_on_another_origin() -> Result<()> {
     let (modules, files) = (javascript_modules().await?, web_app_dir()?);
     // No other test uses this address, so the port stays free.
@@ -329,6 +344,7 @@ async fn embedded_chat_works_on_another_origin() -> Result<()> {
 /// The marketplace in `docs/examples` runs with the commands in its README, and prints the output
 /// shown there. A user then reports a message and a person in a browser.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn marketplace_example_runs_as_printed() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let base_port = roost_local::free_base_port(3)?;
@@ -349,34 +365,12 @@ async fn marketplace_example_runs_as_printed() -> Result<()> {
 }
 
 /// Builds a page with Converse.js, a third-party XMPP client.
-async fn build_converse_page(directory: &Path) -> Result<()> {
+fn build_converse_page(modules: &Path, directory: &Path) -> Result<()> {
     let source = Path::new(CONVERSE_DIR);
-    let install_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
-    fs::create_dir_all(&install_dir)?;
-    let lock = File::create(install_dir.with_extension("lock"))?;
-    lock.lock()?;
-    let is_installed = || -> std::io::Result<bool> {
-        let installed_lockfile = fs::read(install_dir.join("node_modules").join(LOCKFILE));
-        Ok(installed_lockfile.ok() == Some(fs::read(source.join(LOCKFILE))?))
-    };
-    if !is_installed()? {
-        for file in ["package.json", LOCKFILE] {
-            fs::copy(source.join(file), install_dir.join(file))?;
-        }
-        run(Command::new("npm")
-            .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-            .arg("--prefix")
-            .arg(&install_dir))
-        .await?;
-        fs::copy(
-            source.join(LOCKFILE),
-            install_dir.join("node_modules").join(LOCKFILE),
-        )?;
-    }
     for file in ["index.html", "chat.js"] {
         fs::copy(source.join(file), directory.join(file))?;
     }
-    let dist = install_dir.join("node_modules/converse.js/dist");
+    let dist = modules.join("node_modules/converse.js/dist");
     std::os::unix::fs::symlink(dist, directory.join("converse"))?;
     Ok(())
 }
@@ -402,10 +396,11 @@ async fn create_xmpp_login(
 /// Two users of Converse.js, connected over WebSocket from Chromium, exchange messages and photos,
 /// including in a group with a native client. Their conversation survives a crash of their node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn two_users_chat_with_converse_js() -> Result<()> {
     let modules = javascript_modules().await?;
     let files = tempfile::tempdir()?;
-    build_converse_page(files.path()).await?;
+    build_converse_page(&modules, files.path())?;
     let web = format!("[web]\nstatic_dir = {:?}", files.path());
     let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.toml(web))?;
     cluster.local.start_all()?;

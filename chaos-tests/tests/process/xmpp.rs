@@ -70,6 +70,7 @@ async fn remaining_json(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<
 /// over STARTTLS while Bob is offline. Bob's XMPP client and phone both receive the message, and
 /// Ann's client gets a receipt.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn xmpp_and_native_clients_interoperate() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
@@ -134,6 +135,7 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
 /// go-sendxmpp, an independent XMPP implementation, can send over both STARTTLS and direct TLS. Its
 /// Debian version cannot receive, because it fails when the server pings it.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let (ann, bob) = (
@@ -182,6 +184,7 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
 /// Two slixmpp clients on different nodes see each other's presence, typing state and names. The
 /// phone, which uses the native protocol, has the same contact list.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn contacts_see_presence_typing_and_names() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
@@ -217,6 +220,7 @@ async fn contacts_see_presence_typing_and_names() -> Result<()> {
 /// A client can receive an `<iq>` as soon as the server has echoed its presence, regardless of
 /// which node it connects to.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let phone = cluster.add_device(ANN, "phone").await?;
@@ -252,6 +256,7 @@ async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
 /// slixmpp's own integration tests pass for two contacts on different nodes.
 /// `slixmpp_upstream_suite.py` lists the skipped tests and the reasons.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn slixmpp_passes_its_own_tests() -> Result<()> {
     let python = Python::prepare().await?;
     let tests = python.source("slixmpp").await?.join("itests");
@@ -305,6 +310,7 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
 /// Unlike with common XMPP servers, a message in flight to an XMPP client is not lost when the
 /// client's node dies. The client receives all remaining messages from another node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn xmpp_client_receives_all_messages_after_its_node_is_killed() -> Result<()> {
     const MESSAGES: usize = 1000;
     let python = Python::prepare().await?;
@@ -375,6 +381,7 @@ async fn raw_exchange(cluster: &TestCluster, text: &str) -> Result<String> {
 
 /// A hostile stream gets the error that the RFC specifies, and does not affect other clients.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn hostile_streams_get_the_specified_error() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -417,6 +424,7 @@ async fn hostile_streams_get_the_specified_error() -> Result<()> {
 /// Plaintext sent before the TLS handshake is never processed after it (CVE-2011-0411 and its
 /// successors).
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn discards_plaintext_sent_before_starttls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let tls = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";

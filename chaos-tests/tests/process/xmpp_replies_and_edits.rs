@@ -115,6 +115,7 @@ async fn open_stream(
 /// stream, the app interacts with Bob's native client, with Ann's phone, and with a group that Ann
 /// owns.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (

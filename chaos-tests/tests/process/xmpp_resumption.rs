@@ -19,6 +19,7 @@ async fn log_in(cluster: &TestCluster, node_number: u16, account: &Account) -> R
 /// receives both an unacknowledged message and one sent while it was offline. No other user can
 /// resume the stream.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn resumes_a_broken_stream() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
@@ -66,6 +67,7 @@ async fn resumes_a_broken_stream() -> Result<()> {
 
 /// A message is accepted even if the client closes the stream in the same packet.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
@@ -91,6 +93,7 @@ async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
 /// The delivery receipt arrives even if the sender disconnected before the delivery, and then logs
 /// in on another node.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let (ann, bob) = (

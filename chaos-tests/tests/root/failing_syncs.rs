@@ -23,7 +23,7 @@ struct Fixture {
 
 impl Fixture {
     async fn start(nodes: u16) -> Result<Self> {
-        let cluster = TestCluster::start(Setup::nodes(nodes).exclusive()).await?;
+        let cluster = TestCluster::start(Setup::nodes(nodes)).await?;
         let ann = cluster.add_device(ANN, "phone").await?;
         let bob = cluster.add_device(BOB, "phone").await?;
         let mut fixture = Self {
@@ -133,6 +133,7 @@ async fn restart_with_failing_then_working_syncs(
 /// After a failed sync, a node stops responding to requests, exits, and does not start until its
 /// disk works again. The other nodes keep serving, and no accepted message is lost.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
     let mut fixture = Fixture::start(3).await?;
     let leader = fixture.cluster.leader_of(BOB).await?;
@@ -158,6 +159,7 @@ async fn failed_sync_stops_the_node_until_the_disk_recovers() -> Result<()> {
 /// a one-node cluster, the node must not respond to any of the messages before it exits, and must
 /// accept them once syncs work again.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
     let fault = SyncFault::fail(fixture.pid(1)?, fixture.cluster.directory()).await?;
@@ -190,6 +192,7 @@ async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
 ///
 /// Regression test: a node waited forever for its last sync.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
     let fault = SyncFault::hang(fixture.pid(1)?, fixture.cluster.directory()).await?;
@@ -234,6 +237,7 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
 /// when the sync returns. Its HTTP port keeps responding, and its metrics must show the stall.
 /// Killing another node afterward proves that the stalled node has caught up.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
     const STALLS_METRIC: &str = "roost_storage_sync_stalls_total";
     let mut fixture = Fixture::start(3).await?;

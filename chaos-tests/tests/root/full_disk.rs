@@ -32,8 +32,7 @@ struct Fixture {
 
 impl Fixture {
     async fn start(toml: &str) -> Result<Self> {
-        let cluster =
-            TestCluster::prepare(Setup::nodes(3).toml(toml).exclusive(), |config| config)?;
+        let cluster = TestCluster::prepare(Setup::nodes(3).toml(toml), |config| config)?;
         let disks = cluster
             .local
             .nodes()
@@ -125,6 +124,7 @@ impl Fixture {
 /// One tmpfs is filled with data, and a second with empty files, which use up inodes but not space.
 /// `df` confirms that both are below the reserve.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
     let fixture = Fixture::start(&reserve).await?;
@@ -226,6 +226,7 @@ fn current_rejection(sender: &RecordingClient) -> Option<ServerError> {
 /// frees space (the preallocated log and unfinished tables), so the disk is filled again before the
 /// restart.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     // The node first uses up the space that was preallocated for its log.
     const BODY_BYTES: usize = 20_000;

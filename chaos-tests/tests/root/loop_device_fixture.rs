@@ -98,6 +98,7 @@ pub(crate) fn power_off(disks: &[Disk]) -> Result<()> {
 
 /// The simulated power loss is effective: a synced file survives it, and an unsynced file does not.
 #[test]
+#[ignore = "run as root with `cargo xtask test process`"]
 fn only_synced_files_survive_a_power_loss() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let disk = Disk::create(

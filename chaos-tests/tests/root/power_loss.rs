@@ -29,9 +29,7 @@ struct Fixture {
 
 async fn start_fixture(configure: impl FnOnce(Config) -> Config) -> Result<Fixture> {
     // These small file systems hold only node data, so they need no reserve.
-    let setup = Setup::nodes(3)
-        .exclusive()
-        .toml("[storage]\ndisk_reserve_percent = 0\n");
+    let setup = Setup::nodes(3).toml("[storage]\ndisk_reserve_percent = 0\n");
     let cluster = TestCluster::prepare(setup, configure)?;
     let disks = cluster
         .local
@@ -119,6 +117,7 @@ impl Fixture {
 /// flushing their journals. Each file system must lose a file that was never synced, yet every
 /// accepted message must be delivered.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
     let mut fixture = start_fixture(|config| config).await?;
     let offline_devices = fixture.lose_power_under_load().await?;
@@ -131,9 +130,10 @@ async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
 /// Negative control for the test above: with syncs disabled, either messages are lost or the
 /// cluster fails to start.
 #[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
 async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     ensure!(
-        std::path::Path::new(LIBEATMYDATA).exists() || install_libeatmydata(),
+        std::path::Path::new(LIBEATMYDATA).exists(),
         "{LIBEATMYDATA} is required: apt-get install libeatmydata1"
     );
     let mut fixture = start_fixture(|config| {
@@ -167,16 +167,4 @@ async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     let Fixture { cluster, disks } = fixture;
     drop(disks);
     cluster.tear_down().await
-}
-
-fn install_libeatmydata() -> bool {
-    let mut apt = std::process::Command::new("apt-get");
-    apt.args([
-        "install",
-        "-y",
-        "-q",
-        "--no-install-recommends",
-        "libeatmydata1",
-    ]);
-    apt.output().is_ok_and(|output| output.status.success())
 }

@@ -1,20 +1,17 @@
 //! Failpoints that deliberately violate guarantees in test builds, to prove that the tests detect
 //! such violations.
 //!
-//! Without the `failpoints` feature, [`is_enabled`] is a constant `false` and its uses compile to
-//! nothing. With the feature, a process enables the single failpoint named by `ROOST_FAILPOINT`, if
-//! any. `tests/it/mutation_tests.rs` lists the violation that each failpoint must trigger.
-//! Simulated clock skew, slow disks and newer versions do not violate any guarantee, and are
-//! controlled by separate environment variables.
+//! Failpoints exist only in builds with debug assertions. In a release build, [`is_enabled`] is a
+//! constant `false` and its uses compile to nothing. Otherwise, a process enables the single
+//! failpoint named by `ROOST_FAILPOINT`, if any. `tests/it/mutation_tests.rs` lists the violation
+//! that each failpoint must trigger. Simulated clock skew, slow disks and newer versions do not
+//! violate any guarantee, and are controlled by separate environment variables.
 
-#[cfg(all(feature = "failpoints", not(debug_assertions)))]
-compile_error!(
-    "the `failpoints` feature deliberately violates guarantees and must not be enabled in \
-     release builds"
-);
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 
 /// Whether this build can enable failpoints.
-pub const ARE_AVAILABLE: bool = cfg!(feature = "failpoints");
+pub const ARE_AVAILABLE: bool = cfg!(debug_assertions);
 
 macro_rules! failpoints {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
@@ -86,55 +83,32 @@ failpoints! {
 ///
 /// # Panics
 /// Panics if `ROOST_FAILPOINT` names an unknown failpoint.
-#[cfg(feature = "failpoints")]
 #[must_use]
 pub fn enabled_failpoint() -> Option<Failpoint> {
-    use std::sync::OnceLock;
-
     static ENABLED: OnceLock<Option<Failpoint>> = OnceLock::new();
-    *ENABLED.get_or_init(|| {
-        let name = std::env::var("ROOST_FAILPOINT").ok()?;
-        let failpoint = Failpoint::ALL
-            .iter()
-            .find(|failpoint| failpoint.name() == name);
-        Some(*failpoint.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: unknown failpoint")))
-    })
-}
-
-/// Always `None`, because failpoints are disabled in this build.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub const fn enabled_failpoint() -> Option<Failpoint> {
-    None
+    let parse = |name: String| {
+        let mut failpoints = Failpoint::ALL.iter().copied();
+        let failpoint = failpoints.find(|failpoint| failpoint.name() == name);
+        failpoint.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: unknown failpoint"))
+    };
+    variable(&ENABLED, "ROOST_FAILPOINT", parse).copied()
 }
 
 /// Whether the given failpoint is enabled in this process.
-#[cfg(feature = "failpoints")]
 #[must_use]
 pub fn is_enabled(failpoint: Failpoint) -> bool {
     enabled_failpoint() == Some(failpoint)
 }
 
-/// Always `false`.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub const fn is_enabled(_: Failpoint) -> bool {
-    false
-}
-
 /// Returns a key log that writes the TLS keys of peer connections to the file named by
-/// `SSLKEYLOGFILE`, so that tests can decrypt the traffic.
-#[cfg(feature = "failpoints")]
+/// `SSLKEYLOGFILE`, so that tests can decrypt the traffic. A release build logs no keys.
 #[must_use]
-pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
-    std::sync::Arc::new(rustls::KeyLogFile::new())
-}
-
-/// Returns a no-op key log.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
-    std::sync::Arc::new(rustls::NoKeyLog {})
+pub fn key_log() -> Arc<dyn rustls::KeyLog> {
+    if ARE_AVAILABLE {
+        Arc::new(rustls::KeyLogFile::new())
+    } else {
+        Arc::new(rustls::NoKeyLog {})
+    }
 }
 
 /// Returns the wall clock time that this process sees when the real time is `real_ms`, in
@@ -144,15 +118,10 @@ pub fn key_log() -> std::sync::Arc<dyn rustls::KeyLog> {
 ///
 /// # Panics
 /// Panics if the file does not contain two numbers.
-#[cfg(feature = "failpoints")]
 #[must_use]
 pub fn wall_clock_ms(real_ms: u64) -> u64 {
-    use std::path::PathBuf;
-    use std::sync::OnceLock;
-
     static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let file = FILE.get_or_init(|| std::env::var_os("ROOST_FAILPOINT_CLOCK").map(PathBuf::from));
-    let Some(file) = file else {
+    let Some(file) = variable(&FILE, "ROOST_FAILPOINT_CLOCK", PathBuf::from) else {
         return real_ms;
     };
     let ahead_ms = || {
@@ -172,27 +141,15 @@ pub fn wall_clock_ms(real_ms: u64) -> u64 {
     real_ms.saturating_add_signed(ahead_ms)
 }
 
-/// Returns the real time unchanged.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub const fn wall_clock_ms(real_ms: u64) -> u64 {
-    real_ms
-}
-
 /// Returns the delay added to each sync in this process. The file named by `ROOST_FAILPOINT_SYNCS`
 /// specifies it in milliseconds.
 ///
 /// # Panics
 /// Panics if the file does not contain a number.
-#[cfg(feature = "failpoints")]
 #[must_use]
 pub fn sync_delay() -> std::time::Duration {
-    use std::path::PathBuf;
-    use std::sync::OnceLock;
-
     static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let file = FILE.get_or_init(|| std::env::var_os("ROOST_FAILPOINT_SYNCS").map(PathBuf::from));
-    let Some(file) = file else {
+    let Some(file) = variable(&FILE, "ROOST_FAILPOINT_SYNCS", PathBuf::from) else {
         return std::time::Duration::ZERO;
     };
     let text = std::fs::read_to_string(file).unwrap_or_default();
@@ -202,27 +159,24 @@ pub fn sync_delay() -> std::time::Duration {
     std::time::Duration::from_millis(delay_ms)
 }
 
-/// Always zero.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub const fn sync_delay() -> std::time::Duration {
-    std::time::Duration::ZERO
-}
-
 /// Returns the number of feature levels by which this process pretends to be ahead: 1 if
 /// `ROOST_FAILPOINT_NEXT_LEVEL` is set and not empty.
-#[cfg(feature = "failpoints")]
 #[must_use]
 pub fn levels_ahead() -> u32 {
-    static AHEAD: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        std::env::var_os("ROOST_FAILPOINT_NEXT_LEVEL").is_some_and(|value| !value.is_empty())
-    });
-    u32::from(*AHEAD)
+    static LEVELS: OnceLock<Option<u32>> = OnceLock::new();
+    let parse = |value: String| u32::from(!value.is_empty());
+    *variable(&LEVELS, "ROOST_FAILPOINT_NEXT_LEVEL", parse).unwrap_or(&0)
 }
 
-/// Always zero.
-#[cfg(not(feature = "failpoints"))]
-#[must_use]
-pub const fn levels_ahead() -> u32 {
-    0
+/// Parses an environment variable on first use. Always returns `None` in a release build.
+fn variable<'a, T>(
+    cache: &'a OnceLock<Option<T>>,
+    name: &str,
+    parse: impl FnOnce(String) -> T,
+) -> Option<&'a T> {
+    if !ARE_AVAILABLE {
+        return None;
+    }
+    let read = || std::env::var(name).ok().map(parse);
+    cache.get_or_init(read).as_ref()
 }

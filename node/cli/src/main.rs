@@ -13,6 +13,7 @@ mod chat;
 mod completions;
 mod connection_args;
 mod contact;
+mod demo;
 mod dev;
 mod device;
 mod doctor;
@@ -47,6 +48,7 @@ use exit_code::{Exit, Failure};
 
 /// Global allocator, also used by RocksDB. It reuses the most recently freed memory, which is still
 /// in the CPU cache.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -78,6 +80,8 @@ enum Command {
     Probe(probe::Check),
     /// Run a local cluster of real node processes until Ctrl-C.
     Dev(dev::Args),
+    /// Kill a node of a temporary cluster under load, and verify that no message is lost.
+    Demo,
     /// Add, list, suspend, export and remove accounts and devices (requires the admin token).
     Account(account::Args),
     /// Sign up with a phone number and register this device.
@@ -192,6 +196,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Doctor(args) => doctor::run(args).await,
             Command::Probe(check) => probe::run(check).await,
             Command::Dev(args) => dev::run(args).await,
+            Command::Demo => demo::run().await,
             Command::Account(args) => account::run(args, &server).await,
             Command::Send(args) => send::run(args, &server).await,
             Command::Listen(args) => listen::run(args, &server).await,

@@ -14,13 +14,12 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The version of this binary, including the commit it was built from.
-pub(crate) const BUILD_VERSION: &str = concat!(
-    env!("CARGO_PKG_VERSION"),
-    " (commit ",
-    env!("ROOST_COMMIT"),
-    ")"
-);
+/// The version of this binary. xtask adds the commit only to release builds, so that a commit does
+/// not cause a development build to be recompiled.
+pub(crate) const BUILD_VERSION: &str = match option_env!("ROOST_BUILD_VERSION") {
+    Some(version) => version,
+    None => env!("CARGO_PKG_VERSION"),
+};
 
 /// Returns the build version followed by the versions of all formats.
 pub(crate) fn long_version() -> &'static str {

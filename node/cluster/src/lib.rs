@@ -19,8 +19,3 @@ pub mod syncer;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 pub mod tls;
-
-/// The same allocator as the binary, so that instruction counts are representative.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -15,16 +15,15 @@ use roost_base::config::Config;
 use roost_base::ids::{NodeId, ReplicaId};
 use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Request, Response, ShardRequest,
-    ShardResponse, request, response, shard_request, shard_response,
+    AttachRequest, AttachResponse, AuthenticateResponse, Detach, Failure, GrantCredits, Request,
+    Response, ShardRequest, ShardResponse, request, response, shard_request, shard_response,
 };
-use roost_proto::storage::{Command, NodeRecord, Outcome, command};
+use roost_proto::storage::{Command, NodeRecord, Outcome, SendOutcome, command, outcome};
+use roost_proto::v1;
 use roost_state::shard::UserShard;
 use roost_state::storage::Store;
 use roost_state::storage::memory::MemoryStore;
-pub use roost_state::testing::{
-    NOON_MS, SHARD, add, count_instructions, limits, messages, node, seed,
-};
+pub use roost_state::testing::{NOON_MS, SHARD, add, limits, messages, node, seed};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -234,7 +233,7 @@ pub fn proposed_command(request: &Request) -> Option<command::Command> {
 }
 
 /// Wraps an outcome in a leader's response.
-pub fn outcome_response(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
+pub fn outcome_response(outcome: outcome::Outcome) -> Option<Response> {
     let outcome = Outcome::from(outcome);
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
@@ -369,4 +368,37 @@ fn context(shards: u32) -> Arc<NodeContext> {
         store_failed: CancellationToken::new(),
         shutdown: CancellationToken::new(),
     })
+}
+
+/// Returns the first message to the user with this number.
+pub fn first_send(number: usize) -> v1::Send {
+    v1::Send {
+        id: format!("m{number}"),
+        to: format!("+49151{number:08}"),
+        producer_id: 1,
+        position: 1,
+        kind: v1::Kind::Text.into(),
+        body: bytes::Bytes::from_static(&[7; 256]),
+        ..v1::Send::default()
+    }
+}
+
+/// Authenticates every device and accepts every message without any checks.
+pub fn accept_all(request: &Request) -> Option<Response> {
+    match &request.request {
+        Some(request::Request::Shard(ShardRequest {
+            request: Some(shard_request::Request::Propose(_)),
+            ..
+        })) => outcome_response(outcome::Outcome::Send(SendOutcome {
+            responses: vec![v1::SendResponse::default()],
+            ..SendOutcome::default()
+        })),
+        _ => Some(Response {
+            response: Some(response::Response::Shard(ShardResponse {
+                response: Some(shard_response::Response::AuthenticateResponse(
+                    AuthenticateResponse::default(),
+                )),
+            })),
+        }),
+    }
 }

@@ -13,8 +13,3 @@ pub mod service_handle;
 pub mod session;
 pub mod sms;
 pub mod webhooks;
-
-/// The same allocator as in the binary, so that instruction counts match.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

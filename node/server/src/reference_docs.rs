@@ -22,7 +22,7 @@ fn reference_is_up_to_date() {
         r"# Reference
 
 Settings, metrics, limits and tests, generated from the code. Do not edit this page; regenerate it
-with `cargo test --profile fast -p roost-server --lib reference`.
+with `cargo xtask test unit -- reference`.
 
 ## Settings
 

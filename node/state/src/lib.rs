@@ -11,8 +11,3 @@ pub mod shard;
 pub mod storage;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
-
-/// Uses the same allocator as the binary, so that instruction counts match.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

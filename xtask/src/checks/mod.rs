@@ -1,11 +1,9 @@
-//! `test`: the CI checks. [`CHECKS`] drives selection, execution order and the help text.
+//! `test`: the checks. [`CHECKS`] drives selection, execution order and the help text.
 //!
-//! The checks can run on any machine. They all compile the whole workspace in one profile, so they
-//! share build artifacts. A failed check does not stop later ones, but tests are skipped if the
-//! build fails.
+//! A failed check does not stop later ones, but tests are skipped if the build fails.
 
 mod cargo;
-mod fault_injection;
+mod nextest;
 mod release;
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,16 +11,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::workspace::{Workspace, run};
+use crate::workspace::{Profile, Workspace, run};
 use crate::{
-    chart, dependency_checks, doc_checks, fuzz, help, instruction_counts, next_feature_level,
-    rocksdb, system_packages, tools, web,
+    chaos, chart, dependency_checks, doc_checks, fuzz, help, instruction_counts,
+    next_feature_level, system_packages, tools, web,
 };
-use cargo::{
-    MUTATION_TESTS, build, documentation_tests, lints, node_tests, process_tests, rustdoc,
-    simulation, unit_tests,
-};
-use fault_injection::chaos_tests;
+use cargo::{build, documentation_tests, lints, rustdoc};
 use release::{packaged_binary, packages};
 
 /// libFuzzer run time per target in a full run. In every run, the unit tests also exercise the
@@ -35,96 +29,82 @@ const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 /// Name of the check that [`Prerequisite::Build`] refers to.
 const BUILD: &str = "build";
 
-/// All checks, ordered so that cheap failures come first.
+/// All checks, by tier. Within a tier, cheap failures come first.
 const CHECKS: &[Check] = &[
+    Check {
+        name: BUILD,
+        description: "All binaries and tests compile",
+        tier: Tier::Default,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, _| build(workspace).map(passed),
+    },
+    Check {
+        name: "unit",
+        description: "Unit and property tests, and a few simulation seeds",
+        tier: Tier::Default,
+        prerequisite: Prerequisite::Build,
+        run: |workspace, plan| nextest::unit(workspace, plan).map(passed),
+    },
+    Check {
+        name: "doctests",
+        description: "Examples in the API documentation",
+        tier: Tier::Default,
+        prerequisite: Prerequisite::Build,
+        run: |workspace, _| documentation_tests(workspace).map(passed),
+    },
+    Check {
+        name: "web",
+        description: "Biome, type checks and tests for the TypeScript SDK and web app",
+        tier: Tier::Default,
+        prerequisite: Prerequisite::Sources,
+        run: |workspace, _| web::test(workspace).map(passed),
+    },
+    Check {
+        name: "smoke",
+        description: "The main end-to-end paths on real processes, and node kills",
+        tier: Tier::Default,
+        prerequisite: Prerequisite::Build,
+        run: |workspace, plan| nextest::smoke(workspace, plan).map(passed),
+    },
     Check {
         name: "format",
         description: "Rust formatting",
-        min_mode: Some(Mode::Quick),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Sources,
         run: |workspace, _| run(workspace.cargo().args(["fmt", "--all", "--check"])).map(passed),
     },
     Check {
         name: "dependencies",
         description: "Licenses, duplicate versions, unused dependencies and features",
-        min_mode: Some(Mode::Default),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Sources,
         run: |workspace, _| dependency_checks::audit(workspace).map(passed),
     },
     Check {
-        name: "advisories",
-        description: "Security advisories and yanked crates; needs internet access",
-        min_mode: None,
-        prerequisite: Prerequisite::Sources,
-        run: |workspace, _| dependency_checks::advisories(workspace).map(passed),
-    },
-    Check {
-        name: "workflow",
-        description: "GitHub Actions workflow, with actionlint",
-        min_mode: Some(Mode::Full),
-        prerequisite: Prerequisite::Sources,
-        run: workflow,
-    },
-    Check {
         name: "next-level",
         description: "The example format change still applies",
-        min_mode: Some(Mode::Default),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Sources,
         run: |workspace, _| next_feature_level::check(workspace).map(passed),
     },
     Check {
-        name: "lints",
-        description: "Clippy, with warnings as errors",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::RocksDb,
-        run: |workspace, _| lints(workspace).map(passed),
-    },
-    Check {
-        name: BUILD,
-        description: "All binaries and tests compile",
-        min_mode: Some(Mode::Quick),
-        prerequisite: Prerequisite::RocksDb,
-        run: |workspace, _| build(workspace).map(passed),
-    },
-    Check {
-        name: "unit",
-        description: "Unit and property tests",
-        min_mode: Some(Mode::Quick),
-        prerequisite: Prerequisite::Build,
-        run: |workspace, plan| unit_tests(workspace, plan.seed).map(passed),
-    },
-    Check {
-        name: "web",
-        description: "Biome, type checks and tests for the TypeScript SDK and web app",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::Sources,
-        run: |workspace, _| web::test(workspace).map(passed),
-    },
-    Check {
-        name: "counts",
-        description: "Instruction counts of hot paths",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::Build,
-        run: |workspace, _| instruction_counts::check(workspace).map(passed),
-    },
-    Check {
         name: "help",
         description: "Help texts in xtask/help match the binaries",
-        min_mode: Some(Mode::Default),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Build,
         run: |workspace, _| help::check(workspace).map(passed),
     },
     Check {
         name: "docs",
         description: "Links and commands in the documentation",
-        min_mode: Some(Mode::Default),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Build,
         run: |workspace, _| doc_checks::check(workspace, &help()).map(passed),
     },
     Check {
         name: "chart",
         description: "The Helm chart's examples and validation",
-        min_mode: Some(Mode::Default),
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Build,
         run: |workspace, _| match tools::helm(workspace) {
             Some(_) => chart::check(workspace).map(passed),
@@ -132,74 +112,114 @@ const CHECKS: &[Check] = &[
         },
     },
     Check {
-        name: "doctests",
-        description: "Examples in the API documentation",
-        min_mode: Some(Mode::Default),
+        name: "selection",
+        description: "Every Rust test belongs to exactly one check",
+        tier: Tier::Extended,
         prerequisite: Prerequisite::Build,
-        run: |workspace, _| documentation_tests(workspace).map(passed),
+        run: |workspace, _| nextest::selection(workspace).map(passed),
+    },
+    Check {
+        name: "lints",
+        description: "Clippy, with warnings as errors",
+        tier: Tier::Extended,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, _| lints(workspace).map(passed),
+    },
+    Check {
+        name: "simulation",
+        description: "More simulation seeds, and deliberate bugs that it must detect",
+        tier: Tier::Extended,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, plan| nextest::simulation(workspace, plan).map(passed),
+    },
+    Check {
+        name: "counts",
+        description: "Instruction counts of hot paths",
+        tier: Tier::Extended,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, _| {
+            instruction_counts::check(&workspace.prepare(Profile::Fast)?).map(passed)
+        },
+    },
+    Check {
+        name: "process",
+        description: "The other end-to-end tests: browsers, proxies, third-party clients",
+        tier: Tier::Extended,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, plan| nextest::process(workspace, plan).map(passed),
+    },
+    Check {
+        name: "chaos",
+        description: "Each fault, injected into a cluster under load",
+        tier: Tier::Extended,
+        prerequisite: Prerequisite::RocksDb,
+        run: nextest::scenarios,
+    },
+    Check {
+        name: "workflow",
+        description: "GitHub Actions workflow, with actionlint",
+        tier: Tier::Full,
+        prerequisite: Prerequisite::Sources,
+        run: workflow,
     },
     Check {
         name: "rustdoc",
         description: "Links in the API documentation",
-        min_mode: Some(Mode::Full),
+        tier: Tier::Full,
         prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| rustdoc(workspace).map(passed),
     },
     Check {
-        name: "simulation",
-        description: "Deterministic simulation of a cluster",
-        min_mode: Some(Mode::Quick),
-        prerequisite: Prerequisite::Build,
-        run: |workspace, plan| simulation(workspace, plan).map(passed),
+        name: "slow",
+        description: "Tests that take minutes or need large toolchains",
+        tier: Tier::Full,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, plan| nextest::slow(workspace, plan).map(passed),
     },
     Check {
-        name: "mutation",
-        description: "The simulation detects deliberate bugs",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::Build,
-        run: |workspace, _| node_tests(workspace, MUTATION_TESTS, &[]).map(passed),
-    },
-    Check {
-        name: "process",
-        description: "End-to-end tests with real node processes",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::Build,
-        run: |workspace, plan| run(&mut process_tests(workspace, plan.seed)?).map(passed),
-    },
-    Check {
-        name: "chaos",
-        description: "Fault injection into a cluster under load",
-        min_mode: Some(Mode::Default),
-        prerequisite: Prerequisite::Build,
-        run: chaos_tests,
+        name: "chaos-long",
+        description: "Longer faults with other seeds, and an upgrade that changes formats",
+        tier: Tier::Full,
+        prerequisite: Prerequisite::RocksDb,
+        run: long_chaos,
     },
     Check {
         name: "fuzz",
         description: "Coverage-guided fuzzing of the decoders",
-        min_mode: Some(Mode::Full),
+        tier: Tier::Full,
         prerequisite: Prerequisite::RocksDb,
-        run: |workspace, _| fuzz::run_all(workspace, FUZZ_SECONDS).map(passed),
+        run: |workspace, _| {
+            fuzz::run_all(&workspace.prepare(Profile::Fast)?, FUZZ_SECONDS).map(passed)
+        },
+    },
+    Check {
+        name: "advisories",
+        description: "Security advisories and yanked crates; needs internet access",
+        tier: Tier::ByName,
+        prerequisite: Prerequisite::Sources,
+        run: |workspace, _| dependency_checks::advisories(workspace).map(passed),
     },
     Check {
         name: "packages",
         description: "The output of `dist` installs on Debian 12 and 13; needs root",
-        min_mode: None,
+        tier: Tier::ByName,
         prerequisite: Prerequisite::Sources,
         run: |workspace, _| packages(workspace).map(passed),
     },
     Check {
         name: "packaged-binary",
         description: "Process and chaos tests with the binary from `dist`; needs root",
-        min_mode: None,
-        prerequisite: Prerequisite::Build,
-        run: |workspace, _| packaged_binary(workspace).map(passed),
+        tier: Tier::ByName,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, plan| packaged_binary(workspace, plan).map(passed),
     },
 ];
 
 /// The checks that a command line selects, and how thoroughly to run them.
 pub(crate) struct Plan {
     checks: Vec<&'static Check>,
-    mode: Mode,
+    /// Arguments for nextest, such as the name of a test.
+    nextest_args: Vec<String>,
     /// Seed for the randomized tests. Set only in a full run.
     seed: Option<u64>,
 }
@@ -207,17 +227,19 @@ pub(crate) struct Plan {
 struct Check {
     name: &'static str,
     description: &'static str,
-    /// The least thorough mode that includes the check, or `None` if it only runs when named.
-    min_mode: Option<Mode>,
+    tier: Tier,
     prerequisite: Prerequisite,
     run: fn(&Workspace, &Plan) -> Result<Outcome>,
 }
 
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Mode {
-    Quick,
+#[derive(Clone, Copy, PartialEq)]
+enum Tier {
+    /// Needs neither root, an optimized build, nor a system package that `up` does not need.
     Default,
+    /// Runs in CI, after the default checks.
+    Extended,
     Full,
+    ByName,
 }
 
 /// Prerequisites of a check. Each variant includes the previous one.
@@ -251,14 +273,17 @@ impl Plan {
     /// Fails on conflicting options or an unknown argument. The error for an unknown check lists
     /// the valid names.
     pub(crate) fn parse(args: &[&str]) -> Result<Self> {
+        let mut parts = args.splitn(2, |arg| *arg == "--");
+        let args = parts.next().unwrap_or_default();
+        let nextest_args = parts.flatten().map(ToString::to_string).collect();
         let (options, names): (Vec<&str>, Vec<&str>) =
             args.iter().partition(|arg| arg.starts_with('-'));
-        let mode = match options.as_slice() {
-            [] => Mode::Default,
-            ["--quick"] => Mode::Quick,
-            ["--full"] => Mode::Full,
+        let tiers: &[Tier] = match options.as_slice() {
+            [] => &[Tier::Default],
+            ["--extended"] => &[Tier::Extended],
+            ["--full"] => &[Tier::Default, Tier::Extended, Tier::Full],
             _ => anyhow::bail!(
-                "expected either --quick or --full, got {}",
+                "expected either --extended or --full, got {}",
                 options.join(" ")
             ),
         };
@@ -270,7 +295,7 @@ impl Plan {
             );
         }
         let is_selected = |check: &Check| match names.as_slice() {
-            [] => check.min_mode.is_some_and(|min_mode| min_mode <= mode),
+            [] => tiers.contains(&check.tier),
             names => names.contains(&check.name),
         };
         let needs_build = CHECKS
@@ -281,8 +306,8 @@ impl Plan {
             .filter(|check| is_selected(check) || (needs_build && check.name == BUILD));
         Ok(Self {
             checks: checks.collect(),
-            mode,
-            seed: (mode == Mode::Full).then(random_seed),
+            nextest_args,
+            seed: tiers.contains(&Tier::Full).then(random_seed),
         })
     }
 
@@ -292,17 +317,18 @@ impl Plan {
     ///
     /// Fails if the build prerequisites cannot be installed. A failed check is not an error.
     pub(crate) fn run(&self, workspace: &Workspace) -> Result<bool> {
-        system_packages::ensure_command("git", &["--version"], "git")?;
+        if self.checks.iter().any(|check| check.tier != Tier::Default) {
+            system_packages::ensure_command("git", &["--version"], "git")?;
+        }
         let needs_compiler = self
             .checks
             .iter()
             .any(|check| check.prerequisite != Prerequisite::Sources);
-        if needs_compiler {
-            system_packages::ensure()?;
-            rocksdb::ensure(workspace)?;
-        }
-        // A plain `cargo build` before the first xtask run may already have compiled RocksDB.
-        let rocksdb_builds = rocksdb::completed_builds(&workspace.target).len();
+        let workspace = if needs_compiler {
+            &workspace.prepare(Profile::Dev)?
+        } else {
+            workspace
+        };
         print_seed(self.seed);
         let mut results = Vec::new();
         let mut build_failed = false;
@@ -316,16 +342,6 @@ impl Plan {
             build_failed |= check.name == BUILD && result.outcome == Outcome::Failed;
             results.push(result);
         }
-        if needs_compiler {
-            results.push(run_timed("RocksDB compiled once", || {
-                anyhow::ensure!(
-                    rocksdb::completed_builds(&workspace.target).len() <= rocksdb_builds,
-                    "RocksDB was recompiled: check that .cargo/config.toml includes \
-                     .cargo/rocksdb.toml"
-                );
-                Ok(Outcome::Passed)
-            }));
-        }
         print_summary(&results);
         print_seed(self.seed);
         Ok(results.iter().all(|check| check.outcome != Outcome::Failed))
@@ -335,24 +351,25 @@ impl Plan {
 /// Returns the text of `cargo xtask test --help`.
 pub(crate) fn help() -> String {
     let mut text = "\
-Usage: cargo xtask test [--quick | --full] [NAME...]
+Usage: cargo xtask test [--extended | --full] [NAME...] [-- NEXTEST-ARGS]
 
-Runs the CI checks. With names, runs only those checks and builds what they need.
+Runs the default checks. With names, runs only those checks and builds what they need. Arguments
+after -- go to nextest, for example a part of a test's name.
 
 Options:
-  --quick  Run only the quick checks, with a few simulation seeds
-  --full   Add the full checks, slow tests and random seeds
+  --extended  Run the checks that CI runs after the default ones
+  --full      Run the default, extended and full checks, with random seeds
 
-Checks (each mode includes the previous ones: quick, default, full):"
+Checks:"
         .to_owned();
     for check in CHECKS {
-        let mode = match check.min_mode {
-            Some(Mode::Quick) => "quick",
-            Some(Mode::Default) => "default",
-            Some(Mode::Full) => "full",
-            None => "by name",
+        let tier = match check.tier {
+            Tier::Default => "default",
+            Tier::Extended => "extended",
+            Tier::Full => "full",
+            Tier::ByName => "by name",
         };
-        text += &format!("\n  {:<17}{mode:<9}{}", check.name, check.description);
+        text += &format!("\n  {:<17}{tier:<10}{}", check.name, check.description);
     }
     text
 }
@@ -424,11 +441,18 @@ fn print_summary(results: &[CheckResult]) {
 }
 
 /// Formats a duration for display, such as `4 min 09 s`.
-fn format_duration(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     match (duration.as_secs() / 60, duration.as_secs() % 60) {
         (0, _) => format!("{:.1} s", duration.as_secs_f64()),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     }
+}
+
+fn long_chaos(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
+    if !system_packages::is_root() {
+        return Ok(skipped("requires root"));
+    }
+    chaos::run_long(&workspace.prepare(Profile::Fast)?).map(passed)
 }
 
 fn workflow(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
@@ -454,7 +478,7 @@ mod tests {
 
     #[test]
     fn named_checks_include_the_build_only_if_needed() -> Result<()> {
-        assert_eq!(selected_checks(&["web", "format"])?, ["format", "web"]);
+        assert_eq!(selected_checks(&["format", "web"])?, ["web", "format"]);
         assert_eq!(
             selected_checks(&["docs", "unit"])?,
             ["build", "unit", "docs"]
@@ -463,13 +487,18 @@ mod tests {
     }
 
     #[test]
-    fn modes_select_their_checks() -> Result<()> {
-        assert_eq!(
-            selected_checks(&["--quick"])?,
-            ["format", "build", "unit", "simulation"]
-        );
-        let (default, full) = (selected_checks(&[])?, selected_checks(&["--full"])?);
-        assert!(default.contains(&"chaos") && !default.contains(&"workflow"));
+    fn ci_repeats_no_check() -> Result<()> {
+        let extended = selected_checks(&["--extended"])?;
+        let mut shared = selected_checks(&[])?;
+        shared.retain(|name| extended.contains(name));
+        assert_eq!(shared, [BUILD]);
+        Ok(())
+    }
+
+    #[test]
+    fn full_run_includes_every_tier() -> Result<()> {
+        let full = selected_checks(&["--full", "--", "--no-capture"])?;
+        assert!(full.contains(&"unit") && full.contains(&"chaos"));
         assert!(full.contains(&"workflow") && !full.contains(&"advisories"));
         Ok(())
     }
@@ -479,7 +508,7 @@ mod tests {
         assert!(
             selected_checks(&["fly"]).is_err_and(|error| error.to_string().contains("format, "))
         );
-        assert!(selected_checks(&["--quick", "--full"]).is_err());
+        assert!(selected_checks(&["--extended", "--full"]).is_err());
     }
 
     #[test]

@@ -4,17 +4,16 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::cargo::process_tests;
-use crate::workspace::{Workspace, run};
+use super::Plan;
+use super::nextest::process_tests;
+use crate::workspace::{Profile, Workspace, run};
 use crate::{chaos, dist, system_packages};
 
-/// The process tests that need a binary with the `failpoints` feature.
-const FAILPOINT_TESTS: [&str; 3] = [
-    "clock_skew::",
-    "upgrades::feature_level_is_not_raised_while_a_node_is_down",
-    "splits::cleaner_that_ignores_splits_is_detected",
-];
-/// Scenarios that do not need that feature. Snapshot corruption does, for the TLS keys.
+/// The process tests that need failpoints.
+const FAILPOINT_TESTS: &str = "test(clock_skew::) \
+    + test(upgrades::feature_level_is_not_raised_while_a_node_is_down) \
+    + test(splits::cleaner_that_ignores_splits_is_detected)";
+/// Scenarios that do not need failpoints. Snapshot corruption does, for the TLS keys.
 const RELEASE_SCENARIOS: &str = "processes+partitions+disk-wipe+flipped-log+truncated-log+\
     flipped-tables+truncated-tables+flipped-tables-dead+truncated-tables-dead";
 
@@ -25,18 +24,17 @@ pub(super) fn packages(workspace: &Workspace) -> Result<()> {
     run(script.args(["dist", "tools/debian"].map(|path| workspace.target.join(path))))
 }
 
-pub(super) fn packaged_binary(workspace: &Workspace) -> Result<()> {
+pub(super) fn packaged_binary(workspace: &Workspace, plan: &Plan) -> Result<()> {
     let package = dist::extract_archive(workspace)?;
+    let fast = workspace.prepare(Profile::Fast)?;
     let files = [
         ("ROOST_BIN", package.join("roost")),
         ("ROOST_WEB", package.join("web")),
     ];
-    let mut tests = process_tests(workspace, None)?;
-    for name in FAILPOINT_TESTS {
-        println!("skipped: {name}, because a release has no failpoints");
-        tests.args(["--skip", name]);
-    }
-    let process = run(tests.envs(files.clone()));
+    println!("skipped, because a release has no failpoints: {FAILPOINT_TESTS}");
+    let filterset = format!("not ({FAILPOINT_TESTS})");
+    let [smoke, process] = ["smoke", "process"]
+        .map(|profile| run(process_tests(&fast, plan, profile, &filterset)?.envs(files.clone())));
     let options = [
         "--scenario",
         RELEASE_SCENARIOS,
@@ -45,5 +43,6 @@ pub(super) fn packaged_binary(workspace: &Workspace) -> Result<()> {
         "--hold",
         "2",
     ];
-    process.and(run(chaos::prepare_command(workspace, &options)?.envs(files)))
+    let mut chaos = chaos::prepare_command(&fast, &options)?;
+    smoke.and(process).and(run(chaos.envs(files)))
 }

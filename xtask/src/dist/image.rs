@@ -11,7 +11,6 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use super::{Dist, VERSION, empty_dir, tar};
-use crate::chaos::describe_commit;
 use crate::licenses;
 use crate::system_packages::ensure_command;
 use crate::workspace::{output, run};
@@ -54,7 +53,7 @@ pub(super) fn build(dist: &Dist<'_>, staged: &Path) -> Result<()> {
         &format!("--architecture={}", architecture()?),
         &label("title", "Roost"),
         &label("version", VERSION),
-        &label("revision", describe_commit(dist.workspace)?.trim()),
+        &label("revision", &dist.workspace.describe_commit()?),
     ])?;
     umoci(&["gc", "--layout=layout"])?;
     let archive = dist.out.join(format!("roost-{VERSION}-{ARCH}.oci.tar"));

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::system_packages::{ensure_command, entries};
 use crate::tools::{self, CARGO_DEB};
-use crate::workspace::{Workspace, output, run};
+use crate::workspace::{Profile, Workspace, output, run};
 use crate::{chart, licenses, sdk, web};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -184,16 +184,8 @@ fn build_binary(workspace: &Workspace) -> Result<PathBuf> {
     let library = output(Command::new("c++").arg("-print-file-name=libstdc++.a"))?;
     fs::copy(library.trim(), libraries.join("libstdc++.a"))
         .context("libstdc++.a is not installed")?;
-    let mut cargo = workspace.cargo();
-    cargo.args([
-        "rustc",
-        "--locked",
-        "--release",
-        "--package=roost",
-        "--bin=roost",
-        "--",
-        "-L",
-    ]);
+    let mut cargo = workspace.prepare(Profile::Release)?.compile("rustc");
+    cargo.args(["--bin=roost", "--", "-L"]);
     run(cargo.arg(libraries))?;
     Ok(workspace.target.join("release/roost"))
 }

@@ -151,15 +151,7 @@ pub(super) fn cargo_build_for_windows(workspace: &Workspace) -> Result<Command> 
 fn conda(workspace: &Workspace, name: &str, arguments: &str, path: &str) -> Result<PathBuf> {
     let prefix = workspace.target.join("tools").join(name);
     if !prefix.join(path).exists() {
-        let mut create = Command::new("micromamba");
-        create.args([
-            "create",
-            "--quiet",
-            "--yes",
-            "--channel=conda-forge",
-            "--prefix",
-        ]);
-        run(create.arg(&prefix).args(arguments.split(' ')))?;
+        crate::conda::create(&prefix, &arguments.split(' ').collect::<Vec<_>>())?;
     }
     Ok(prefix.join(path))
 }

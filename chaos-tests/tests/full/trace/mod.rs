@@ -7,7 +7,6 @@ mod sync_before_response;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -33,6 +32,7 @@ const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 /// Three nodes run under strace while messages are sent one at a time. The leader is killed halfway
 /// through to trigger votes.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn votes_and_entries_are_synced_before_response() -> Result<()> {
     let counts = trace_and_check(&[]).await?;
     println!(
@@ -45,6 +45,7 @@ async fn votes_and_entries_are_synced_before_response() -> Result<()> {
 
 /// Verifies that the test above can fail, by turning syncs into no-ops.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
 async fn detects_missing_syncs() -> Result<()> {
     ensure_installed("libeatmydata1", NO_SYNC_LIBRARY)?;
     match trace_and_check(&[("LD_PRELOAD", NO_SYNC_LIBRARY)]).await {
@@ -68,7 +69,7 @@ async fn detects_missing_syncs() -> Result<()> {
 
 async fn trace_and_check(env: &[(&str, &str)]) -> Result<sync_before_response::CheckCounts> {
     ensure_installed("strace", "/usr/bin/strace")?;
-    let setup = Setup::nodes(3).shards(1).exclusive();
+    let setup = Setup::nodes(3).shards(1);
     let traces = tempfile::tempdir()?;
     let trace_file = |node_number: u16| traces.path().join(format!("node-{node_number}.strace"));
     let mut cluster = TestCluster::prepare(setup, |config| {
@@ -162,14 +163,9 @@ fn strace_prefix(file: PathBuf) -> Vec<std::ffi::OsString> {
 }
 
 fn ensure_installed(package: &str, file: &str) -> Result<()> {
-    if !std::path::Path::new(file).exists() {
-        let mut apt = Command::new("apt-get");
-        apt.args(["install", "-y", "-q", "--no-install-recommends", package]);
-        let is_installed = apt.output().is_ok_and(|output| output.status.success());
-        ensure!(
-            is_installed,
-            "{file} is required; run `apt-get install {package}`"
-        );
-    }
+    ensure!(
+        std::path::Path::new(file).exists(),
+        "{file} is required; run `apt-get install {package}`"
+    );
     Ok(())
 }

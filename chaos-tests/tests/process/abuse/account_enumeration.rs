@@ -320,6 +320,7 @@ macro_rules! compare {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn exhausted_lookup_budget_prevents_account_enumeration() -> Result<()> {
     let mut fixtures = tokio::try_join!(Fixture::start(true), Fixture::start(false))?;
     tokio::try_join!(

@@ -82,6 +82,7 @@ async fn queue_usage(cluster: &TestCluster, users: &[String]) -> Result<(u64, u6
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn write_amplification_is_bounded_for_every_request_kind() -> Result<()> {
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 10;
@@ -137,6 +138,7 @@ async fn write_amplification_is_bounded_for_every_request_kind() -> Result<()> {
 /// The attacker is added to many groups at no cost, then tries to leave them all concurrently.
 /// Deleting the account removes the attacker from the remaining groups, with one notice per member.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     const GROUPS: u64 = 100;
     const VICTIMS: u64 = 30;
@@ -199,6 +201,7 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn queue_fair_share_applies_to_every_request_kind() -> Result<()> {
     const ENTRIES_MAX: u64 = 160;
     // An eighth of the queue is exempt from the fair share, and one user gets half of the rest.

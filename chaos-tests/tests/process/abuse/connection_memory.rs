@@ -346,6 +346,7 @@ fn assumed_session_kib() -> Result<u64> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn idle_session_stays_within_memory_assumed_by_sessions_max() -> Result<()> {
     const WARM_UP: usize = 50;
     const SESSIONS: usize = 400;
@@ -377,6 +378,7 @@ async fn idle_session_stays_within_memory_assumed_by_sessions_max() -> Result<()
 /// expands the most. Then either several users connect one device each, or one user connects all of
 /// their devices.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
     let mut violations = Vec::new();
     for transport in TRANSPORTS {
@@ -403,6 +405,7 @@ async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn floods_and_endless_requests_use_bounded_memory_on_every_transport() -> Result<()> {
     let mut violations = Vec::new();
     for transport in &TRANSPORTS[1..] {
@@ -528,6 +531,7 @@ impl StreamAttack {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Result<()> {
     let mut violations = Vec::new();
     for (name, attack) in StreamAttack::all(&super::phone(0)) {
@@ -563,6 +567,7 @@ async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Re
 /// One user opens nearly the maximum number of sessions on one connection. Each session sends the
 /// start of a frame that is at or above the node's maximum frame size.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn incomplete_frames_in_many_sessions_use_bounded_memory() -> Result<()> {
     const SESSIONS: usize = 60;
     let mut violations = Vec::new();
@@ -590,6 +595,7 @@ async fn incomplete_frames_in_many_sessions_use_bounded_memory() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
     const DOWNLOADS: usize = 60;
     const FILE_BYTES: usize = 4 << 20;
@@ -620,6 +626,7 @@ async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
 /// Sends the preamble of every protocol to every configured port, with and without TLS, followed by
 /// an endless stream of bytes.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()> {
     let settings_frame = b"\0\0\0\x04\0\0\0\0\0";
     let preambles: [(&[u8], &[u8]); 5] = [

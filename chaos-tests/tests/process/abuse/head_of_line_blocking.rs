@@ -30,6 +30,7 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
 /// The group's messages are held until the client joins the room, and in the meantime they fill the
 /// client's receive window.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
     let users = add_users(&cluster, 0..3).await?;
@@ -53,6 +54,7 @@ async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()
 /// If the ack request were queued behind a large backlog, it would time out before it reached a
 /// slow client.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     const MESSAGES: u64 = 12;
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
@@ -89,6 +91,7 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
 
 /// The victim does not acknowledge anything during the flood, like a client on a slow link.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
@@ -136,6 +139,7 @@ async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
 /// A client whose parser fails on a message never acknowledges it, so the message would be
 /// redelivered after each login.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn strips_xml_that_some_parsers_reject() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..2).await?;

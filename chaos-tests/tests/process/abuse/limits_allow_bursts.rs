@@ -14,6 +14,7 @@ use super::shared_budget_exhaustion::{BEHIND_PROXY_SETTINGS, request_pin};
 use super::{accounts, add_users, hello, phone, start};
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..100).await?;
@@ -34,6 +35,7 @@ async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
 
 /// The calls are not retried, so success means that none of them was rate limited.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..501).await?;
@@ -55,6 +57,7 @@ async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
 /// Looking up the address book consumes the entire lookup budget. Creating the last few groups
 /// exceeds the teacher's rate limit, so the client library has to wait.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1)).await?;
     let users = add_users(&cluster, 0..501).await?;
@@ -73,6 +76,7 @@ async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<(
 
 /// Users sign up 20 at a time, without retries. Every tenth user needs a second SMS.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn office_of_300_signs_up_from_one_address() -> Result<()> {
     let (cluster, sms_inbox) = start(Setup::nodes(1).toml(BEHIND_PROXY_SETTINGS)).await?;
     let sign_up = async |number| {

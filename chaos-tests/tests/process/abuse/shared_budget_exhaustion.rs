@@ -42,6 +42,7 @@ pub(super) async fn request_pin(
 /// twice, so most calls are rejected or have no effect. Other requests must then be able to use the
 /// entire rest of the budget.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn only_sent_sms_count_against_the_budget() -> Result<()> {
     const PER_DAY: usize = 50;
     let setup = Setup::nodes(1).toml(format!("[sms]\nper_day_max = {PER_DAY}"));
@@ -75,6 +76,7 @@ async fn only_sent_sms_count_against_the_budget() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
     const SHARE: usize = 30;
     // Each function generates addresses that belong to a single customer.
@@ -106,6 +108,7 @@ async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
 /// Other users can still connect after one user has logged in on more connections than the port
 /// allows, with and without sessions.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
     // The port allows 1,024 connections in addition to the session limit.
     const CONNECTIONS: usize = 1_200;
@@ -162,6 +165,7 @@ pub(super) async fn upload(cluster: &TestCluster, path: &str, bytes: usize) -> R
 /// A client at one address starts downloading the files of several users, and never reads the
 /// responses.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn limits_transfers_per_network_across_all_signed_urls() -> Result<()> {
     const SHARE: usize = 64;
     const FILE_BYTES: usize = 2 << 20;
@@ -187,6 +191,7 @@ async fn limits_transfers_per_network_across_all_signed_urls() -> Result<()> {
 
 /// If bandwidth were shared per transfer instead of per user, the largest upload would finish last.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
     const UPLOADS: usize = 16;
     const FILE_BYTES: usize = 512 << 10;
@@ -218,6 +223,7 @@ async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
 
 /// Two nodes are idle while a service account opens 1,000 sessions on the third.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sessions_of_one_user_do_not_trigger_rebalancing() -> Result<()> {
     /// Time to wait for rebalancing, which starts after 5 s and considers the last 4 s.
     const BALANCING_WAIT_MS: u64 = 12_000;

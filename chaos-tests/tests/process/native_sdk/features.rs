@@ -8,6 +8,7 @@ use crate::media::SAMPLE_MEDIA_DIR;
 use crate::mock_app_backend::Backend;
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn groups_contacts_and_presence_work() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
     ann.set_profile(ProfilePatch {
@@ -86,6 +87,7 @@ async fn groups_contacts_and_presence_work() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn upload_survives_a_restart_and_keeps_its_place() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
     let events = ann.subscribe();
@@ -108,6 +110,7 @@ async fn upload_survives_a_restart_and_keeps_its_place() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn uploads_fail_over_and_accepting_a_request_downloads_them() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
     ann.pause().await?;
@@ -134,6 +137,7 @@ async fn uploads_fail_over_and_accepting_a_request_downloads_them() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
     let (keys, backend) = (tempfile::NamedTempFile::new()?, Backend::new(1));
     backend.publish(keys.path())?;
@@ -172,6 +176,7 @@ async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
     let (fixture, ann, _bob) = Fixture::start("").await?;
     deliver(&ann, BOB, "before").await?;
@@ -195,6 +200,7 @@ async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn invites_and_account_management_work() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
     let group = ann.create_group("Hiking".into(), Vec::new()).await?.id;

@@ -19,6 +19,7 @@ const SCRIPT: &str = concat!(
 const PASSPHRASE: &str = "a \u{fb01}ne long passphrase";
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn each_sdk_reads_the_archive_of_the_other() -> Result<()> {
     let (fixture, ann) = start_with_chats().await?;
     let path = fixture.path("archive");
@@ -43,6 +44,7 @@ async fn each_sdk_reads_the_archive_of_the_other() -> Result<()> {
 
 /// The first transfer uses the secret of a QR code, and the second uses digits.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn each_sdk_transfers_its_chats_to_the_other() -> Result<()> {
     let (fixture, ann) = start_with_chats().await?;
     let script = start_script(&fixture, &ann, &[]).await?;

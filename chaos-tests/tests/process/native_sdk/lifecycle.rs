@@ -14,6 +14,7 @@ use crate::backups::restore;
 
 /// Messages written offline arrive once and in order, even if the sender loses every response.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn outbox_survives_restarts_without_duplicates() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
     ann.pause().await?;
@@ -40,6 +41,7 @@ async fn outbox_survives_restarts_without_duplicates() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()> {
     let (mut fixture, ann, app) = Fixture::start("").await?;
     let extension = Roost::open(Options {
@@ -67,6 +69,7 @@ async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()
 
 /// A frame that takes seconds to arrive must not be mistaken for an empty queue.
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn sync_waits_for_a_slow_network() -> Result<()> {
     let (fixture, ann, app) = Fixture::start("").await?;
     app.pause().await?;
@@ -96,6 +99,7 @@ async fn sync_waits_for_a_slow_network() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
 async fn restore_loses_and_duplicates_nothing() -> Result<()> {
     let (mut fixture, ann, bob) = Fixture::start("").await?;
     deliver(&ann, BOB, "backed up").await?;

@@ -36,6 +36,8 @@ mod log;
 mod recovery;
 mod replication;
 mod snapshot;
+#[cfg(feature = "test-util")]
+pub mod testing;
 mod timing;
 mod types;
 

@@ -3,6 +3,7 @@
 //! detected, and that unbounded channels document their limits. They share one binary because
 //! linking is slow.
 
+mod instruction_counts;
 mod log_replay_determinism;
 mod mutation_tests;
 mod simulation;

@@ -46,7 +46,7 @@ fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
 /// For each failpoint, tries seeds until one causes the expected violation, then checks that the
 /// same seed passes without the failpoint.
 #[test]
-#[cfg_attr(not(feature = "failpoints"), ignore = "requires --features failpoints")]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn every_failpoint_is_detected() {
     let mut undetected = Vec::new();
     for &failpoint in selected_failpoints().iter() {
@@ -117,7 +117,9 @@ fn selected_failpoints() -> Vec<Failpoint> {
 /// alter which seeds expose a failpoint.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
-        Failpoint::AnyClock => 70,
+        Failpoint::AnyClock => 75,
+        Failpoint::CommitAlone => 4,
+        Failpoint::OutboxNotCopied => 5,
         _ => *SEEDS.start(),
     }
 }

@@ -14,12 +14,6 @@ pub const SHARD: ShardId = ShardId(0);
 /// Noon on 2024-10-04 (UTC).
 pub const NOON_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
 
-/// Runs `work`. `cargo xtask counts` counts the instructions of this function only.
-#[inline(never)]
-pub fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
-    work()
-}
-
 /// Returns the seed of this test run, for randomized tests that do not use proptest. It is 0 unless
 /// the environment overrides it, as `cargo xtask test --full` does.
 #[expect(clippy::disallowed_methods, reason = "only tests call this")]
@@ -27,6 +21,16 @@ pub fn seed() -> u64 {
     std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| {
         seed.parse().expect("PROPTEST_RNG_SEED must be a number")
     })
+}
+
+/// Whether expensive tests should run all of their cases. They do with any seed but the default.
+pub fn is_full_run() -> bool {
+    seed() != 0
+}
+
+/// Returns the seeds below `count` in a full run, and otherwise every fifth of them.
+pub fn seeds(count: u64) -> impl Iterator<Item = u64> {
+    (0..count).step_by(if is_full_run() { 1 } else { 5 })
 }
 
 /// Property tests must not generate their own seed, because runs would not be reproducible.

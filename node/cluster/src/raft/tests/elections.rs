@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roost_base::ids::ReplicaId;
+use roost_state::testing::seeds;
 use tokio::time::{Instant, sleep};
 
 use super::super::{Role, Timing};
@@ -17,15 +18,14 @@ fn other_nodes(node: u64) -> impl Iterator<Item = u64> {
     (1..=3).filter(move |other| *other != node)
 }
 
-/// Runs a measurement for 100 seeds and returns the sorted times.
-async fn measure_seeds(measure: impl AsyncFn(u64) -> Duration) -> Vec<Duration> {
+/// Runs a measurement for many seeds and returns the median and the maximum.
+async fn measure_seeds(measure: impl AsyncFn(u64) -> Duration) -> (Duration, Duration) {
     let mut times = Vec::new();
-    for seed in 0..100 {
+    for seed in seeds(100) {
         times.push(measure(2_000 + seed).await);
     }
     times.sort();
-    println!("median {:?}, max {:?}", times[50], times[99]);
-    times
+    (times[times.len() / 2], times[times.len() - 1])
 }
 
 /// Asserts that `leader` is still the leader and that all replicas are still in `term`.
@@ -56,9 +56,9 @@ async fn killed_leader_is_replaced_quickly() {
         cluster.commit_batch(2).await;
         killed_at.elapsed()
     });
-    let times = times.await;
-    assert!(times[50] < Duration::from_millis(400), "{:?}", times[50]);
-    assert!(times[99] < Duration::from_millis(900), "{:?}", times[99]);
+    let (median, max) = times.await;
+    assert!(median < Duration::from_millis(400), "{median:?}");
+    assert!(max < Duration::from_millis(900), "{max:?}");
 }
 
 /// An unresponsive leader is also replaced within 2 s. A partition, a frozen process and a dead
@@ -76,9 +76,9 @@ async fn unresponsive_leader_is_replaced() {
         assert_ne!(cluster.leader().await, old_leader);
         partitioned_at.elapsed()
     });
-    let times = times.await;
-    assert!(times[50] < Duration::from_millis(800), "{:?}", times[50]);
-    assert!(times[99] < Duration::from_millis(1_300), "{:?}", times[99]);
+    let (median, max) = times.await;
+    assert!(median < Duration::from_millis(800), "{median:?}");
+    assert!(max < Duration::from_millis(1_300), "{max:?}");
 }
 
 /// A group elects a leader even if a sync takes longer than openraft's vote timeout, whether the
@@ -86,7 +86,7 @@ async fn unresponsive_leader_is_replaced() {
 /// shards stayed leaderless after a kill until the disks were fast again.
 #[tokio::test(start_paused = true)]
 async fn killed_leader_is_replaced_on_slow_disks() {
-    for (seed, is_slow_early) in (0..20).flat_map(|seed| [(seed, true), (seed, false)]) {
+    for (seed, is_slow_early) in seeds(20).flat_map(|seed| [(seed, true), (seed, false)]) {
         let mut cluster = Cluster::start_with_sync_latency(2_500 + seed).await;
         cluster.commit_batch(1).await;
         cluster.set_sync_latency(Duration::from_millis(250));

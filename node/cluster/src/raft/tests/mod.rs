@@ -5,7 +5,6 @@
 
 mod cluster_fixture;
 mod elections;
-mod instruction_counts;
 mod membership;
 mod openraft_storage_suite;
 mod power_loss;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use roost_base::ids::ReplicaId;
+use roost_state::testing::seeds;
 use tokio::time::{Instant, sleep};
 
 use super::super::Role;
@@ -55,7 +56,7 @@ async fn idle_group_only_renews_its_leases() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_leader_of_idle_group_is_replaced_quickly() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         for fault in ["crash", "partition", "cannot receive", "replica closed"] {
             let (mut cluster, leader, followers) = start_quiesced(seed).await;
             match fault {
@@ -99,7 +100,7 @@ async fn lease_from_before_a_restart_does_not_prevent_an_election() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_group_survives_follower_faults_without_election() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         let (mut cluster, leader, [follower, _]) = start_quiesced(seed).await;
         let (term, outage) = (
             cluster.term(leader),
@@ -130,7 +131,7 @@ async fn idle_group_survives_follower_faults_without_election() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_that_cannot_reach_an_idle_leader_does_not_depose_it() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         let (cluster, leader, [follower, _]) = start_quiesced(seed).await;
         let term = cluster.term(leader);
         cluster.block(leader, follower);

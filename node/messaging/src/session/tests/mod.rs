@@ -1,14 +1,12 @@
 #![allow(clippy::unwrap_used)]
 
-mod instruction_counts;
-
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use roost_base::config::Config;
 use roost_base::ids::{ReplicaId, UserId};
 use roost_cluster::replica::clock::HealthReading;
-use roost_cluster::testing::{MockPeers, SHARD, node, replicas, router};
+use roost_cluster::testing::{MockPeers, SHARD, accept_all, first_send, node, replicas, router};
 use roost_proto::peer::{AuthenticateResponse, Response, ShardResponse, response, shard_response};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_proto::v1::client_frame::Frame as In;
@@ -78,7 +76,7 @@ async fn rate_limited_messages_get_retry_delay() {
     let send = |number| {
         In::Send(Send {
             body: body.clone(),
-            ..instruction_counts::send(number)
+            ..first_send(number)
         })
     };
     let hello = In::Hello(Hello {
@@ -94,8 +92,7 @@ async fn rate_limited_messages_get_retry_delay() {
         .map(|frame| Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) }));
     let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
 
-    let peers =
-        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
+    let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
     let sessions = Sessions::new(router(&Arc::new(peers)));
     let responses = sessions.spawn(incoming, Connection::default());
     let responses: Vec<_> = responses.take(1 + TOTAL + 1).collect().await;
@@ -126,8 +123,7 @@ async fn flood_of_rejected_frames_is_read_slowly() {
         Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) })
     });
     let incoming = Box::pin(incoming.chain(futures::stream::pending()));
-    let peers =
-        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
+    let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
     let sessions = Sessions::new(router(&Arc::new(peers)));
     let start = tokio::time::Instant::now();
     let responses = sessions.spawn(incoming, Connection::default());
@@ -212,8 +208,7 @@ async fn stopping_node_lists_other_nodes_with_same_name() {
 /// has 200 clients, and the two other nodes have 20 and 10.
 #[tokio::test(start_paused = true)]
 async fn busiest_node_redirects_some_clients() {
-    let peers =
-        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
+    let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
     let router = router(&Arc::new(peers));
     let sessions = Sessions::new(Arc::clone(&router));
     tokio::spawn(Arc::clone(&sessions).run_rebalancer());

@@ -26,6 +26,7 @@ use roost_proto::storage::{
     SetNodeState, SyncCount,
 };
 use roost_state::placement::planner;
+use roost_state::testing::is_full_run;
 use roost_state::{meta, placement};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -690,11 +691,16 @@ fn search(initial_state: World) -> usize {
     worlds.len()
 }
 
+/// Returns the number of node state changes to explore. Each multiplies the number of states.
+fn node_state_changes() -> u8 {
+    if is_full_run() { 3 } else { 2 }
+}
+
 #[test]
 fn messages_survive_node_removal_and_disk_loss() {
     let faults = FaultBudget {
         disk_losses: 1,
-        node_state_changes: 3,
+        node_state_changes: node_state_changes(),
     };
     println!("{} states", search(World::new(4, 3, faults)));
 }
@@ -703,7 +709,7 @@ fn messages_survive_node_removal_and_disk_loss() {
 fn single_replica_grows_to_three_while_nodes_leave() {
     let faults = FaultBudget {
         disk_losses: 0,
-        node_state_changes: 3,
+        node_state_changes: node_state_changes(),
     };
     println!("{} states", search(World::new(4, 1, faults)));
 }

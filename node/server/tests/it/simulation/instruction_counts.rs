@@ -9,6 +9,7 @@ use roost_proto::v1::{Ack, Attach, Cursor, Hello, Kind, ReceiptAck, Send, Status
 use super::client::{self, Account, ClientConnection};
 use super::scenario_driver::Scenario;
 use super::{plan, run};
+use crate::instruction_counts::count_instructions;
 
 const MESSAGES: u64 = 512;
 /// Maximum number of sends awaiting a response.
@@ -30,12 +31,6 @@ fn end_to_end_delivery() {
             )
         })
     });
-}
-
-/// Marks the code to measure, like the function of the same name in the node's unit tests.
-#[inline(never)]
-fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
-    work()
 }
 
 /// Opens an attached session. Returns the connection and the node's current time.

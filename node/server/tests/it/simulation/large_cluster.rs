@@ -25,6 +25,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 async fn large_cluster_bootstraps_loses_a_zone_and_grows() {
     let cluster = Cluster::start_with(1, LAYOUT, &[]).await;
     wait_until("bootstrap", || cluster.is_healthy()).await;

@@ -45,12 +45,16 @@ mod sender;
 mod shard_rollback;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use run::{FaultBias, Plan, RunResult};
 
-/// Seeds for a quick run. `cargo xtask test` runs more.
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
+/// Seeds for an unoptimized build: one for each fault bias.
+const FIRST_SEEDS: RangeInclusive<u64> = 1..=4;
+const MORE_SEEDS: RangeInclusive<u64> = 5..=64;
+/// Number of seeds from which a run must cover all of [`REQUIRED_EVENTS`].
+const COVERING_SEEDS_MIN: usize = 12;
 /// Minimum activity that each seed must reach for a passing run to be meaningful.
 const ACCEPTED_MESSAGES_MIN: u64 = 200;
 const CRASHES_MIN: u64 = 5;
@@ -78,10 +82,19 @@ const REQUIRED_EVENTS: [&str; 14] = [
 /// replicas never diverge.
 #[test]
 fn every_seed_upholds_all_guarantees() {
-    if process_per_seed::run_if_child() {
-        return;
+    if !process_per_seed::run_if_child() {
+        check_seeds(&seeds_or(FIRST_SEEDS));
     }
-    let (seeds, started_at) = (seeds(), Instant::now());
+}
+
+#[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
+fn more_seeds_uphold_all_guarantees() {
+    check_seeds(&seeds_or(MORE_SEEDS));
+}
+
+fn check_seeds(seeds: &[u64]) {
+    let started_at = Instant::now();
     let plans: Vec<Plan> = seeds.iter().map(|&seed| plan(seed)).collect();
     let mut event_counts: BTreeMap<String, u64> = BTreeMap::new();
     let (mut accepted, mut virtual_s, mut failures) = (0, 0, Vec::new());
@@ -114,9 +127,8 @@ fn every_seed_upholds_all_guarantees() {
         .iter()
         .filter(|event| event_counts.get(**event).is_none_or(|count| *count == 0))
         .collect();
-    // A single seed is run for debugging, and need not cover every event.
     assert!(
-        missing_events.is_empty() || seeds.len() == 1,
+        missing_events.is_empty() || seeds.len() < COVERING_SEEDS_MIN,
         "no seed covered {missing_events:?}"
     );
 }
@@ -124,6 +136,7 @@ fn every_seed_upholds_all_guarantees() {
 /// Running a seed in two processes yields identical histories and disk contents, while a different
 /// seed yields different ones.
 #[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn same_seed_reproduces_same_run() {
     let digest = |seed| process_per_seed::run_one(plan(seed), None).map(|result| result.digest);
     for seed in [1, 2, 3] {
@@ -144,13 +157,14 @@ fn same_seed_reproduces_same_run() {
 /// The simulation can fail: if disks acknowledge syncs without performing them, it detects a lost
 /// message.
 #[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn detects_disks_that_skip_syncs() {
     let without_syncs = |seed| Plan {
         skip_syncs: true,
         timeout_s: 60,
         ..plan(seed)
     };
-    let plans: Vec<Plan> = SEEDS.map(without_syncs).collect();
+    let plans: Vec<Plan> = (1..=12).map(without_syncs).collect();
     let mut detected = false;
     process_per_seed::run_all(&plans, None, |result| {
         let loss_kinds = ["Lost", "ConflictingResponses", "RemovedEarly"];
@@ -186,8 +200,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
 /// Describes what went wrong in a run, if anything, and how to reproduce it.
 fn describe_failure(result: &RunResult) -> Option<String> {
     let repro_command = format!(
-        "to reproduce: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost-server \
-         --test it simulation::every -- --nocapture",
+        "to reproduce: ROOST_SIMULATION_SEEDS={} cargo xtask test simulation -- more_seeds",
         result.seed
     );
     if !result.findings.is_empty() {
@@ -215,9 +228,9 @@ fn describe_failure(result: &RunResult) -> Option<String> {
     })
 }
 
-fn seeds() -> Vec<u64> {
+fn seeds_or(default: RangeInclusive<u64>) -> Vec<u64> {
     let Ok(text) = std::env::var("ROOST_SIMULATION_SEEDS") else {
-        return SEEDS.collect();
+        return default.collect();
     };
     let number = |text: &str| {
         let number = text.trim().parse::<u64>();

@@ -47,6 +47,7 @@ struct World {
 /// everyone who remains a member. If a shard did not lose anything, its groups keep their members,
 /// and its users do not reappear in groups from which they were removed.
 #[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn shards_converge_after_partial_rollback() {
     let mut repaired_count = 0;
     for seed in 0..SEEDS {

@@ -14,7 +14,6 @@ mod erasure;
 mod eviction;
 mod groups;
 mod history;
-mod instruction_counts;
 mod media;
 mod properties;
 mod pubsub;

@@ -12,6 +12,7 @@ use crate::shard::SplitCopy;
 use crate::shard::read::Reader;
 use crate::storage::keys::{self, StatePrefix};
 use crate::storage::{Batch as WriteBatch, Column, Read as _, Store as _, value};
+use crate::testing::is_full_run;
 use crate::testing::shard_fixture::*;
 
 /// Enough shards to separate most of the generated users.
@@ -183,6 +184,8 @@ fn new_shard(id: u32, count: u32) -> Shard {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(if is_full_run() { 256 } else { 48 }))]
+
     /// The copy advances between commands, and splits happen while outbox rows are pending.
     #[test]
     fn split_at_any_point_changes_no_outcome_and_no_queue(

@@ -118,8 +118,8 @@ fn remove_nodes(
 /// A 1,000-node cluster stays balanced and safe through every change, with almost no unnecessary
 /// moves.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimizations")]
-fn thousand_nodes_rebalance_with_few_extra_moves() {
+#[ignore = "run with `cargo xtask test slow`"]
+fn thousand_nodes_rebalance_with_few_extra_moves_slow() {
     let zone = |number: u32| format!("zone-{}", number % ZONES);
     let nodes = (1..=1_000)
         .map(|number| node(number, &zone(number)))

@@ -10,18 +10,28 @@ use roost_chaos_tests::workload::{self, WorkloadConfig};
 use tokio::time::sleep;
 
 const SEED: u64 = 7;
-const KILLS: usize = 20;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke`"]
+async fn contract_holds_under_three_kills() -> Result<()> {
+    run(3).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test slow`"]
+async fn contract_holds_under_twenty_kills_slow() -> Result<()> {
+    run(20).await
+}
 
 /// The contract holds for all users, whichever node dies and whenever it dies. Runs the seeded
 /// workload, including receipts, in rounds. Each round kills a random node with SIGKILL after a
 /// random delay of less than a second, then restarts it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn contract_holds_under_twenty_kills() -> Result<()> {
+async fn run(kills: usize) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
-    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let users = ["+15550001", "+15550002", "+15550003", "+15550004"];
-    for round in 0..KILLS {
+    for round in 0..kills {
         let mut devices = Vec::new();
         for user in users {
             // Use new devices in each round, because a device can never reuse a message id.

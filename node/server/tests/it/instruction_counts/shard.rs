@@ -4,9 +4,9 @@ use bytes::Bytes;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Outcome, Send, SendItem, outcome};
 use roost_proto::v1::Status;
+use roost_state::testing::shard_fixture::{Shard, ack, item, send_result};
 
-use crate::testing::count_instructions;
-use crate::testing::shard_fixture::{Shard, ack, item, send_result};
+use super::count_instructions;
 
 /// Number of users. Each user sends a message to the next user and acknowledges the message from
 /// the previous one.

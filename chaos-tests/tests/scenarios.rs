@@ -1,0 +1,73 @@
+//! Injects each fault once into a cluster under load. Every test runs the `chaos` binary in its own
+//! namespaces, so several can run at a time. Tests whose names start with `root_` require root.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use roost_chaos_tests::runner::fault_catalog::FAULTS;
+use roost_chaos_tests::runner::scenario;
+
+/// Half the default rate, because two scenarios run at a time. Each fault still lasts until the
+/// usual number of messages has been accepted.
+const RATE: &str = "--rate=500";
+
+macro_rules! scenarios {
+    ($($test:ident = $scenario:literal,)*) => {
+        const SCENARIOS: &[(&str, &str)] = &[$((stringify!($test), $scenario),)*];
+        $(
+            #[test]
+            #[ignore = "run with `cargo xtask test chaos`"]
+            fn $test() -> Result<()> {
+                run(stringify!($test), $scenario)
+            }
+        )*
+    };
+}
+
+scenarios! {
+    accounts = "accounts",
+    corruption = "corruption",
+    five_nodes = "kill-minority",
+    floods = "connection-flood+group-flood",
+    half_of_the_nodes = "kill-half",
+    membership = "membership",
+    network = "partitions+links",
+    operations = "history+shard-split+mixed-versions+backup-restore",
+    processes_and_clocks = "processes+clocks+known-loss-cases",
+    root_combined = "pair+triple",
+    root_disks_and_memory = "memory+disks",
+    wan = "wan",
+}
+
+#[test]
+fn scenarios_cover_every_fault() -> Result<()> {
+    let mut missing: Vec<&str> = FAULTS.iter().map(|spec| spec.name).collect();
+    for (test, name) in SCENARIOS {
+        let scenario = scenario::parse(name).context(*name)?;
+        ensure!(
+            scenario.requirements().root == test.starts_with("root_"),
+            "{test} must start with root_ if and only if it requires root"
+        );
+        missing.retain(|fault| scenario.faults.iter().all(|spec| spec.name != *fault));
+    }
+    ensure!(missing.is_empty(), "no scenario injects {missing:?}");
+    Ok(())
+}
+
+fn run(test: &str, scenario: &str) -> Result<()> {
+    let reports = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("chaos");
+    let status = Command::new(env!("CARGO_BIN_EXE_chaos"))
+        .args([
+            "--scenario",
+            scenario,
+            "--seed=1",
+            "--hold=2",
+            RATE,
+            "--out",
+        ])
+        .arg(reports.join(test))
+        .status()?;
+    ensure!(status.success(), "{scenario} failed with {status}");
+    Ok(())
+}
