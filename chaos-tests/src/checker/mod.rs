@@ -8,8 +8,10 @@
 //! `history_index` groups the events by message, device and client. `delivery` (C2, C3, C5),
 //! `order` (C4), `receipts` (C6) and `responses` (stable error codes) each check one aspect of the
 //! contract. [`group`] is independent of these: it compares what the members of a group received.
+//! So is [`files`], which checks downloads (C10).
 
 mod delivery;
+pub mod files;
 pub mod group;
 mod history_index;
 mod order;

@@ -332,6 +332,11 @@ impl Fault for MembershipChange {
                         .collect()
                 }
                 Change::UnmountedVolumes => Self::find_shard_majority(ctx).await?,
+                // The nodes take turns, so that repetitions replace every disk.
+                Change::LostVolume => {
+                    ctx.members.rotate_right(1);
+                    vec![ctx.members[0]]
+                }
                 _ => vec![node_number],
             };
             let node_number = self.nodes[0];

@@ -189,9 +189,9 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "address-change",
             "unmounted",
             "shard-recovery",
-            "lost-volume",
             "replace",
             "remove*3",
+            "lost-volume*3",
         ],
     ),
     (

@@ -1,5 +1,6 @@
 //! One user sends files and another downloads them. For every accepted message, the complete file
-//! must be downloadable, regardless of faults.
+//! must be downloadable, regardless of faults (C10). Some files are downloaded only after the last
+//! fault.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use roost_client::{
-    AccountClient, AttachOptions, Client, Credentials, Error, Incoming, Kind, SendOptions,
+    AccountClient, AttachOptions, Client, Credentials, Error, File, Incoming, Kind, SendOptions,
     message_file,
 };
 use tokio::sync::watch;
@@ -25,6 +26,8 @@ const FILE_BYTES_MAX: usize = 2 << 20;
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum number of files. The sender does not stop before it has sent this many.
 const FILES_MIN: u64 = 3;
+/// One in this many files is downloaded only after the last fault.
+const LATE_DOWNLOAD_RATIO: u64 = 3;
 /// Caption of the last message.
 const END_MARKER: &str = "end";
 
@@ -76,7 +79,9 @@ impl MediaWorkload {
         let mut rng = StdRng::seed_from_u64(self.seed);
         for sent_count in 1.. {
             let is_last = *stop.borrow() && sent_count >= FILES_MIN;
-            let mut content = vec![0; rng.random_range(1..=FILE_BYTES_MAX)];
+            // Most files are small, so that the late ones do not fill the disks.
+            let bytes_max = FILE_BYTES_MAX >> rng.random_range(0..8);
+            let mut content = vec![0; rng.random_range(1..=bytes_max)];
             rng.fill_bytes(&mut content);
             std::fs::write(&path, content)?;
             let upload =
@@ -105,34 +110,41 @@ impl MediaWorkload {
     async fn download_files(&self, servers: &Servers, directory: &Path) -> Result<u64> {
         let options = servers.options(&self.receiver.device);
         let client = Client::connect(options.attach(AttachOptions::default()))?;
-        let (mut entries, mut downloaded_count) = (client.entries(), 0);
-        loop {
+        let (mut entries, mut received_count) = (client.entries(), 0_u64);
+        let (mut late_files, mut is_last) = (Vec::new(), false);
+        while !is_last {
             let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
             let incoming = incoming.context("a client stopped unexpectedly")?;
-            let mut is_last = false;
             if let Incoming::Delivery(delivery) = &incoming {
                 let file = message_file(&delivery.envelope)
                     .context("the message does not contain a file")?;
-                let from = &delivery.envelope.from;
-                let download = async || {
-                    let account = &self.receiver.account;
-                    account.download(from, &file, directory, |_, _| ()).await
-                };
-                let path = retry_transfer(download).await;
-                std::fs::remove_file(
-                    path.context("failed to download the file of an accepted message")?,
-                )?;
-                downloaded_count += 1;
                 is_last = file.caption == END_MARKER;
+                if received_count.is_multiple_of(LATE_DOWNLOAD_RATIO) {
+                    late_files.push(file);
+                } else {
+                    self.download(&file, directory).await?;
+                }
+                received_count += 1;
             }
             client.ack(incoming.cursor());
             if is_last {
                 client.acked(incoming.cursor()).await?;
-                client.close().await;
-                return Ok(downloaded_count);
             }
         }
+        client.close().await;
+        for file in &late_files {
+            self.download(file, directory).await.context("after the last fault")?;
+        }
+        Ok(received_count)
+    }
+
+    /// Downloads a file, which also verifies its SHA-256 and releases it.
+    async fn download(&self, file: &File, directory: &Path) -> Result<()> {
+        let (account, from) = (&self.receiver.account, &self.sender.device.user);
+        let path = retry_transfer(async || account.download(from, file, directory, |_, _| ()).await);
+        let path = path.await.context("failed to download the file of an accepted message")?;
+        Ok(std::fs::remove_file(path)?)
     }
 }
 

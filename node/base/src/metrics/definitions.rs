@@ -274,6 +274,8 @@ metrics! {
          stop its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "User files whose copy is missing on this node. The node fetches them from its peers."
+    Counter CORRUPT_FILES = "roost_media_corrupt_files_total", Count;
+        "Copies of user files that were found to be corrupt. The node fetches them again."
     Counter TIERING_FAILURES = "roost_media_tiering_failures_total", Count;
         "Failed attempts to move files to media.bucket. The files stay on the nodes' disks until \
          an attempt succeeds."

@@ -1,24 +1,31 @@
 //! Storage for the contents of user files, at `media/PARTITION/FILE_ID` in the data directory and
 //! separate from the message store.
 //!
-//! An upload is written to `FILE_ID.part`. Once it is complete, its block checksums and size
-//! are appended and it is renamed to `FILE_ID`. A copy with a checksum mismatch is never
-//! served: it is renamed to `FILE_ID.bad` and kept until it is replaced.
+//! An upload is written to `FILE_ID.part`. Once it is complete, its block checksums, its SHA-256
+//! and its size are appended, and it is renamed to `FILE_ID`. A corrupt copy is never served: it is
+//! renamed to `FILE_ID.bad` and kept until it is replaced.
 
+#[cfg(any(test, feature = "test-util"))]
+mod memory_volume;
 mod requests;
+mod volume;
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+#[cfg(any(test, feature = "test-util"))]
+pub use memory_volume::MemoryVolume;
 use parking_lot::Mutex;
 pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
 use roost_base::ids::{UserId, user_hash};
+use roost_base::metrics;
+use volume::OsVolume;
+pub use volume::Volume;
 
 /// Block size for reading and checksumming files.
 pub const BLOCK_BYTES: usize = 256 << 10;
@@ -26,6 +33,12 @@ pub const BLOCK_BYTES: usize = 256 << 10;
 /// Number of bytes between syncs of an upload. Only one upload is synced at a time, because syncs
 /// of the message store have to wait until the disk has written the upload's data.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// Length of a file's SHA-256, in bytes.
+pub const DIGEST_BYTES: usize = 32;
+
+/// Length of the digest and the size at the end of a complete file.
+const TRAILER_BYTES: usize = DIGEST_BYTES + 8;
 
 /// Number of hex digits in an id.
 const ID_DIGITS: usize = 32;
@@ -93,9 +106,10 @@ pub struct BlobEntry {
     pub age: Duration,
 }
 
-/// The file store of one node. All methods block.
+/// The file store of one node. All methods block; call them through [`Blobs::run`].
 #[derive(Debug)]
 pub struct Blobs {
+    volume: Arc<dyn Volume>,
     directory: PathBuf,
     /// Files that are currently being modified.
     claimed_files: Mutex<BTreeSet<BlobId>>,
@@ -103,6 +117,15 @@ pub struct Blobs {
     sync_lock: Mutex<()>,
     /// Whether any files existed at the last refresh.
     has_files: AtomicBool,
+    /// See [`Blobs::take_damaged_owners`].
+    damaged_owners: Mutex<BTreeSet<u64>>,
+}
+
+/// The end of a complete file.
+struct Trailer {
+    digest: [u8; DIGEST_BYTES],
+    /// Size of the content, in bytes.
+    size: u64,
 }
 
 /// Guard for exclusive write access to a file.
@@ -118,12 +141,35 @@ impl Blobs {
     /// Creates a file store in `directory`. The first upload creates the directory.
     #[must_use]
     pub fn new(directory: PathBuf) -> Self {
+        Self::on_volume(Arc::new(OsVolume), directory)
+    }
+
+    /// Like [`Blobs::new`], on any file system.
+    #[must_use]
+    pub fn on_volume(volume: Arc<dyn Volume>, directory: PathBuf) -> Self {
         Self {
+            volume,
             directory,
             claimed_files: Mutex::default(),
             sync_lock: Mutex::default(),
             has_files: AtomicBool::new(false),
+            damaged_owners: Mutex::default(),
         }
+    }
+
+    /// Runs `work` without blocking other tasks. It continues if the caller is canceled.
+    ///
+    /// # Errors
+    /// Returns the error of `work`.
+    pub async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        if !self.volume.blocks() {
+            return work(self);
+        }
+        let blobs = Arc::clone(self);
+        tokio::task::spawn_blocking(move || work(&blobs)).await?
     }
 
     /// Claims exclusive write access to a file. This is needed because a canceled call keeps
@@ -136,9 +182,12 @@ impl Blobs {
         }
     }
 
+    fn partition_path(&self, id: BlobId) -> PathBuf {
+        self.directory.join(id.partition().to_string())
+    }
+
     fn path(&self, id: BlobId, suffix: &str) -> PathBuf {
-        let directory = self.directory.join(id.partition().to_string());
-        directory.join(format!("{id}{suffix}"))
+        self.partition_path(id).join(format!("{id}{suffix}"))
     }
 
     /// Truncates partial uploads to their last synced offset, because data written after it may
@@ -148,16 +197,9 @@ impl Blobs {
     /// Fails if a file cannot be read or truncated.
     pub fn recover(&self) -> io::Result<()> {
         for entry in self.list()? {
-            match OpenOptions::new()
-                .write(true)
-                .open(self.path(entry.id, ".part"))
-            {
-                Ok(part) => {
-                    let bytes = part.metadata()?.len();
-                    part.set_len(bytes - bytes % SYNC_INTERVAL_BYTES)?;
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
+            let part = self.path(entry.id, ".part");
+            if let Some((bytes, _)) = if_exists(self.volume.metadata(&part))? {
+                self.volume.truncate(&part, bytes - bytes % SYNC_INTERVAL_BYTES)?;
             }
         }
         self.refresh_has_files()
@@ -168,26 +210,61 @@ impl Blobs {
     /// # Errors
     /// Fails on a disk error.
     pub fn stat(&self, id: BlobId) -> io::Result<BlobStat> {
-        let path = self.path(id, "");
-        if let Some(file) = if_exists(File::open(&path))? {
-            match content_bytes(&file) {
-                Ok(bytes) => {
-                    return Ok(BlobStat {
-                        bytes,
-                        is_complete: true,
-                    });
-                }
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    fs::rename(&path, self.path(id, ".bad"))?;
-                }
-                Err(error) => return Err(error),
-            }
+        if let Some(trailer) = self.trailer(id)? {
+            return Ok(BlobStat { bytes: trailer.size, is_complete: true });
         }
-        let part = if_exists(fs::metadata(self.path(id, ".part")))?;
-        Ok(BlobStat {
-            bytes: part.map_or(0, |part| part.len()),
-            is_complete: false,
-        })
+        let part = if_exists(self.volume.metadata(&self.path(id, ".part")))?;
+        Ok(BlobStat { bytes: part.map_or(0, |(bytes, _)| bytes), is_complete: false })
+    }
+
+    /// Whether there is a complete copy with this SHA-256, or with any content if `digest` is
+    /// empty. A copy with another digest is quarantined, so pass only the digest of a completed
+    /// upload. The content is not read.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn has(&self, id: BlobId, digest: &[u8]) -> io::Result<bool> {
+        match self.trailer(id)? {
+            Some(trailer) if digest.is_empty() || trailer.digest == digest => Ok(true),
+            Some(_) => self.quarantine(id, "wrong content").map(|()| false),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns the end of a complete file, or `None` if there is no usable copy.
+    fn trailer(&self, id: BlobId) -> io::Result<Option<Trailer>> {
+        match if_exists(self.read_trailer(&self.path(id, ""))) {
+            Err(error) if is_corruption(&error) => {
+                self.quarantine(id, &error.to_string()).map(|()| None)
+            }
+            result => result,
+        }
+    }
+
+    fn read_trailer(&self, path: &Path) -> io::Result<Trailer> {
+        let (length, _) = self.volume.metadata(path)?;
+        let offset = length.checked_sub(TRAILER_BYTES as u64).ok_or_else(incomplete_error)?;
+        let mut bytes = [0; TRAILER_BYTES];
+        self.volume.read(path, offset, &mut bytes)?;
+        let size = u64::from_le_bytes(std::array::from_fn(|index| bytes[DIGEST_BYTES + index]));
+        if size.checked_add(4 * size.div_ceil(BLOCK_BYTES as u64)) != Some(offset) {
+            return Err(incomplete_error());
+        }
+        Ok(Trailer { digest: std::array::from_fn(|index| bytes[index]), size })
+    }
+
+    /// Takes a copy out of service.
+    pub(crate) fn quarantine(&self, id: BlobId, reason: &str) -> io::Result<()> {
+        tracing::warn!(reason, "a copy of a media file is corrupt and will be replaced");
+        metrics::CORRUPT_FILES.handle().increment(1);
+        if_exists(self.volume.rename(&self.path(id, ""), &self.path(id, ".bad")))?;
+        self.damaged_owners.lock().insert(id.owner_hash());
+        Ok(())
+    }
+
+    /// Returns the [`BlobId::owner_hash`] of each copy that was quarantined since the last call.
+    pub fn take_damaged_owners(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.damaged_owners.lock())
     }
 
     /// Writes bytes at `offset`. Returns the total number of bytes stored after the write, which is
@@ -203,22 +280,23 @@ impl Blobs {
             return Ok(old_stat.bytes);
         }
         let path = self.path(id, ".part");
-        if let Some(directory) = path.parent() {
-            fs::create_dir_all(directory)?;
+        if if_exists(self.volume.write(&path, offset, bytes))?.is_none() {
+            self.create_partition(id)?;
+            self.volume.write(&path, offset, bytes)?;
         }
-        let part = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path)?;
-        part.write_all_at(bytes, offset)?;
         let end = offset + bytes.len() as u64;
         if end / SYNC_INTERVAL_BYTES > offset / SYNC_INTERVAL_BYTES {
             let _guard = self.sync_lock.lock();
-            part.sync_data()?;
+            self.volume.sync(&path)?;
         }
         Ok(end.max(old_stat.bytes))
+    }
+
+    /// Creates a file's directory durably. The lock keeps other files in it from being sealed first.
+    fn create_partition(&self, id: BlobId) -> io::Result<()> {
+        let _guard = self.sync_lock.lock();
+        self.volume.create_dir(&self.partition_path(id))?;
+        self.directory.ancestors().take(2).try_for_each(|parent| self.volume.sync(parent))
     }
 
     /// Completes an upload of `size` bytes and makes it durable. Returns the SHA-256 of the
@@ -228,46 +306,41 @@ impl Blobs {
     /// `InvalidData` if bytes are missing. Also fails if the disk is full or faulty.
     pub fn seal(&self, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
         let _claim = self.claim(id)?;
-        let (final_path, part) = (self.path(id, ""), self.path(id, ".part"));
-        if self.stat(id)?.is_complete {
-            return self.digest(id);
+        if let Some(trailer) = self.trailer(id)? {
+            // The earlier call may have stopped just before this sync.
+            self.volume.sync(&self.partition_path(id))?;
+            return Ok(trailer.digest.to_vec());
         }
-        let file = OpenOptions::new().read(true).write(true).open(&part)?;
-        if file.metadata()?.len() < size {
-            return Err(incomplete_error());
-        }
-        file.set_len(size)?;
-        let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
-        let mut block = vec![0; BLOCK_BYTES];
-        for start in (0..size).step_by(BLOCK_BYTES) {
-            let block = &mut block[..block_bytes(size, start)];
-            file.read_exact_at(block, start)?;
-            digest.update(block);
-            checksums.extend(crc32c::crc32c(block).to_le_bytes());
-        }
-        checksums.extend(size.to_le_bytes());
-        file.write_all_at(&checksums, size)?;
+        let part = self.path(id, ".part");
+        let digest = self.append_trailer(&part, size)?;
         let guard = self.sync_lock.lock();
-        file.sync_all()?;
-        fs::rename(&part, &final_path)?;
-        if let Some(directory) = final_path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
+        self.volume.sync(&part)?;
+        self.volume.rename(&part, &self.path(id, ""))?;
+        self.volume.sync(&self.partition_path(id))?;
         drop(guard);
-        remove_if_exists(&self.path(id, ".bad"))?;
-        Ok(digest.finish().as_ref().to_vec())
+        if_exists(self.volume.remove(&self.path(id, ".bad")))?;
+        Ok(digest)
     }
 
-    fn digest(&self, id: BlobId) -> io::Result<Vec<u8>> {
-        let mut digest = Context::new(&SHA256);
-        for block_index in 0.. {
-            let block = self.read(id, block_index)?;
-            if block.is_empty() {
-                break;
-            }
-            digest.update(&block);
+    /// Appends the checksums and the trailer to the first `size` bytes, and returns their SHA-256.
+    fn append_trailer(&self, part: &Path, size: u64) -> io::Result<Vec<u8>> {
+        if self.volume.metadata(part)?.0 < size {
+            return Err(incomplete_error());
         }
-        Ok(digest.finish().as_ref().to_vec())
+        self.volume.truncate(part, size)?;
+        let (mut digest, mut trailer) = (Context::new(&SHA256), Vec::new());
+        let mut block = vec![0; block_bytes(size, 0)];
+        for start in (0..size).step_by(BLOCK_BYTES) {
+            let block = &mut block[..block_bytes(size, start)];
+            self.volume.read(part, start, block)?;
+            digest.update(block);
+            trailer.extend(crc32c::crc32c(block).to_le_bytes());
+        }
+        let digest = digest.finish().as_ref().to_vec();
+        trailer.extend(&digest);
+        trailer.extend(size.to_le_bytes());
+        self.volume.write(part, size, &trailer)?;
+        Ok(digest)
     }
 
     /// Reads one block of a complete file. Blocks past the end are empty.
@@ -276,22 +349,24 @@ impl Blobs {
     /// `NotFound` if the file is incomplete, or `InvalidData` if it is corrupt. Also fails on a
     /// disk error.
     pub fn read(&self, id: BlobId, block_index: u64) -> io::Result<Vec<u8>> {
-        let path = self.path(id, "");
-        let file = File::open(&path)?;
-        let size = content_bytes(&file)?;
+        let Trailer { size, .. } = self.trailer(id)?.ok_or(io::ErrorKind::NotFound)?;
+        let result = self.read_verified(&self.path(id, ""), size, block_index);
+        if let Some(error) = result.as_ref().err().filter(|error| is_corruption(error)) {
+            self.quarantine(id, &error.to_string())?;
+        }
+        result
+    }
+
+    fn read_verified(&self, path: &Path, size: u64, block_index: u64) -> io::Result<Vec<u8>> {
         let start = block_index.saturating_mul(BLOCK_BYTES as u64);
         if start >= size {
             return Ok(Vec::new());
         }
         let (mut block, mut checksum) = (vec![0; block_bytes(size, start)], [0; 4]);
-        file.read_exact_at(&mut block, start)?;
-        file.read_exact_at(&mut checksum, size + 4 * block_index)?;
+        self.volume.read(path, start, &mut block)?;
+        self.volume.read(path, size + 4 * block_index, &mut checksum)?;
         if crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
-            fs::rename(&path, self.path(id, ".bad"))?;
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "block checksum mismatch",
-            ));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "block checksum mismatch"));
         }
         Ok(block)
     }
@@ -302,30 +377,14 @@ impl Blobs {
     /// Fails if a directory cannot be read.
     pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
         let mut entries = Vec::new();
-        let Some(partitions) = if_exists(fs::read_dir(&self.directory))? else {
-            return Ok(entries);
-        };
-        for directory in partitions {
-            let directory = directory?;
-            let name = directory.file_name();
-            if name
-                .to_str()
-                .is_none_or(|name| name.parse::<u32>().is_err())
-            {
-                continue;
-            }
-            for file in fs::read_dir(directory.path())? {
-                let file = file?;
-                let name = file.file_name();
-                let id = name.to_str().and_then(|name| name.split('.').next());
+        let partitions = if_exists(self.volume.list(&self.directory))?.unwrap_or_default();
+        for partition in partitions.iter().filter(|name| name.parse::<u32>().is_ok()) {
+            let directory = self.directory.join(partition);
+            for name in self.volume.list(&directory)? {
+                let id = name.split('.').next().and_then(BlobId::parse);
                 // The file may be deleted concurrently.
-                let modified = if_exists(file.metadata())?.map(|file| file.modified());
-                if let (Some(id), Some(modified)) = (id.and_then(BlobId::parse), modified) {
-                    entries.push(BlobEntry {
-                        id,
-                        age: modified?.elapsed().unwrap_or_default(),
-                    });
-                }
+                let metadata = if_exists(self.volume.metadata(&directory.join(name)))?;
+                entries.extend(id.zip(metadata).map(|(id, (_, age))| BlobEntry { id, age }));
             }
         }
         Ok(entries)
@@ -338,7 +397,7 @@ impl Blobs {
     pub fn delete(&self, id: BlobId) -> io::Result<()> {
         let _claim = self.claim(id)?;
         for suffix in ["", ".part", ".bad"] {
-            remove_if_exists(&self.path(id, suffix))?;
+            if_exists(self.volume.remove(&self.path(id, suffix)))?;
         }
         Ok(())
     }
@@ -360,22 +419,9 @@ impl Blobs {
     }
 }
 
-/// Returns a complete file's content size, which is stored in its last 8 bytes. Fails with
-/// `InvalidData` if the file's length does not match that size.
-fn content_bytes(file: &File) -> io::Result<u64> {
-    let (mut size, length) = ([0; 8], file.metadata()?.len());
-    file.read_exact_at(
-        &mut size,
-        length.checked_sub(8).ok_or_else(incomplete_error)?,
-    )?;
-    let size = u64::from_le_bytes(size);
-    let checksums = size.div_ceil(BLOCK_BYTES as u64).checked_mul(4);
-    let expected_length = checksums.and_then(|bytes| size.checked_add(bytes)?.checked_add(8));
-    if expected_length == Some(length) {
-        Ok(size)
-    } else {
-        Err(incomplete_error())
-    }
+/// Whether an error proves that a copy is damaged. Other errors may be transient.
+fn is_corruption(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
 }
 
 fn block_bytes(size: u64, start: u64) -> usize {
@@ -392,10 +438,6 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-fn remove_if_exists(path: &std::path::Path) -> io::Result<()> {
-    if_exists(fs::remove_file(path)).map(drop)
 }
 
 #[cfg(test)]
@@ -443,20 +485,29 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_copy_is_not_served() {
-        let (_directory, blobs) = blobs();
-        let (id, content) = (new_id(), content(1000));
-        blobs.write(id, 0, &content).unwrap();
-        blobs.seal(id, 1000).unwrap();
-        let file = OpenOptions::new().write(true).open(blobs.path(id, ""));
-        file.unwrap().write_all_at(b"!", 500).unwrap();
-        assert!(blobs.read(id, 0).is_err());
-        assert!(!blobs.stat(id).unwrap().is_complete);
-        // A new upload replaces the corrupt copy.
-        blobs.write(id, 0, &content).unwrap();
-        blobs.seal(id, 1000).unwrap();
-        assert_eq!(blobs.read(id, 0).unwrap(), content);
-        assert_eq!(blobs.list().unwrap().len(), 1);
+    fn any_corrupt_byte_is_detected_and_the_copy_can_be_replaced() {
+        let volume = Arc::new(MemoryVolume::default());
+        let blobs = Blobs::on_volume(volume.clone(), "/media".into());
+        let (id, content) = (new_id(), content(10));
+        for offset in 0..10 + 4 + TRAILER_BYTES {
+            blobs.write(id, 0, &content).unwrap();
+            let digest = blobs.seal(id, 10).unwrap();
+            assert_eq!(blobs.read(id, 0).unwrap(), content);
+            assert_eq!(blobs.list().unwrap().len(), 1);
+            volume.corrupt(id, offset);
+            assert!(!blobs.has(id, &digest).unwrap() || blobs.read(id, 0).is_err(), "{offset}");
+            assert!(!blobs.stat(id).unwrap().is_complete);
+        }
+    }
+
+    #[test]
+    fn first_file_survives_a_power_failure() {
+        let volume = Arc::new(MemoryVolume::default());
+        let (blobs, id) = (Blobs::on_volume(volume.clone(), "/media".into()), new_id());
+        blobs.write(id, 0, b"photo").unwrap();
+        blobs.seal(id, 5).unwrap();
+        let blobs = Blobs::on_volume(Arc::new(volume.crash()), "/media".into());
+        assert_eq!(blobs.read(id, 0).unwrap(), b"photo");
     }
 
     /// Data written since the last sync may be lost in a power failure, so it must not count as

@@ -27,14 +27,13 @@ pub async fn handle_request(
         Some(Step::Write(_) | Step::FinishWrite(_)) => WRITE_PERMITS.acquire().await.ok(),
         _ => None,
     };
-    let blobs = Arc::clone(blobs);
-    let work = move || {
+    let work = move |blobs: &Blobs| {
         // The thread keeps running if the caller is canceled, so it must hold the permit until it
         // finishes.
         let _permit = permit;
-        execute_request(&blobs, request)
+        execute_request(blobs, request)
     };
-    match tokio::task::spawn_blocking(work).await? {
+    match blobs.run(work).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(MediaResponse::default()),
         result => result,
     }

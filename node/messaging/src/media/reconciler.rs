@@ -92,7 +92,7 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
     } else {
         placement.shards
     };
-    for blob in run_blocking(blobs, Blobs::list).await? {
+    for blob in blobs.run(Blobs::list).await? {
         let shard = ShardId::of_hash(blob.id.owner_hash(), shards);
         // No grace period is needed once this node no longer hosts the shard.
         if blob.age > grace_period(media) || !hosts_shard(shard) {
@@ -119,13 +119,13 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
                 if is_needed {
                     continue;
                 }
-                if let Err(error) = run_blocking(blobs, move |blobs| blobs.delete(id)).await {
+                if let Err(error) = blobs.run(move |blobs| blobs.delete(id)).await {
                     tracing::warn!(%error, "failed to delete a media file; will retry later");
                 }
             }
         }
     }
-    run_blocking(blobs, Blobs::refresh_has_files).await
+    blobs.run(Blobs::refresh_has_files).await
 }
 
 /// Returns the files in `ids` that the local replica of the shard does not reference. There is no
@@ -233,7 +233,7 @@ async fn ensure_local_copy(
     may_fetch: bool,
 ) -> io::Result<bool> {
     let stat = move |blobs: &Blobs| blobs.stat(id);
-    let status = run_blocking(&media.context().blobs, stat).await?;
+    let status = media.context().blobs.run(stat).await?;
     if status.is_complete || !row.is_complete {
         return Ok(true);
     }
@@ -248,22 +248,14 @@ async fn fetch(media: &Media, id: BlobId, row: &storage::Media) -> io::Result<bo
             return Ok(false);
         };
         let offset = number * BLOCK_BYTES as u64;
-        run_blocking(blobs, move |blobs| blobs.write(id, offset, &block)).await?;
+        blobs.run(move |blobs| blobs.write(id, offset, &block)).await?;
     }
     let size = row.size;
-    let digest = run_blocking(blobs, move |blobs| blobs.seal(id, size)).await?;
+    let digest = blobs.run(move |blobs| blobs.seal(id, size)).await?;
     if digest == row.digest {
         return Ok(true);
     }
-    run_blocking(blobs, move |blobs| blobs.delete(id)).await?;
+    blobs.run(move |blobs| blobs.delete(id)).await?;
     Ok(false)
 }
 
-async fn run_blocking<T: Send + 'static>(
-    blobs: &Arc<Blobs>,
-    work: impl FnOnce(&Blobs) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let blobs = Arc::clone(blobs);
-    let result = tokio::task::spawn_blocking(move || work(&blobs)).await;
-    result.map_err(io::Error::other)?
-}

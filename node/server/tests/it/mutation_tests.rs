@@ -142,6 +142,7 @@ fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
     );
     Plan {
         splits,
+        files: None,
         timeout_s: CLIENT_TIMEOUT_S,
         fault_bias,
         ..plan(seed)

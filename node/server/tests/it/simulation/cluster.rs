@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use roost_base::config::Config;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
-use roost_cluster::blobs::Blobs;
+use roost_cluster::blobs::{Blobs, MemoryVolume};
 use roost_cluster::context::{Health, JoinRequests, NodeContext, Placement, WallClock};
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::peer::simulated_network::Network;
@@ -19,6 +19,7 @@ use roost_cluster::raft::LogRetention;
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
 use roost_cluster::syncer::Syncer;
+use roost_messaging::media::Media;
 use roost_messaging::session::Sessions;
 use roost_proto::storage::{
     BootstrapPlan, ClusterState, JoinNode, LocalReplica, NodeRecord, ReplicaState, SetShardTarget,
@@ -83,6 +84,8 @@ pub(super) struct Cluster {
 struct Node {
     id: NodeId,
     disk: MemoryStore,
+    /// The part of the disk that holds user files.
+    volume: Arc<MemoryVolume>,
     /// Changes when the disk is replaced.
     store_id: u64,
     /// Offset of the node's wall clock from the virtual clock.
@@ -94,6 +97,7 @@ struct RunningNode {
     /// Stands in for the process: canceling it stops everything.
     shutdown: CancellationToken,
     core: Core,
+    media: Arc<Media>,
 }
 
 impl Cluster {
@@ -136,6 +140,7 @@ impl Cluster {
             let node = Node {
                 id,
                 disk: cluster.bootstrapped_disk(id),
+volume: Arc::default(),
                 store_id: 1,
                 offset_ms: Arc::new(AtomicI64::new(offset_ms.cast_signed())),
                 running: None,
@@ -168,6 +173,7 @@ impl Cluster {
         self.nodes.borrow_mut().push(Node {
             id,
             disk: MemoryStore::new(),
+volume: Arc::default(),
             store_id: 1,
             offset_ms: Arc::default(),
             running: None,
@@ -289,6 +295,17 @@ impl Cluster {
         ))
     }
 
+    /// Like [`Cluster::sessions`], for the media service.
+    pub(super) fn media(&self, index: usize) -> Option<(Arc<Media>, CancellationToken)> {
+        let nodes = self.nodes.borrow();
+        let running = nodes[index].running.as_ref()?;
+        Some((Arc::clone(&running.media), running.shutdown.child_token()))
+    }
+
+    pub(super) fn volume(&self, index: usize) -> Arc<MemoryVolume> {
+        Arc::clone(&self.nodes.borrow()[index].volume)
+    }
+
     /// Sets whether disks acknowledge syncs without performing them. The setting survives crashes.
     pub(super) fn set_skip_syncs(&self, skip: bool) {
         self.skip_syncs.set(skip);
@@ -340,11 +357,12 @@ impl Cluster {
     pub(super) fn crash(&self, index: usize, surviving_batches: usize) {
         let mut nodes = self.nodes.borrow_mut();
         let node = &mut nodes[index];
-        let Some(RunningNode { shutdown, core }) = node.running.take() else {
+        let Some(RunningNode { shutdown, core, .. }) = node.running.take() else {
             return;
         };
         node.disk = node.disk.crash(surviving_batches);
         node.disk.skip_syncs(self.skip_syncs.get());
+        node.volume = Arc::new(node.volume.crash());
         self.network.crash(node.id);
         shutdown.cancel();
         // Unlike a process, tasks cannot be killed. They keep running without disk or network
@@ -363,6 +381,7 @@ impl Cluster {
         assert!(node.running.is_none(), "only a stopped node can be wiped");
         node.disk = MemoryStore::new();
         node.disk.skip_syncs(self.skip_syncs.get());
+        node.volume = Arc::default();
         node.store_id += 1;
     }
 
@@ -401,6 +420,8 @@ impl Cluster {
         let syncer = Arc::new(Syncer::inline(Arc::clone(&store), move |_| {
             on_failure.cancel()
         }));
+        let blobs = Blobs::on_volume(self.volume(index), "/media".into());
+        blobs.recover().expect("the volume is readable");
         let context = Arc::new(NodeContext {
             node_id: id,
             record: self.layout.node_record(index),
@@ -410,7 +431,7 @@ impl Cluster {
             store,
             syncer,
             sync_counts: Arc::new(sync_counts.expect("this row is never corrupted")),
-            blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
+            blobs: Arc::new(blobs),
             wall_clock,
             health: Health::default(),
             join_requests: JoinRequests::default(),
@@ -428,7 +449,8 @@ impl Cluster {
         context.spawn(heartbeat_task);
         context.spawn(purge_task);
         self.network.serve(id, Arc::clone(&core.service) as Arc<_>);
-        RunningNode { shutdown, core }
+        let media = Media::new(Arc::clone(&core.sessions.limiter), None);
+        RunningNode { shutdown, core, media }
     }
 
     fn wall_clock(&self, node: &Node) -> WallClock {
@@ -644,6 +666,8 @@ fn config(id: NodeId) -> Config {
     config.cluster.shards = SHARDS;
     config.cluster.replace_after_ms = REPLACE_AFTER.as_millis() as u64;
     config.queue.body_bytes_max = BODY_BYTES_MAX as u64;
+    // Make the file cleaner and the scrub run every ten seconds.
+    config.storage.purge_deadline_ms = 600_000;
     // Halve the heartbeat rate, because heartbeats are most of an idle cluster's work.
     config.raft.election_timeout_ms = 400;
     config

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom as _;
+use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use roost_base::ids::ShardId;
 use roost_proto::storage::{CancelMove, command, outcome};
 use tokio::time::sleep;
@@ -288,8 +288,13 @@ impl FaultInjector<'_> {
         self.restart(node).await;
     }
 
-    /// Flips a bit in a queue entry on the faulty disk.
+    /// Flips a bit in a file and in a queue entry on the faulty disk.
     fn flip_bit(&self, rng: &mut StdRng) {
+        let volume = self.scenario.cluster.volume(self.faulty_disk_node);
+        if let Some((id, bytes)) = volume.files().into_iter().choose(rng) {
+            volume.corrupt(id, rng.random_range(0..bytes.len()));
+            self.scenario.count_event("corrupted file");
+        }
         let keys = self.scenario.cluster.entry_keys(self.faulty_disk_node);
         if keys.is_empty() {
             return;

@@ -5,7 +5,8 @@
 //! disks, clocks are skewed and the network is partitioned. Other users write to a group whose
 //! membership changes. In some runs, a fourth node joins and replicas move. Afterward, the checker
 //! used for real clusters verifies the history, the replicas of each shard must hold the same
-//! state, and shards must agree on the facts that they share.
+//! state, and shards must agree on the facts that they share. Users also send files, most of
+//! which are downloaded only after an operator has replaced every disk or recovered every shard.
 //!
 //! The seed determines everything, including the random values that tokio and `HashMap` get from
 //! the OS: each seed runs in a separate process that overrides them (`subprocess`). A seed always
@@ -24,6 +25,7 @@ mod cross_shard_invariants;
 mod disk_loss;
 mod fan_out;
 mod faults;
+mod file_workload;
 mod group_workload;
 mod instruction_counts;
 mod instrumented_store;
@@ -32,6 +34,7 @@ mod large_cluster;
 mod long_queue;
 mod metrics_capture;
 mod node_absence;
+pub(crate) mod operator;
 mod partial_partition;
 pub(crate) mod process_per_seed;
 mod raft_invariants;
@@ -48,6 +51,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use operator::Procedure;
 use run::{FaultBias, Plan, RunResult};
 
 /// Seeds for an unoptimized build: one for each fault bias.
@@ -61,7 +65,12 @@ const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, in seconds.
 const CLIENT_TIMEOUT_S: u64 = 300;
 /// Events that must each occur in at least one seed.
-const REQUIRED_EVENTS: [&str; 14] = [
+const REQUIRED_EVENTS: [&str; 19] = [
+"file download",
+"corrupted file",
+"replaced disk",
+"recovered shard",
+"lost file",
     "split during faults",
     "election",
     "lost vote",
@@ -161,6 +170,7 @@ fn same_seed_reproduces_same_run() {
 fn detects_disks_that_skip_syncs() {
     let without_syncs = |seed| Plan {
         skip_syncs: true,
+        files: None,
         timeout_s: 60,
         ..plan(seed)
     };
@@ -193,6 +203,12 @@ pub(crate) fn plan(seed: u64) -> Plan {
             _ => FaultBias::None,
         },
         splits: seed.is_multiple_of(3) || std::env::var_os("ROOST_SIMULATION_SPLITS").is_some(),
+        files: Some(match seed % 4 {
+            0 => Procedure::ReplaceDisksAfterDryRun,
+            1 => Procedure::ReplaceDisks,
+            2 => Procedure::RecoverShards,
+            _ => Procedure::CorruptAllCopies,
+        }),
         timeout_s: CLIENT_TIMEOUT_S,
     }
 }

@@ -10,6 +10,7 @@ use roost_chaos_tests::checker;
 use serde::{Deserialize, Serialize};
 
 use super::metrics_capture::Counters;
+use super::operator::Procedure;
 use super::recorder;
 use super::scenario_driver::Scenario;
 
@@ -39,6 +40,9 @@ pub(crate) struct Plan {
     pub(crate) fault_bias: FaultBias,
     /// Whether the four shards split into 16 during the run.
     pub(crate) splits: bool,
+    /// What the operator does between the last fault and the last downloads, or `None` for a run
+    /// without files.
+    pub(crate) files: Option<Procedure>,
     /// Virtual time after which clients give up, in seconds. A passing run takes only a fraction of
     /// this time.
     pub(crate) timeout_s: u64,
@@ -108,6 +112,7 @@ pub(crate) fn run(plan: Plan) -> RunResult {
         })
     };
     let findings: Vec<Finding> = violations
+        .chain(outcome.file_findings)
         .chain(internal_findings("Diverged", outcome.diverged))
         .chain(internal_findings("TermRegressed", outcome.term_regressions))
         .chain(internal_findings("IdReused", outcome.reused_ids))

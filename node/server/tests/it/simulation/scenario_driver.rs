@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::auth::DeviceKey;
@@ -16,10 +17,12 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::client::Account;
 use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES, SHARDS};
+use super::file_workload::FileWorkload;
+use super::operator::{self, Procedure};
 use super::group_workload::GroupWorkload;
 use super::receipt_watermarks::Watermarks;
 use super::recorder::{self, Recorder};
-use super::run::{FaultBias, Plan};
+use super::run::{FaultBias, Finding, Plan};
 use super::{faults, group_workload, receiver, sender};
 
 /// Users and their device counts.
@@ -50,6 +53,10 @@ pub(super) struct Scenario {
     pub(super) fault_bias: FaultBias,
     /// Number of shards at the end of the run.
     pub(super) final_shards: u32,
+    /// See [`Plan::files`].
+    files: Option<Procedure>,
+    /// Violations of C10.
+    pub(super) file_findings: RefCell<Vec<Finding>>,
     pub(super) cluster: Cluster,
     pub(super) recorder: Recorder,
     pub(super) accounts: Vec<Account>,
@@ -87,6 +94,7 @@ pub(super) struct ScenarioOutcome {
     pub(super) reused_ids: Vec<String>,
     /// Protocol violations by nodes, and clients that were still waiting at the deadline.
     pub(super) violations: Vec<String>,
+    pub(super) file_findings: Vec<Finding>,
     pub(super) virtual_time: Duration,
     /// Digest of the history and of every byte on every disk.
     pub(super) digest: u128,
@@ -103,6 +111,8 @@ impl Scenario {
             seed,
             fault_bias: plan.fault_bias,
             final_shards: if plan.splits { 4 * SHARDS } else { SHARDS },
+            files: plan.files,
+            file_findings: RefCell::default(),
             cluster,
             recorder: Recorder::new(),
             accounts: Vec::new(),
@@ -137,7 +147,7 @@ impl Scenario {
         scenario
     }
 
-    async fn add_device(
+    pub(super) async fn add_device(
         &self,
         user: &str,
         device: u32,
@@ -178,6 +188,7 @@ impl Scenario {
         let started_at = Instant::now();
         let workload = async {
             let group_workload = GroupWorkload::new(&self, GROUP_MESSAGES_PER_WRITER).await;
+            let files = OptionFuture::from(self.files.map(|_| FileWorkload::new(&self))).await;
             let senders = self.accounts.iter().zip(0u64..);
             let senders = senders.map(|(account, number)| sender::run(&self, account, number));
             let receivers = self.accounts.iter().zip(0u64..);
@@ -192,8 +203,14 @@ impl Scenario {
                 futures::future::join_all(senders),
                 futures::future::join_all(receivers),
                 group_workload.run(),
+                OptionFuture::from(files.as_ref().map(FileWorkload::run)),
             );
-            self.wait_for_convergence().await
+            let diverged = self.wait_for_convergence().await;
+            if let Some((files, procedure)) = files.zip(self.files) {
+                operator::run(&self, &files, procedure).await;
+                files.download_all().await;
+            }
+            diverged
         };
         let diverged = tokio::select! {
             biased;
@@ -285,6 +302,7 @@ impl Scenario {
             term_regressions,
             reused_ids,
             violations: self.violations.into_inner(),
+            file_findings: self.file_findings.into_inner(),
             virtual_time,
         }
     }
