@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".roost.peer.v1.FileReport")
         .extern_path(".roost.v1", "::roost_api::v1")
         .extern_path(".roost.accounts.v1", "::roost_api::accounts")
         // Boxed because they are large and rare, and would otherwise inflate every peer message.

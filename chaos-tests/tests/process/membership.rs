@@ -119,9 +119,7 @@ async fn single_node_cluster_grows_to_three() -> Result<()> {
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
-    // Make the nodes reconcile file placement every second instead of every minute.
     let setup = Setup::nodes(4).shards(4);
-    let setup = setup.toml("[storage]\npurge_deadline_ms = 60000");
     let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(3))?;
     for node_number in 1..=3 {
         cluster.local.node_mut(node_number).start()?;

@@ -385,7 +385,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::ChangeMedia(change) => {
             let budget = match change.step {
                 Some(Step::Begin(_)) => Budget::Changes,
-                Some(Step::Complete(_) | Step::Delete(_) | Step::Share(_))
+                Some(Step::Complete(_) | Step::Delete(_) | Step::Share(_) | Step::SetLost(_))
                 | Some(Step::Release(_) | Step::MarkInBucket(_) | Step::KeepAsHistory(_))
                 | None => Budget::Requests,
             };

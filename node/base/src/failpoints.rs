@@ -77,6 +77,8 @@ failpoints! {
     CleanerIgnoresSplits = "cleaner-ignores-splits",
     /// A parent that is recovered from before a split keeps the users of its child.
     RecoveryIgnoresSplits = "recovery-ignores-splits",
+    /// A replica counts as caught up, and its move as finished, before it has its files.
+    MoveWithoutFiles = "move-without-files",
 }
 
 /// Returns the failpoint enabled in this process, if any.

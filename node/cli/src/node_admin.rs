@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
+use crate::status::problems;
 
 /// Interval between status polls while a node is leaving.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,8 @@ pub(crate) enum Action {
         admin: AdminArgs,
     },
     /// Before maintenance: transfer leadership of the node's shards to other nodes. The node keeps
-    /// its replicas and continues to serve its clients.
+    /// its replicas and continues to serve its clients. Waits until all other nodes are healthy, so
+    /// that this one can be stopped.
     Drain(NodeArgs),
     /// After maintenance: allow the node to lead shards again. Also cancels a pending removal.
     Resume(NodeArgs),
@@ -61,22 +63,14 @@ pub(crate) struct NodeArgs {
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     match action {
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
-        Action::Drain(node) => set_state(&node, NodeState::Drained, "is drained", server).await,
+        Action::Drain(node) => drain(&node.name, &node.admin.admin(server)?).await,
         Action::Resume(node) => {
-            set_state(&node, NodeState::Serving, "is serving again", server).await
-        }
-        Action::Remove {
-            node,
-            dry_run: true,
-            ..
-        } => {
-            let losses = node
-                .admin
-                .admin(server)?
-                .preview_node_loss(&node.name)
-                .await?;
-            write!(std::io::stdout(), "{}", format_losses(&losses))?;
+            node.admin.admin(server)?.set_node_state(&node.name, NodeState::Serving).await?;
+            writeln!(std::io::stdout(), "{} is serving again", node.name)?;
             Ok(Exit::Done)
+        }
+        Action::Remove { node, dry_run: true, .. } => {
+            dry_run(&node.name, &node.admin.admin(server)?).await
         }
         Action::Remove { node, lost, .. } => {
             let state = if lost {
@@ -89,16 +83,52 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
     }
 }
 
-async fn set_state(
-    node: &NodeArgs,
-    state: NodeState,
-    outcome: &str,
-    server: &ServerArgs,
-) -> Result<Exit, Failure> {
-    let admin = node.admin.admin(server)?;
-    admin.set_node_state(&node.name, state).await?;
-    writeln!(std::io::stdout(), "{} {outcome}", node.name)?;
+async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
+    let id = admin.set_node_state(name, NodeState::Drained).await?;
+    let mut last_progress = String::new();
+    loop {
+        let problems = problems_of_other_nodes(poll_status(admin).await?, &id);
+        if problems.is_empty() {
+            writeln!(std::io::stdout(), "{name} is drained")?;
+            return Ok(Exit::Done);
+        }
+        report_and_wait(&mut last_progress, format!("do not stop {name} yet: {problems}")).await;
+    }
+}
+
+async fn dry_run(name: &str, admin: &Admin) -> Result<Exit, Failure> {
+    write!(std::io::stdout(), "{}", format_losses(&admin.preview_node_loss(name).await?))?;
+    let problems = problems_of_other_nodes(admin.status().await?, name);
+    if !problems.is_empty() {
+        eprintln!("warning: if this disk still works, keep it for now: {problems}");
+    }
     Ok(Exit::Done)
+}
+
+/// Describes the problems of all nodes except the one with this name or id.
+fn problems_of_other_nodes(mut status: StatusResponse, node: &str) -> String {
+    status.nodes.retain(|other| other.id != node && other.name != node);
+    problems(&status.nodes).join("; ")
+}
+
+/// Returns the status as soon as it is available. Leaders change during a drain or removal, and the
+/// responding node may be the one that is leaving.
+async fn poll_status(admin: &Admin) -> Result<StatusResponse, AdminError> {
+    loop {
+        match admin.status().await {
+            Err(AdminError::Unavailable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+/// Prints `progress` if it has changed, and waits until the next poll is due.
+async fn report_and_wait(last_progress: &mut String, progress: String) {
+    if progress != *last_progress {
+        eprintln!("{progress}");
+        *last_progress = progress;
+    }
+    tokio::time::sleep(POLL_INTERVAL).await;
 }
 
 async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
@@ -232,18 +262,13 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
     let id = admin.set_node_state(name, state).await?;
     let mut last_progress = String::new();
     loop {
-        let status = match admin.status().await {
-            Ok(status) => status,
-            // Leaders change during the removal, and the responding node may be the one that is
-            // leaving.
-            Err(AdminError::Unavailable(_)) => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let status = poll_status(admin).await?;
         let Some(node) = status.nodes.iter().find(|node| node.id == id) else {
-            break;
+            if status.missing_file_copies == 0 {
+                break;
+            }
+            report_and_wait(&mut last_progress, problems_of_other_nodes(status, &id)).await;
+            continue;
         };
         if node.state() != state {
             let reason = format!("removal of {name} was canceled: the node was resumed");
@@ -264,11 +289,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
                 progress += &format!("; {reason}");
             }
         }
-        if progress != last_progress {
-            eprintln!("{progress}");
-            last_progress = progress;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        report_and_wait(&mut last_progress, progress).await;
     }
     let next_step = match state {
         NodeState::Lost => "it cannot rejoin with this disk",

@@ -16,6 +16,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for all nodes to learn that a node has left the cluster.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time allowed for a node that has just become ready to check its files.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Check {
@@ -38,7 +40,7 @@ pub(crate) enum Check {
         #[arg(long, value_name = "NAME")]
         keep: Vec<String>,
         /// Also check that restarting those nodes, last one first, does not stop one while another
-        /// is down. Each node must be reachable as NAME.HOST:PORT.
+        /// is down or has yet to copy files. Each node must be reachable as NAME.HOST:PORT.
         #[arg(long)]
         restart: bool,
     },
@@ -83,7 +85,13 @@ pub(crate) async fn run(check: Check) -> Result<Exit, Failure> {
                         get(&format!("{name}.{service}"), "/readyz").await.is_ok(),
                     )
                 });
-                check_restart(&join_all(states).await)?;
+                let states = join_all(states).await;
+                check_restart(&states)?;
+                if has_majority(&states) {
+                    for (name, _) in states.iter().filter(|(_, is_ready)| *is_ready) {
+                        wait_until_caught_up(&format!("{name}.{service}")).await?;
+                    }
+                }
             }
         }
     }
@@ -218,10 +226,9 @@ fn members(responses: &[Option<String>]) -> BTreeSet<&str> {
 /// A StatefulSet with parallel pod management restarts pods from the highest ordinal down, and
 /// ignores unready pods that it has not reached yet.
 fn check_restart(members: &[(&str, bool)]) -> Result<(), Failure> {
-    let has_majority = 2 * members.iter().filter(|(_, is_ready)| *is_ready).count() > members.len();
     for pair in members.windows(2) {
         if let [(down, false), (up, true)] = pair
-            && has_majority
+            && has_majority(members)
         {
             let reason = format!(
                 "refusing to restart {up} while {down} is not ready, because shards would lose \
@@ -231,6 +238,21 @@ fn check_restart(members: &[(&str, bool)]) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+fn has_majority(members: &[(&str, bool)]) -> bool {
+    2 * members.iter().filter(|(_, is_ready)| *is_ready).count() > members.len()
+}
+
+/// Waits for up to [`CATCH_UP_TIMEOUT`] until a node has all of its replicas and their files.
+async fn wait_until_caught_up(node: &str) -> Result<(), Failure> {
+    let start = Instant::now();
+    loop {
+        match get(node, "/caughtup").await {
+            Err(_) if start.elapsed() < CATCH_UP_TIMEOUT => sleep(POLL_INTERVAL).await,
+            result => return result.map(drop),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
     /// Print one JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version),
+    /// healthy, problems[], files (missing_copies, lost),
     /// shards[] (id, leader, term, time_ahead_ms, replicas[] with node, role, lag_entries and,
     /// while receiving a snapshot, snapshot_bytes), queues (entries, bytes, oldest_ms), moves[] of
     /// replicas (shard, node, reason), moves_paused, target_shards (0 unless shards are
@@ -110,6 +111,9 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
     json!({
         "cluster_id": status.cluster_id,
         "epoch": status.epoch,
+        "healthy": problems(&status.nodes).is_empty(),
+        "problems": problems(&status.nodes),
+        "files": { "missing_copies": status.missing_file_copies, "lost": status.lost_files },
         "nodes": nodes,
         "shards": shards,
         "queues": {
@@ -195,7 +199,24 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         format_count(queues.bytes, "byte"),
         humantime::format_duration(Duration::from_millis(queues.oldest_entry_age_ms)),
     );
-    text
+    if status.lost_files > 0 {
+        let files = format_count(status.lost_files, "user file");
+        text += &format!("{files} lost; see RoostFilesLost in the runbook\n");
+    }
+    text + &format_health(&status.nodes) + "\n"
+}
+
+/// Describes each of these nodes that is not healthy.
+pub(crate) fn problems(nodes: &[Node]) -> Vec<String> {
+    let unhealthy_nodes = nodes.iter().filter(|node| !node.problem.is_empty());
+    unhealthy_nodes.map(|node| format!("{} {}", node.name, node.problem)).collect()
+}
+
+fn format_health(nodes: &[Node]) -> String {
+    match &problems(nodes)[..] {
+        [] => "healthy".to_owned(),
+        problems => format!("DEGRADED: {}", problems.join("; ")),
+    }
 }
 
 /// Returns each node's display label by node id: its name, or its address if the name is not

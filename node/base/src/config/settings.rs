@@ -309,7 +309,8 @@ section! {
         /// Rate limit for outgoing snapshots and backups, so that they do not delay messages. It is
         /// shared by all replicas on the node. A snapshot transfer that does not finish within one
         /// sixth of `storage.purge_deadline_ms` restarts with its own rate limit, which doubles on
-        /// each attempt.
+        /// each attempt. In addition, a node fetches missing user files at this rate, and verifies
+        /// stored ones at a sixteenth of it.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
         /// Interval between consistency checks of each shard's replicas. Shards are checked one at
         /// a time. 0 disables the checks.

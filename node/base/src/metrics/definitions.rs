@@ -274,6 +274,10 @@ metrics! {
          stop its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "User files whose copy is missing on this node. The node fetches them from its peers."
+    Gauge LOST_FILES = "roost_media_lost_files", Count;
+        "User files of this node's shards of which no node has a copy."
+    Counter FILE_REPAIR_BYTES = "roost_media_repair_bytes_total", Bytes;
+        "Bytes of missing user files that this node has fetched from its peers."
     Counter CORRUPT_FILES = "roost_media_corrupt_files_total", Count;
         "Copies of user files that were found to be corrupt. The node fetches them again."
     Counter TIERING_FAILURES = "roost_media_tiering_failures_total", Count;

@@ -20,7 +20,7 @@ use std::time::Duration;
 #[cfg(any(test, feature = "test-util"))]
 pub use memory_volume::MemoryVolume;
 use parking_lot::Mutex;
-pub use requests::handle_request;
+pub use requests::{find_copies, handle_request};
 use ring::digest::{Context, SHA256};
 use roost_base::ids::{UserId, user_hash};
 use roost_base::metrics;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use roost_proto::peer::media_request::Step;
-use roost_proto::peer::{MediaRequest, MediaResponse};
+use roost_proto::peer::{FindCopies, FoundCopies, MediaRequest, MediaResponse};
 use tokio::sync::Semaphore;
 
 use super::{BlobId, Blobs};
@@ -39,6 +39,20 @@ pub async fn handle_request(
     }
 }
 
+/// Reports which of the requested files this node has.
+///
+/// # Errors
+/// Fails on I/O errors, which must not be mistaken for proof that a copy is gone.
+pub async fn find_copies(blobs: &Arc<Blobs>, request: FindCopies) -> io::Result<FoundCopies> {
+    let work = move |blobs: &Blobs| {
+        let has_copy = request.files.iter().map(|file| {
+            BlobId::parse(&file.id).map_or(Ok(false), |id| blobs.has(id, &file.digest))
+        });
+        has_copy.collect()
+    };
+    Ok(FoundCopies { has_copy: blobs.run(work).await? })
+}
+
 fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
     let invalid_input = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let id = BlobId::parse(&request.id).ok_or_else(|| invalid_input("invalid file id"))?;
@@ -59,6 +73,7 @@ fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResp
             digest: blobs.seal(id, size)?.into(),
             ..MediaResponse::default()
         }),
+        Step::Read(_) if !blobs.has(id, &request.digest)? => Ok(MediaResponse::default()),
         Step::Read(block_index) => Ok(MediaResponse {
             is_complete: true,
             block: blobs.read(id, block_index)?.into(),

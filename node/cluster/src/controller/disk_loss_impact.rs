@@ -1,6 +1,8 @@
 //! Determines what the cluster would lose if a node's disk were lost. Nothing is lost if, for each
-//! of the node's shards, the other replicas form a responsive majority that has every message.
+//! of the node's shards, the other replicas form a responsive majority that has every message, and
+//! every file has a copy on another node.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use roost_proto::storage::NodeState;
 use roost_state::placement;
 
 use crate::context::Placement;
-use crate::router::Router;
+use crate::router::{Router, health};
 
 /// Impact of losing a node's disk on one shard. The `Display` text is meant for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +27,10 @@ pub enum Loss {
     /// The shard would lose its majority, because other disks are also lost or the node has the
     /// only voter.
     Majority,
+    /// No other responding node has a copy of this many files.
+    Files(u64),
+    /// None of the other replicas has checked its files yet.
+    UncheckedFiles,
 }
 
 impl fmt::Display for Loss {
@@ -32,21 +38,27 @@ impl fmt::Display for Loss {
         f.write_str(match self {
             Self::Nothing | Self::StillReachable => {
                 "loses nothing, because most of its replicas are on other nodes and have every \
-                 message"
+                 message, and every file has a copy on another node"
+            }
+            Self::Files(count) => {
+                return write!(f, "loses the user files that no other responding node has: {count}");
+            }
+            Self::UncheckedFiles => {
+                "may lose user files, because its other replicas have not checked theirs yet"
             }
             Self::Unknown => {
                 "may lose messages, because too few of its replicas on other nodes are responding"
             }
             Self::Majority => {
                 "loses its majority: it is unavailable until you run `roost shard recover`, and \
-                 messages that are stored only on this disk are lost"
+                 messages and files that are stored only on this disk are lost"
             }
         })
     }
 }
 
-/// Returns the impact on each shard that has a replica on `node`. Each leader has `timeout` to
-/// respond.
+/// Returns the impact on each shard that has a replica, or the only copy of a file, on `node`. Each
+/// node has `timeout` to respond.
 pub async fn analyze_loss(
     router: &Router,
     node: NodeId,
@@ -63,7 +75,21 @@ pub async fn analyze_loss(
         let majority = query_majority_without(router, shard, node, timeout).await;
         (shard, classify_loss(&placement, shard, node, majority))
     });
-    join_all(losses).await
+    let (losses, statuses) =
+        futures::join!(join_all(losses), health::query_nodes(router, &placement, timeout));
+    let mut losses = BTreeMap::from_iter(losses);
+    for shard in placement.user_shards() {
+        let reports = health::file_reports(&placement, &statuses, shard);
+        let reports = reports.filter(|(_, host, _)| *host != node);
+        let counts = reports.map(|(.., report)| report.sole_copies.get(&node.to_string()).copied());
+        let loss = match (losses.get(&shard), counts.map(Option::unwrap_or_default).max()) {
+            (Some(Loss::Unknown | Loss::Majority), _) | (_, Some(0)) | (None, None) => continue,
+            (_, Some(count)) => Loss::Files(count),
+            (Some(_), None) => Loss::UncheckedFiles,
+        };
+        losses.insert(shard, loss);
+    }
+    losses.into_iter().collect()
 }
 
 /// Queries the shard's leader to find out whether a majority remains without `node`. Returns `None`

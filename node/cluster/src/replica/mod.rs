@@ -77,6 +77,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::raft::{RaftGroup, Role, View};
 
+/// Maximum number of completed uploads that a replica holds for the file inventory. Beyond it, the
+/// inventory checks all of the replica's files.
+const COMPLETED_FILES_MAX: usize = 1_024;
+
 /// This node's copy of one shard.
 pub struct Replica {
     shard: ShardId,
@@ -110,6 +114,8 @@ pub struct Replica {
     rules: RulesProvider,
     backup_snapshots: BackupSnapshots,
     checksums: Checksums,
+    /// See [`Replica::take_completed_files`].
+    completed_files: Mutex<Vec<(String, String)>>,
     corruption: Arc<Mutex<Option<String>>>,
     stop: CancellationToken,
 }
@@ -194,6 +200,7 @@ impl Replica {
             rules: config.rules,
             backup_snapshots: BackupSnapshots::default(),
             checksums: Checksums::default(),
+            completed_files: Mutex::default(),
             stop: stop_token,
         });
         let leadership_task = Arc::clone(&replica);
@@ -329,19 +336,12 @@ impl Replica {
                     .await?,
             ),
             shard_request::Request::ReadMedia(request) => {
-                let media = self
-                    .read(|rows| authorized_queries::media(rows, &request))
-                    .await?;
-                shard_response::Response::MediaLookupResponse(MediaLookupResponse {
-                    media,
-                    ids: Vec::new(),
-                })
+                shard_response::Response::MediaLookupResponse(self.read_media(&request).await?)
             }
             shard_request::Request::FindRequiredMedia(request) => {
-                let ids = self.find_media(request.ids).await?;
                 shard_response::Response::MediaLookupResponse(MediaLookupResponse {
-                    media: None,
-                    ids,
+                    ids: self.find_media(request).await?,
+                    ..MediaLookupResponse::default()
                 })
             }
             shard_request::Request::CheckQuorum(request) => {
@@ -486,7 +486,12 @@ impl Replica {
 
     /// Performs the side effects of applied commands. A follower does not have attachments and does
     /// not wake any tasks; the next leader finds the pending work in the shard's state.
-    pub fn apply_effects(&self, effects: Effects) {
+    pub fn apply_effects(&self, mut effects: Effects) {
+        if !effects.completed_files.is_empty() {
+            let mut files = self.completed_files.lock();
+            files.append(&mut effects.completed_files);
+            files.truncate(COMPLETED_FILES_MAX);
+        }
         let receipt_users = effects.receipts.iter().map(|(user, _)| user);
         self.delivery
             .wake(effects.woken_users.iter().chain(receipt_users));
@@ -525,6 +530,13 @@ impl Replica {
                 self.outbox.raise(self.shard, destination);
             }
         }
+    }
+
+    /// Returns the owner and id of each upload that has completed since the last call, or `None` if
+    /// there were too many.
+    pub(crate) fn take_completed_files(&self) -> Option<Vec<(String, String)>> {
+        let files = std::mem::take(&mut *self.completed_files.lock());
+        (files.len() < COMPLETED_FILES_MAX).then_some(files)
     }
 
     /// Converts a storage error from a read that happened outside of applying a batch. Corruption

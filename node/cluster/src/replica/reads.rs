@@ -9,7 +9,7 @@ use roost_base::auth;
 use roost_base::ids::{DeviceId, ReplicaId, UserId};
 use roost_proto::peer::{
     Authenticate, AuthenticateResponse, CheckQuorumResponse, Contacts, EphemeralRequest,
-    LogPosition, ReadContacts,
+    FindRequiredMedia, LogPosition, MediaLookupResponse, ReadContacts, ReadMedia,
 };
 use roost_proto::storage::{ClusterEpoch, ClusterState, Device, Media, User};
 use roost_proto::v1::{self, Code, Cursor, ephemeral_event};
@@ -226,10 +226,34 @@ impl Replica {
         })
     }
 
+    /// Returns a file's row, and the nodes that must store the file.
+    pub(super) async fn read_media(&self, request: &ReadMedia) -> Result<MediaLookupResponse, Error> {
+        let media = self.read(|rows| authorized_queries::media(rows, request)).await?;
+        let state = self.group.state().current();
+        let voters = state.voters.iter().filter_map(|id| state.members.get(id));
+        Ok(MediaLookupResponse {
+            media,
+            ids: Vec::new(),
+            members: state.members.values().map(ToString::to_string).collect(),
+            voters: voters.map(ToString::to_string).collect(),
+        })
+    }
+
     /// Returns the subset of the given files that must be stored on node disks.
-    pub(super) async fn find_media(&self, ids: Vec<String>) -> Result<Vec<String>, Error> {
-        let requested_ids: HashSet<String> = ids.into_iter().collect();
+    pub(super) async fn find_media(&self, request: FindRequiredMedia) -> Result<Vec<String>, Error> {
         let mut found_ids = Vec::new();
+        if !request.owners.is_empty() {
+            let look_up = |rows: &Reader<'_>| {
+                for (user, id) in request.owners.into_iter().zip(request.ids) {
+                    let file = ReadMedia { user, id };
+                    let row = authorized_queries::media(rows, &file)?;
+                    found_ids.extend(row.is_some_and(|row| !row.is_in_bucket).then_some(file.id));
+                }
+                Ok(found_ids)
+            };
+            return self.read(look_up).await;
+        }
+        let requested_ids: HashSet<String> = request.ids.into_iter().collect();
         self.scan_media(|id, row| {
             if !row.is_in_bucket && requested_ids.contains(&id) {
                 found_ids.push(id);

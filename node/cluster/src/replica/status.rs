@@ -7,7 +7,7 @@ use roost_base::failure_detector::QUORUM_SILENCE_MAX;
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::metrics::Gauge;
-use roost_proto::peer::ReplicaStatus;
+use roost_proto::peer::{FileReport, ReplicaStatus};
 use roost_proto::v1::Status;
 use roost_state::shard::read::Reader;
 use roost_state::shard::{Effects, UserUsage};
@@ -44,9 +44,8 @@ static LEADER_GAUGES: [&Gauge; 10] = [
 
 impl Replicas {
     /// Returns the role and progress of every replica, for the operator.
-    #[must_use]
-    pub fn status(&self) -> Vec<ReplicaStatus> {
-        self.all().iter().map(|replica| status(replica)).collect()
+    pub(crate) fn status(&self, files: impl Fn(&Replica) -> Option<FileReport>) -> Vec<ReplicaStatus> {
+        self.all().iter().map(|replica| status(replica, files(replica))).collect()
     }
 
     /// Updates the gauges of every shard. Call this once per second.
@@ -208,7 +207,7 @@ fn oldest_entry_age_ms(reader: &Reader<'_>, time: Time) -> u64 {
     oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
 }
 
-fn status(replica: &Replica) -> ReplicaStatus {
+fn status(replica: &Replica, files: Option<FileReport>) -> ReplicaStatus {
     let state = replica.group().state().current();
     let role = reported_role(replica, &state);
     let is_leader = role == Role::Leader;
@@ -233,6 +232,7 @@ fn status(replica: &Replica) -> ReplicaStatus {
         oldest_entry_age_ms: oldest_entry_age_ms(&reader, time),
         time_ahead_ms: time.ahead_ms,
         is_leader,
+        files,
         snapshot_bytes: replica
             .group()
             .incoming_snapshot()

@@ -10,6 +10,8 @@
 pub mod client_errors;
 mod delivery_stream;
 mod fan_out_pacer;
+pub mod files;
+pub mod health;
 mod leader_cache;
 pub mod outbox_relay;
 pub mod peer_service;
@@ -86,6 +88,7 @@ pub struct Router {
     /// The links to all nodes.
     pub peers: Arc<dyn Peers>,
     leaders: LeaderCache,
+    inventory: files::Inventory,
 }
 
 impl Router {
@@ -95,6 +98,7 @@ impl Router {
         Self {
             context: Arc::clone(&replicas.context),
             peers: Arc::clone(&replicas.peers),
+            inventory: files::Inventory::default(),
             leaders: LeaderCache::new(Arc::clone(&replicas)),
             replicas,
         }

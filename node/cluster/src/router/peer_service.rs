@@ -8,17 +8,16 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
-use roost_base::metrics::Exposition;
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
 use roost_proto::peer::{
     AttachRequest, Detach, GrantCredits, HealthProbeResponse, MediaRequest,
-    RefreshPlacementResponse, Request, Response, ShardRequest, StatusResponse,
+    RefreshPlacementResponse, Request, Response, ShardRequest,
     TransferLeaderResponse,
 };
 
-use super::Router;
+use super::{Router, health};
 use crate::blobs;
 use crate::context::NodeContext;
 use crate::peer::{Lane, LinkId, LinkPushes, Peers, Service};
@@ -84,14 +83,17 @@ impl Service for PeerService {
                 respond(async move { Ok(PeerResponse::HealthProbeResponse(clock)) }).boxed()
             }
             Some(PeerRequest::Status(_)) => {
-                let status = StatusResponse {
-                    ready: router.readiness().is_ok(),
-                    replicas: replicas.status(),
-                    warnings: context.warnings(),
-                    load: context.metrics.as_ref().map(Exposition::load),
-                    has_files: context.blobs.has_files(),
-                };
-                respond(async move { Ok(PeerResponse::Status(status)) }).boxed()
+                let router = Arc::clone(&self.0);
+                respond(async move { Ok(PeerResponse::Status(health::local_status(&router).await)) })
+                    .boxed()
+            }
+            Some(PeerRequest::FindCopies(request)) => {
+                let blobs = Arc::clone(&context.blobs);
+                respond(async move {
+                    let result = blobs::find_copies(&blobs, request).await;
+                    result.map(PeerResponse::FoundCopies).map_err(file_error)
+                })
+                .boxed()
             }
             Some(PeerRequest::Media(media)) => {
                 let context = Arc::clone(&router.context);
@@ -181,10 +183,12 @@ async fn handle_media_request(
         return Err(Error::DiskLow);
     }
     let result = blobs::handle_request(&context.blobs, request).await;
-    result.map(PeerResponse::Media).map_err(|error| {
-        tracing::warn!(%error, "failed to read or write a media file");
-        Error::Internal(format!("file operation failed: {error}"))
-    })
+    result.map(PeerResponse::Media).map_err(file_error)
+}
+
+fn file_error(error: std::io::Error) -> Error {
+    tracing::warn!(%error, "failed to read or write a media file");
+    Error::Internal(format!("file operation failed: {error}"))
 }
 
 /// Handles the request locally, or forwards it to the leader if the requesting node cannot reach

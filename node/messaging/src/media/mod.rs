@@ -3,16 +3,17 @@
 //! A file's metadata row is stored in its owner's shard, and its content is stored on the nodes
 //! that host that shard's replicas ([`roost_cluster::blobs`]). A file counts as stored once a
 //! majority of those nodes have synced all of it; only then is its row marked *complete*.
-//! [`reconciler`] creates the remaining copies and deletes blobs that are not referenced by any
-//! row. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
+//! [`roost_cluster::router::files`] creates the remaining copies, and [`cleaner`] deletes those that
+//! are no longer needed. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
 
 mod bucket;
-mod reconciler;
+mod cleaner;
 mod signed_urls;
 mod tiering;
 mod transfer_limits;
 mod upload;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,15 +22,14 @@ use bytes::Bytes;
 use futures::future::join_all;
 use roost_base::ids::{NodeId, ShardId, UserId};
 use roost_base::rate_limiters::{ByteThrottle, KeyedSemaphore};
-use roost_cluster::blobs::BlobId;
+use roost_cluster::blobs::{BlobId, DIGEST_BYTES};
 use roost_cluster::context::NodeContext;
 use roost_cluster::listener::Connection;
-use roost_cluster::peer::Lane;
+use roost_cluster::router::files::copies::{self, BLOCK_TIMEOUT};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::{
-    MediaRequest, MediaResponse, ReadAccount, ReadGroup, ReadMedia, Request, Response, request,
-    response, shard_request, shard_response,
+    MediaRequest, MediaResponse, ReadAccount, ReadGroup, ReadMedia, shard_request, shard_response,
 };
 use roost_proto::storage::{self, ChangeMedia, DeviceRef, change_media, command};
 use roost_proto::v1::{Code, Error};
@@ -42,11 +42,8 @@ pub use upload::Writer;
 use crate::accounts::Identity;
 use crate::limiter::{Caller, ClientNetwork, Limiter};
 
-/// Timeout for a node to store or read one block.
-const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a media type, in bytes.
 const TYPE_BYTES_MAX: usize = 128;
-const DIGEST_BYTES: usize = 32;
 
 /// A node's media service, shared by all users.
 pub struct Media {
@@ -66,6 +63,10 @@ pub struct File {
     id: BlobId,
     /// The file's metadata row in the owner's shard.
     pub row: storage::Media,
+    /// The nodes with a member of the owner's shard, according to its leader.
+    nodes: BTreeSet<NodeId>,
+    /// Those of `nodes` that have a voter.
+    voters: BTreeSet<NodeId>,
 }
 
 /// Client-supplied metadata of a file to upload.
@@ -128,7 +129,7 @@ impl Media {
                 .upload_throttle
                 .set_rate(config.media.upload_bytes_per_second)
         });
-        context.spawn(reconciler::run(Arc::clone(&media)));
+        context.spawn(cleaner::run(Arc::clone(&media)));
         if media.bucket.is_some() {
             context.spawn(tiering::run(Arc::clone(&media)));
         }
@@ -248,18 +249,18 @@ impl Media {
     /// # Errors
     /// Fails if the shard rejects the command.
     pub async fn delete_file(&self, actor: &Identity, id: &str) -> Result<(), Error> {
-        self.propose_change(actor, id, change_media::Step::Delete(true))
-            .await?;
-        if let Some(blob) = BlobId::parse(id) {
-            self.delete_blob(blob).await;
+        // Look up the row first, because the id may belong to another user's file.
+        if let Some(file) = self.load(&Caller::Trusted, actor.user.as_str(), id).await? {
+            self.propose_change(actor, id, change_media::Step::Delete(true)).await?;
+            self.delete_blob(&file).await;
         }
         Ok(())
     }
 
     /// Deletes the content of a file whose row no longer exists. Copies that cannot be deleted now
     /// are cleaned up later.
-    async fn delete_blob(&self, id: BlobId) {
-        let nodes = self.replica_nodes(id);
+    async fn delete_blob(&self, file: &File) {
+        let (id, nodes) = (file.id, &file.nodes);
         let calls = nodes
             .iter()
             .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
@@ -415,25 +416,31 @@ impl Media {
     /// `NOT_FOUND` if the file does not exist or the user may not read it; `UNAVAILABLE` if a shard
     /// does not respond.
     pub async fn find(&self, actor: &Identity, owner: &str, id: &str) -> Result<File, Error> {
+        let file = self.load(&actor.caller(), owner, id).await?.ok_or_else(file_not_found)?;
+        let row = &file.row;
+        let may_read = actor.user.as_str() == owner
+            || (row.is_complete && [ANY_READER, actor.user.as_str()].contains(&&*row.reader))
+            || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
+        let may_read = may_read && !self.is_discarded_history(actor, row).await?;
+        may_read.then_some(file).ok_or_else(file_not_found)
+    }
+
+    /// Reads a file's row without an access check.
+    async fn load(&self, caller: &Caller, owner: &str, id: &str) -> Result<Option<File>, Error> {
         let (Ok(owner), Some(blob)) = (UserId::parse(owner), BlobId::parse(id)) else {
-            return Err(file_not_found());
+            return Ok(None);
         };
-        let shard = self.router.shard_of(&owner);
         let request = shard_request::Request::ReadMedia(ReadMedia {
             user: owner.to_string(),
             id: id.to_owned(),
         });
-        let result = match self.query(actor, shard, request).await? {
-            shard_response::Response::MediaLookupResponse(result) => result.media,
-            _ => None,
+        let response = self.limiter.query(caller, self.router.shard_of(&owner), request).await?;
+        let shard_response::Response::MediaLookupResponse(response) = response else {
+            return Err(unexpected_response());
         };
-        let row = result.ok_or_else(file_not_found)?;
-        let may_read = actor.user == owner
-            || (row.is_complete && [ANY_READER, actor.user.as_str()].contains(&&*row.reader))
-            || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
-        let may_read = may_read && !self.is_discarded_history(actor, &row).await?;
-        let file = File { id: blob, row };
-        may_read.then_some(file).ok_or_else(file_not_found)
+        let parse = |ids: &[String]| ids.iter().filter_map(|id| NodeId::parse(id).ok()).collect();
+        let (nodes, voters) = (parse(&response.members), parse(&response.voters));
+        Ok(response.media.map(|row| File { id: blob, row, nodes, voters }))
     }
 
     /// Whether the user sent or downloaded a file before their number was registered again. The
@@ -495,17 +502,6 @@ impl Media {
         self.limiter.query(&actor.caller(), shard, request).await
     }
 
-    /// Returns the nodes that should hold a copy of a file, this node first.
-    fn replica_nodes(&self, id: BlobId) -> Vec<NodeId> {
-        let local_node = self.context().node_id;
-        let placement = self.router.placement();
-        let shard = ShardId::of_hash(id.owner_hash(), placement.shards);
-        let replicas = placement.replicas(shard).iter();
-        let mut nodes: Vec<NodeId> = replicas.map(|(_, node)| *node).collect();
-        nodes.sort_by_key(|node| *node != local_node);
-        nodes
-    }
-
     async fn call(
         &self,
         node: NodeId,
@@ -513,27 +509,8 @@ impl Media {
         step: Step,
         timeout: Duration,
     ) -> Option<MediaResponse> {
-        let request = Request {
-            request: Some(request::Request::Media(MediaRequest {
-                id: id.to_string(),
-                step: Some(step),
-            })),
-        };
-        match self
-            .router
-            .peers
-            .call(node, Lane::Bulk, timeout, request)
-            .await
-        {
-            Ok(Response {
-                response: Some(response::Response::Media(response)),
-            }) => Some(response),
-            Ok(_) => None,
-            Err(error) => {
-                tracing::debug!(%error, "media request to a node failed");
-                None
-            }
-        }
+        let request = MediaRequest { id: id.to_string(), step: Some(step), digest: Bytes::new() };
+        copies::call(&self.router, node, request, timeout).await
     }
 
     /// Reads one block of a file from the bucket or from any node that has it.
@@ -546,31 +523,35 @@ impl Media {
             let block = match &self.bucket {
                 Some(bucket) if in_bucket => bucket.read_block(file.id, number).await,
                 None if in_bucket => None,
-                _ => self.read_from_nodes(file.id, number).await,
+                _ => self.read_from_nodes(file.id, &file.row, number).await,
             };
             if let Some(block) = block {
                 return Ok(block);
             }
         }
-        let reason =
-            "the file is temporarily unavailable; none of its storage locations is responding";
+        let reason = if file.row.is_lost {
+            "the server has lost all copies of the file; ask its sender to send it again"
+        } else {
+            "the file is temporarily unavailable; none of its storage locations is responding"
+        };
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn read_from_nodes(&self, id: BlobId, number: u64) -> Option<Bytes> {
-        let holders = self.replica_nodes(id);
-        // While replicas are being moved, other nodes may have the file.
+    async fn read_from_nodes(&self, id: BlobId, row: &storage::Media, number: u64) -> Option<Bytes> {
         let placement = self.router.placement();
-        let others = placement.nodes().keys();
-        let others = others.filter(|node| !holders.contains(node));
-        for node in holders.iter().chain(others) {
-            let response = self.call(*node, id, Step::Read(number), BLOCK_TIMEOUT);
-            if let Some(response) = response.await.filter(|response| response.is_complete) {
-                return Some(response.block);
-            }
-        }
-        None
+        let shard = ShardId::of_hash(id.owner_hash(), placement.shards);
+        // After a move, only the shard's former nodes may have the file.
+        let mut nodes: Vec<NodeId> = placement.nodes().keys().copied().collect();
+        nodes.retain(|node| !placement.has_left(*node));
+        nodes.sort_by_cached_key(|node| {
+            (placement.hosts(shard).all(|host| host != *node), *node != self.context().node_id)
+        });
+        copies::read_block(&self.router, &nodes, (id, &row.digest), number).await
     }
+}
+
+fn unexpected_response() -> Error {
+    client_errors::retryable(Code::Unavailable, "a shard sent an unexpected response", 0)
 }
 
 fn file_not_found() -> Error {

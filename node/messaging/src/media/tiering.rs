@@ -9,12 +9,13 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::metrics;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
 use roost_cluster::replica::Replica;
-use roost_proto::storage::{ChangeMedia, change_media, command};
+use roost_cluster::router::files::pass_interval;
+use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
 use super::bucket::Bucket;
-use super::{Media, reconciler};
+use super::{Media, cleaner};
 
 /// Maximum number of files that are moved to the bucket concurrently.
 const CONCURRENT_MOVES_MAX: usize = 4;
@@ -31,8 +32,8 @@ pub(super) async fn run(media: Arc<Media>) {
 async fn run_rounds(media: &Media, bucket: &Bucket) {
     let mut last_sweep = Instant::now();
     loop {
-        sleep(reconciler::interval(media)).await;
-        let should_sweep = last_sweep.elapsed() >= reconciler::purge_deadline(media) / 2;
+        sleep(pass_interval(media.context())).await;
+        let should_sweep = last_sweep.elapsed() >= cleaner::purge_deadline(media) / 2;
         if should_sweep {
             last_sweep = Instant::now();
         }
@@ -62,7 +63,7 @@ async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result
 async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let mut after = None;
     loop {
-        let page = reconciler::next_page(replica, &mut after)?;
+        let page = cleaner::next_page(replica, &mut after)?;
         if page.is_empty() {
             return Ok(());
         }
@@ -77,12 +78,12 @@ async fn move_page(
     page: MediaPage,
 ) -> Result<()> {
     let pending = page.into_iter();
-    let pending = pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket);
+    let pending = pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket && !row.is_lost);
     let moves = pending.map(|(owner, id, row)| async move {
         let Some(blob) = BlobId::parse(&id) else {
             return Ok(());
         };
-        if !copy_to_bucket(media, bucket, blob, row.size).await? {
+        if !copy_to_bucket(media, bucket, blob, &row).await? {
             return Ok(());
         }
         let change = command::Command::ChangeMedia(ChangeMedia {
@@ -106,10 +107,10 @@ async fn move_page(
 }
 
 /// Copies a file to the bucket. Returns false if none of the nodes that have the file responds.
-async fn copy_to_bucket(media: &Media, bucket: &Bucket, id: BlobId, size: u64) -> Result<bool> {
+async fn copy_to_bucket(media: &Media, bucket: &Bucket, id: BlobId, row: &storage::Media) -> Result<bool> {
     let mut writer = bucket.write(id);
-    for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_from_nodes(id, number).await else {
+    for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
+        let Some(block) = media.read_from_nodes(id, row, number).await else {
             return Ok(false);
         };
         writer.put(block).await.context("failed to upload a file")?;

@@ -13,13 +13,20 @@ use roost_proto::peer::{MediaResponse, WriteMedia};
 use roost_proto::storage::change_media;
 use roost_proto::v1::{Code, Error};
 
-use super::{BLOCK_TIMEOUT, DIGEST_BYTES, File, Media};
+use super::{BLOCK_TIMEOUT, DIGEST_BYTES, File, Media, file_not_found};
 use crate::accounts::Identity;
 
 /// Timeout for a node to sync and verify a complete file.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of uploaded bytes between checks that the file still exists.
 const EXISTENCE_CHECK_BYTES: u64 = 1 << 20;
+
+impl File {
+    /// Whether `nodes` include a majority of the voters of the file's shard.
+    fn is_majority<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> bool {
+        2 * nodes.into_iter().filter(|node| self.voters.contains(node)).count() > self.voters.len()
+    }
+}
 
 impl Media {
     /// Returns the number of bytes of an upload that a majority of its nodes have stored. The last
@@ -32,7 +39,7 @@ impl Media {
         if file.row.is_complete {
             return Ok(file.row.size);
         }
-        let nodes = self.replica_nodes(file.id);
+        let nodes = &file.voters;
         let stat_calls = nodes
             .iter()
             .map(|node| self.call(*node, file.id, Step::Stat(true), BLOCK_TIMEOUT));
@@ -53,26 +60,23 @@ impl Media {
     /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].
     #[must_use]
     pub fn open_writer(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
-        let nodes = self.replica_nodes(file.id);
         Writer {
             media: Arc::clone(self),
             owner,
-            majority: nodes.len() / 2 + 1,
-            nodes,
+            nodes: file.nodes.iter().copied().collect(),
             file,
             offset,
         }
     }
 }
 
-/// Writes an upload's bytes to its nodes. A node is excluded after its first failure; the
-/// reconciler copies the file to that node later.
+/// Writes an upload's bytes to its nodes. A node is excluded after its first failure, and fetches
+/// the file once it is complete.
 pub struct Writer {
     media: Arc<Media>,
     owner: Identity,
     file: File,
     nodes: Vec<NodeId>,
-    majority: usize,
     /// Offset of the next write.
     pub offset: u64,
 }
@@ -101,7 +105,7 @@ impl Writer {
         self.media.upload_throttle.wait(bytes.len()).await;
         drop(permit);
         if end / EXISTENCE_CHECK_BYTES > self.offset / EXISTENCE_CHECK_BYTES {
-            self.check_file_exists().await?;
+            self.reload().await?;
         }
         let step = Step::Write(WriteMedia {
             offset: self.offset,
@@ -114,26 +118,23 @@ impl Writer {
             .filter(|(_, response)| response.stored_bytes >= end)
             .map(|(node, _)| node)
             .collect();
-        if self.nodes.len() < self.majority {
+        if !self.file.is_majority(&self.nodes) {
             return Err(no_quorum_error());
         }
         self.offset = end;
         Ok(())
     }
 
-    /// Checks that the file still exists. If it has been deleted in the meantime, also deletes the
+    /// Reads the file's row again. If it has been deleted in the meantime, also deletes the
     /// uploaded bytes, which would otherwise take up space without counting against the user's
     /// quota.
-    async fn check_file_exists(&self) -> Result<(), Error> {
-        let id = self.file.id.to_string();
-        let result = self
-            .media
-            .find(&self.owner, self.owner.user.as_str(), &id)
-            .await;
-        if matches!(&result, Err(error) if error.code() == Code::NotFound) {
-            self.media.delete_blob(self.file.id).await;
+    async fn reload(&self) -> Result<File, Error> {
+        let (caller, id) = (self.owner.caller(), self.file.id.to_string());
+        let file = self.media.load(&caller, self.owner.user.as_str(), &id).await?;
+        if file.is_none() {
+            self.media.delete_blob(&self.file).await;
         }
-        result.map(drop)
+        file.ok_or_else(file_not_found)
     }
 
     async fn call_all(&self, step: Step, timeout: Duration) -> Vec<(NodeId, MediaResponse)> {
@@ -163,14 +164,19 @@ impl Writer {
         let responses = self
             .call_all(Step::FinishWrite(self.file.row.size), SEAL_TIMEOUT)
             .await;
-        let digests = || responses.iter().map(|(_, response)| &response.digest);
-        let majority_digest = digests().find(|digest| {
-            let matches = digests().filter(|other| other == digest);
-            digest.len() == DIGEST_BYTES && matches.count() >= self.majority
+        // The shard may have moved or grown since the upload began.
+        let file = self.reload().await?;
+        let majority_digest = responses.iter().map(|(_, response)| &response.digest).find(|digest| {
+            let matches = responses.iter().filter(|(_, other)| other.digest == **digest);
+            digest.len() == DIGEST_BYTES && file.is_majority(matches.map(|(node, _)| node))
         });
         let digest = majority_digest.ok_or_else(no_quorum_error)?.clone();
         let id = self.file.id.to_string();
-        let expected = &self.file.row.digest;
+        let expected = &file.row.digest;
+        if file.row.is_complete && *expected != digest {
+            let reason = "another request has completed the upload with different content";
+            return Err(client_errors::permanent(Code::Forbidden, reason));
+        }
         if !expected.is_empty() && *expected != digest {
             self.media.delete_file(&self.owner, &id).await?;
             let reason =

@@ -17,6 +17,7 @@ use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_base::metrics::Exposition;
 use roost_cluster::listener::{Connection, Listener, request_service};
+use roost_cluster::router::health;
 use roost_messaging::service_handle::ServiceHandle;
 use tokio::runtime::{Builder as RuntimeBuilder, Handle};
 use tokio::sync::oneshot;
@@ -92,7 +93,7 @@ impl ProbeState {
     }
 }
 
-/// Builds the routes `/healthz`, `/readyz`, `/members` and `/metrics`.
+/// Builds the routes `/healthz`, `/readyz`, `/caughtup`, `/members` and `/metrics`.
 fn routes(services: Arc<ServiceHandle>) -> Router {
     Router::new()
         .route(
@@ -109,6 +110,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
                     .await
             }),
         )
+        .route("/caughtup", get(caught_up))
         .route(
             "/members",
             get(async |State(state): State<ProbeState>| state.run_on_node(members).await),
@@ -156,6 +158,18 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     listener.accept(connections.clone(), stopped, serve).await;
     connections.close();
     connections.wait().await;
+}
+
+/// Reports whether this node has all of its replicas and their files. Unlike `/readyz`, this must
+/// not decide where clients are sent: a node serves them while it copies files.
+async fn caught_up(State(state): State<ProbeState>) -> (StatusCode, String) {
+    let check = state.runtime.spawn(async move {
+        let router = &state.services.sessions().map_err(|error| error.message)?.router;
+        let status = health::local_status(router).await;
+        let problem = health::problem(&router.placement(), router.context.node_id, Some(&status));
+        problem.map_or(Ok(()), |problem| Err(format!("this node {problem}")))
+    });
+    probe_response(check.await.unwrap_or_else(|error| Err(error.to_string())))
 }
 
 /// Returns the names of the cluster's nodes, one per line, as far as this node knows. It does not

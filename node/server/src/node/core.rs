@@ -13,7 +13,7 @@ use roost_cluster::controller::Controller;
 use roost_cluster::peer::Links;
 use roost_cluster::replica::Replicas;
 use roost_cluster::router::peer_service::PeerService;
-use roost_cluster::router::{Router, outbox_relay};
+use roost_cluster::router::{Router, files, outbox_relay};
 use roost_messaging::session::Sessions;
 use roost_proto::storage::BootstrapPlan;
 
@@ -52,6 +52,7 @@ impl Core {
         links.set_local_service(Arc::clone(&service) as Arc<_>);
         replica_supervisor::open_all(&replicas, &plan).await?;
         context.spawn(outbox_relay::run(Arc::clone(&router)));
+        files::spawn(&router);
         tokio::spawn(Controller::new(Arc::clone(&router), plan).run());
         tokio::spawn(Supervisor::new(Arc::clone(&router)).run());
         let sessions = Sessions::new(Arc::clone(&router));

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use roost_base::failpoints::Failpoint;
 
+use crate::simulation::operator::Procedure;
 use crate::simulation::run::{FaultBias, Plan, RunResult};
 use crate::simulation::{plan, process_per_seed};
 
@@ -14,8 +15,7 @@ const SEEDS: std::ops::RangeInclusive<u64> = 1..=300;
 /// wait forever.
 const CLIENT_TIMEOUT_S: u64 = 100;
 
-/// Returns the violation that a failpoint must cause, or `None` if it affects files or recoveries,
-/// which the simulated cluster does not have.
+/// Returns the violation that a failpoint must cause, or `None` if another test detects it.
 fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
     Some(match failpoint {
         Failpoint::NoSync => "Lost",
@@ -36,6 +36,7 @@ fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
         Failpoint::MovedUnchecked => "InvariantViolated",
         Failpoint::OutboxNotCopied => "InvariantViolated",
         Failpoint::ChildRepeatsRows => "InvariantViolated",
+        Failpoint::MoveWithoutFiles => "FileLost",
         // See `cleaner_that_ignores_splits_is_detected` in the process tests.
         Failpoint::CleanerIgnoresSplits => return None,
         // See `recovery_that_ignores_splits_is_detected` in `roost-cluster`.
@@ -142,7 +143,7 @@ fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
     );
     Plan {
         splits,
-        files: None,
+        files: (failpoint == Failpoint::MoveWithoutFiles).then_some(Procedure::ReplaceDisks),
         timeout_s: CLIENT_TIMEOUT_S,
         fault_bias,
         ..plan(seed)

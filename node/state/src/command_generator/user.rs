@@ -405,6 +405,7 @@ impl Generator<'_> {
                 Step::Release(_) => Step::Release(self.device_name()),
                 Step::MarkInBucket(_) => Step::MarkInBucket(true),
                 Step::KeepAsHistory(_) => Step::KeepAsHistory(true),
+Step::SetLost(_) => Step::SetLost(self.flag()),
             }),
         }
     }
@@ -425,6 +426,7 @@ impl Generator<'_> {
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS]),
             released_by: Vec::new(),
             is_in_bucket: false,
+            is_lost: false,
             conversation_hash: Bytes::new(),
             sent_seq: 0,
         }

@@ -173,6 +173,9 @@ impl Applier {
                     split = applied.effects.split;
                     if needs_effects || split.is_some() {
                         effects.push(applied.effects);
+                    } else if !applied.effects.completed_files.is_empty() {
+                        let completed_files = applied.effects.completed_files;
+                        effects.push(Effects { completed_files, ..Effects::default() });
                     }
                     Outcomes(applied.outcomes)
                 }

@@ -22,13 +22,19 @@ impl RaftGroup {
     /// # Errors
     /// Same as [`RaftGroup::enforce_retention`].
     pub async fn catch_up(&self) -> Result<(), storage::Error> {
-        let purged = self.purge(None).await?;
-        if purged.is_none() && self.has_deferred.load(Ordering::Relaxed) {
+        if self.purge(None).await?.is_none() {
+            self.apply_deferred().await;
+        }
+        Ok(())
+    }
+
+    /// Brings [`RaftGroup::view`] up to [`RaftGroup::last_applied`].
+    pub async fn apply_deferred(&self) {
+        if self.has_deferred.load(Ordering::Relaxed) {
             // Requesting a snapshot from openraft applies all deferred entries as a side effect. An
             // error stops the group and shows up in its state.
             let _ = self.raft.get_snapshot().await;
         }
-        Ok(())
     }
 
     /// Purges the log entries that all replicas have, and those that exceed `retention`. Returns

@@ -61,8 +61,6 @@ const EXPORT_ROWS_MAX: usize = 16;
 /// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The status reported by each node, or `None` if it did not respond.
-type NodeStatuses = BTreeMap<NodeId, Option<peer::StatusResponse>>;
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 

@@ -9,6 +9,7 @@ use roost_cluster::context::Placement;
 use roost_cluster::controller::disk_loss_impact::analyze_loss;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::controller::rebalance::ClusterView;
+use roost_cluster::router::health::NodeStatuses;
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::admin::{SetNodeStateRequest, SetNodeStateResponse, ShardLoss};
 use roost_proto::storage::{NodeState, SetNodeState, command};
@@ -16,7 +17,7 @@ use roost_proto::v1::Code;
 use roost_state::placement::planner;
 use tonic::Status;
 
-use super::{NodeStatuses, REQUEST_TIMEOUT, STATUS_TIMEOUT, invalid_argument};
+use super::{REQUEST_TIMEOUT, STATUS_TIMEOUT, invalid_argument};
 use crate::edge::to_status;
 
 /// Interval between attempts to reach a node.

@@ -5,31 +5,21 @@ use std::collections::BTreeSet;
 use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::rebalance::ClusterView;
-use roost_cluster::peer::Lane;
+use roost_cluster::router::health::{self, NodeStatuses, Problem};
 use roost_cluster::router::Router;
 use roost_proto::admin::{Node, Queues, Replica, Shard, StatusResponse};
-use roost_proto::peer::{self, request, response};
+use roost_proto::peer;
+use roost_proto::storage::Move;
 use roost_state::meta::AUTO_RAISE_DELAY_MS;
 
-use super::{NodeStatuses, STATUS_TIMEOUT, nodes};
+use super::{STATUS_TIMEOUT, nodes};
 
 pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
     // If the meta shard has no quorum, fall back to this node's cached placement.
     let result = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = result.unwrap_or_else(|_| router.placement());
-    let calls = placement.nodes().keys().map(|node| async {
-        let status_request = peer::Request {
-            request: Some(request::Request::Status(peer::StatusRequest {})),
-        };
-        let response = router
-            .peers
-            .call(*node, Lane::Control, STATUS_TIMEOUT, status_request);
-        match response.await.map(|response| response.response) {
-            Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
-            _ => (*node, None),
-        }
-    });
-    let responses: NodeStatuses = futures::future::join_all(calls).await.into_iter().collect();
+    let responses = health::query_nodes(router, &placement, STATUS_TIMEOUT).await;
+    let problem = |id: &NodeId| health::problem(&placement, *id, responses[id].as_ref());
     let view = ClusterView::new(router);
     let nodes = placement.nodes().iter().map(|(id, node)| Node {
         id: id.to_string(),
@@ -44,12 +34,20 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         state: placement.node_state(*id).unwrap_or_default().into(),
         blocked_reason: nodes::blocked_reason(&placement, &view, *id).unwrap_or_default(),
         wait_reasons: nodes::wait_reasons(&placement, &responses, *id),
+        problem: problem(id).map(|problem| problem.to_string()).unwrap_or_default(),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let is_splitting = placement.target_shards > placement.shards;
     let split_advice = split_advice(&placement, &responses).filter(|_| !is_splitting);
+    let missing_files = placement.nodes().keys().map(|id| match problem(id) {
+        Some(Problem::MissingFiles(count)) => count,
+        _ => 0,
+    });
     StatusResponse {
+        missing_file_copies: missing_files.sum(),
+        lost_files: health::lost_files(&placement, &responses),
+        moves: unfinished_moves(&placement, &responses),
         target_shards: if is_splitting {
             placement.target_shards
         } else {
@@ -70,7 +68,6 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .chain(split_advice)
             .chain(zone_warnings(&placement))
             .collect(),
-        moves: placement.moves().to_vec(),
         moves_paused: placement.moves_paused,
         recoveries: placement.recoveries.clone(),
         active_level: placement.active_level,
@@ -80,6 +77,39 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         },
         backup_ms: placement.backup_ms,
         restores: placement.restores.clone(),
+    }
+}
+
+/// Returns the meta shard's moves, and a move for each replica that may lack files. The meta shard
+/// forgets a move as soon as the new replica votes, so that the next one need not wait for files.
+fn unfinished_moves(placement: &Placement, responses: &NodeStatuses) -> Vec<Move> {
+    let mut moves = placement.moves().to_vec();
+    for (node, status) in responses {
+        for replica in status.iter().flat_map(|status| &status.replicas) {
+            let mut placed = placement.replicas(ShardId(replica.shard)).iter();
+            let reason = match &replica.files {
+                _ if !placed.any(|(id, _)| id.0 == replica.replica) => continue,
+                Some(files) if files.missing == 0 => continue,
+                Some(files) => format!("it {}", Problem::MissingFiles(files.missing)),
+                None => "it has yet to catch up and check its user files".to_owned(),
+            };
+            moves.push(Move {
+                shard: replica.shard,
+                to: replica.replica,
+                node: node.to_string(),
+                reason,
+                ..Move::default()
+            });
+        }
+    }
+    moves
+}
+
+fn displayed_role(replica: Option<&peer::ReplicaStatus>) -> &str {
+    match replica {
+        Some(peer::ReplicaStatus { files: Some(files), .. }) if files.missing > 0 => "copying files",
+        Some(replica) => &replica.role,
+        None => "unreachable",
     }
 }
 
@@ -168,8 +198,7 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
             });
         Replica {
             node: node.to_string(),
-            role: replica_status
-                .map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
+            role: displayed_role(replica_status).to_owned(),
             lag_entries: replica_status.map_or(last_log, |replica| {
                 last_log.saturating_sub(replica.applied_index)
             }),

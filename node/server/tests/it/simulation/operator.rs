@@ -9,7 +9,7 @@ use roost_base::ids::ShardId;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::controller::disk_loss_impact::{Loss, analyze_loss};
 use roost_cluster::replica::reader;
-use roost_cluster::router::Router;
+use roost_cluster::router::{Router, health};
 use roost_proto::storage::{StartMove, command};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -149,12 +149,29 @@ impl Operator<'_> {
                 self.scenario.cluster.volume(node).corrupt(blob_id(&upload.id), 0);
             }
         }
-        self.replace_disk(0).await;
+        let report = async || {
+            let placement = self.scenario.cluster.latest_placement();
+            let statuses = health::query_nodes(&self.router(0), &placement, REQUEST_TIMEOUT).await;
+            let count = health::lost_files(&placement, &statuses);
+            Vec::from_iter((count != 1).then(|| format!("{count} files are reported")))
+        };
+        self.wait_for("one lost file", report).await;
+        // The loss remains confirmed while a node cannot be asked.
+        self.scenario.cluster.crash(1, 0);
+        self.wait_for_dry_run(1).await;
+        self.replace_disk(1).await;
         self.scenario.count_event("lost file");
     }
 
     async fn wait_until_healthy(&self) {
-        let problems = async || self.scenario.cluster.health_problems();
+        let problems = async || {
+            let placement = self.scenario.cluster.latest_placement();
+            let statuses = health::query_nodes(&self.router(0), &placement, REQUEST_TIMEOUT).await;
+            let problems = statuses.iter().filter_map(|(node, status)| {
+                Some(format!("{node} {}", health::problem(&placement, *node, status.as_ref())?))
+            });
+            problems.collect()
+        };
         self.wait_for("a healthy cluster", problems).await;
     }
 
@@ -162,7 +179,7 @@ impl Operator<'_> {
         let (router, node) = (self.router(0), self.scenario.cluster.node_id(node));
         let losses = async || {
             let losses = analyze_loss(&router, node, REQUEST_TIMEOUT).await.into_iter();
-            let losses = losses.filter(|(_, loss)| *loss != Loss::StillReachable);
+            let losses = losses.filter(|(_, loss)| !matches!(loss, Loss::Nothing | Loss::StillReachable));
             losses.map(|(shard, loss)| format!("shard {shard} {loss}")).collect()
         };
         self.wait_for("a dry run without loss", losses).await;

@@ -85,6 +85,7 @@ pub(crate) fn change(
                 ..stored_media
             };
             ctx.txn.put_row(&key, &media);
+            ctx.effects.completed_files.push((user.clone(), id.clone()));
             let mut account = settings::load(ctx, user)?;
             track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);
@@ -115,6 +116,10 @@ pub(crate) fn change(
                 is_in_bucket: true,
                 ..stored_media
             };
+            ctx.txn.put_row(&key, &media);
+        }
+        (Some(Change::SetLost(is_lost)), Some(mut media)) if media.is_complete => {
+            media.is_lost = *is_lost;
             ctx.txn.put_row(&key, &media);
         }
         (Some(Change::Delete(_)), Some(stored_media)) => {

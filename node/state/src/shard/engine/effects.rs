@@ -41,6 +41,8 @@ pub struct Effects {
     /// Whether the state after this batch must be checked for consistency with the other replicas.
     /// Every replica acts on this.
     pub checks_consistency: bool,
+    /// The owner and id of each upload that has completed. Every replica acts on this.
+    pub completed_files: Vec<(String, String)>,
     /// The child that the shard must split into before the next batch. Every replica acts on this.
     pub split: Option<ShardId>,
     /// The replica that the split has created on this node. Set by the caller that applies it.

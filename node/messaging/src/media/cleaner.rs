@@ -1,5 +1,5 @@
-//! Reconciles the files on this node's disk with the shards' metadata rows: deletes unreferenced
-//! files and fetches missing copies.
+//! Deletes the files that this node no longer needs: those without a row, those in the bucket, and
+//! those that a shard's new nodes have copied.
 //!
 //! All intervals are derived from `storage.purge_deadline_ms`, the deadline for removing deleted
 //! files.
@@ -12,42 +12,33 @@ use std::time::Duration;
 use futures::future::join_all;
 use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::ShardId;
-use roost_base::metrics;
-use roost_cluster::blobs::{BLOCK_BYTES, BlobId, Blobs};
+use roost_cluster::blobs::{BlobId, Blobs};
+use roost_cluster::context::Placement;
 use roost_cluster::replica;
 use roost_cluster::replica::{Replica, reader};
-use roost_proto::peer::media_request::Step;
+use roost_cluster::router::files::{copies, pass_interval};
 use roost_proto::peer::{FindRequiredMedia, shard_request, shard_response};
-use roost_proto::storage;
+use roost_proto::storage::NodeState;
 use roost_state::shard::read::MediaPage;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{BLOCK_TIMEOUT, Media};
+use super::Media;
 use crate::limiter::Caller;
 
-/// After a round, the reconciler sleeps for this multiple of the round's duration, which limits the
+/// After a round, the cleaner sleeps for this multiple of the round's duration, which limits the
 /// overhead on nodes with many files. The sleep is capped at `SLEEP_INTERVALS_MAX`
-/// [intervals](interval), so that deletions meet the purge deadline and missing copies are restored
-/// promptly.
+/// [intervals](pass_interval), so that deletions meet the purge deadline.
 const SLEEP_TO_WORK_RATIO: u32 = 10;
 const SLEEP_INTERVALS_MAX: u32 = 5;
 
-/// Returns the interval between rounds: one minute by default.
-pub(super) fn interval(media: &Media) -> Duration {
-    purge_deadline(media) / 60
-}
+/// Interval between rounds on a leaving node, whose removal waits until it has no files.
+const LEAVING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the minimum age at which a file may be deleted: ten minutes by default. The upload of a
 /// newer file may have begun after the shard was queried, so the file could wrongly appear
 /// unreferenced.
 fn grace_period(media: &Media) -> Duration {
     purge_deadline(media) / 6
-}
-
-/// Returns the time limit for fetching copies in one round: five minutes by default. The limit
-/// ensures that the next round's deletions are not delayed.
-fn fetch_time_limit(media: &Media) -> Duration {
-    purge_deadline(media) / 12
 }
 
 /// Returns `storage.purge_deadline_ms`.
@@ -57,21 +48,23 @@ pub(super) fn purge_deadline(media: &Media) -> Duration {
 
 /// Maximum number of files in one query to a shard's leader.
 const QUERY_FILES_MAX: usize = 16_384;
+/// Maximum number of files that a node is asked to look for at a time.
+const SEARCH_FILES_MAX: usize = 1_024;
 
 /// Runs until the node stops.
 pub(super) async fn run(media: Arc<Media>) {
-    let mut last_duration = Duration::ZERO;
+    let (context, mut last_duration) = (media.context(), Duration::ZERO);
+    let (interval, mut placements) = (pass_interval(context), context.placements.subscribe());
     loop {
-        let interval = interval(&media);
-        sleep(
-            (last_duration * SLEEP_TO_WORK_RATIO).clamp(interval, interval * SLEEP_INTERVALS_MAX),
-        )
-        .await;
+        let is_leaving = |it: &Arc<Placement>| it.node_state(context.node_id) == Some(NodeState::Leaving);
+        let rest = (last_duration * SLEEP_TO_WORK_RATIO)
+            .clamp(LEAVING_INTERVAL.min(interval), interval * SLEEP_INTERVALS_MAX);
+        sleep(rest).await;
+        let _ = timeout(interval.saturating_sub(rest), placements.wait_for(is_leaving)).await;
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
             tracing::warn!(%error, "failed to delete unreferenced media files");
         }
-        fetch_missing(&media).await;
         last_duration = started.elapsed();
     }
 }
@@ -82,10 +75,7 @@ pub(super) async fn run(media: Arc<Media>) {
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
     let placement = media.router.placement();
-    let hosts_shard = |shard| {
-        let mut replicas = placement.replicas(shard).iter();
-        replicas.any(|(_, node)| *node == media.context().node_id)
-    };
+    let hosts_shard = |shard| hosts_shard(media, shard);
     let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     let shards = if failpoints::is_enabled(Failpoint::CleanerIgnoresSplits) {
         1
@@ -113,19 +103,28 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
                 );
                 break;
             };
-            for id in ids.iter().copied() {
-                let is_needed = referenced_ids.contains(&id)
-                    && (hosts_shard(shard) || !is_fully_replicated(media, id).await);
-                if is_needed {
-                    continue;
-                }
-                if let Err(error) = blobs.run(move |blobs| blobs.delete(id)).await {
-                    tracing::warn!(%error, "failed to delete a media file; will retry later");
-                }
+            let (referenced, unreferenced): (Vec<_>, Vec<_>) =
+                ids.iter().partition(|id| referenced_ids.contains(id));
+            for id in unreferenced {
+                delete(media, id).await;
+            }
+            for ids in referenced.chunks(SEARCH_FILES_MAX) {
+                delete_handed_over(media, shard, ids).await;
             }
         }
     }
     blobs.run(Blobs::refresh_has_files).await
+}
+
+fn hosts_shard(media: &Media, shard: ShardId) -> bool {
+    media.router.placement().hosts(shard).any(|node| node == media.context().node_id)
+        || media.router.replicas.get(shard).is_some()
+}
+
+async fn delete(media: &Media, id: BlobId) {
+    if let Err(error) = media.context().blobs.run(move |blobs| blobs.delete(id)).await {
+        tracing::warn!(%error, "failed to delete a media file; will retry later");
+    }
 }
 
 /// Returns the files in `ids` that the local replica of the shard does not reference. There is no
@@ -169,6 +168,7 @@ async fn query_referenced(
 ) -> Option<BTreeSet<BlobId>> {
     let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia {
         ids: ids.iter().map(ToString::to_string).collect(),
+        owners: Vec::new(),
     });
     match media.limiter.query(&Caller::Trusted, shard, request).await {
         Ok(shard_response::Response::MediaLookupResponse(response)) => {
@@ -179,83 +179,28 @@ async fn query_referenced(
     }
 }
 
-/// Whether every node that should hold this file has a complete copy.
-async fn is_fully_replicated(media: &Media, id: BlobId) -> bool {
-    let nodes = media.replica_nodes(id);
-    let stat_calls = nodes
-        .iter()
-        .map(|node| media.call(*node, id, Step::Stat(true), BLOCK_TIMEOUT));
-    let mut responses = join_all(stat_calls).await.into_iter();
-    // This node may have become one of them since the round began.
-    !nodes.is_empty()
-        && !nodes.contains(&media.context().node_id)
-        && responses.all(|response| response.is_some_and(|response| response.is_complete))
-}
-
-/// Fetches files that this node's replicas reference but that are missing from its disk.
-async fn fetch_missing(media: &Media) {
-    let (started, mut missing_count) = (Instant::now(), 0);
-    for replica in media.router.replicas.all() {
-        let mut after = None;
-        // Skip a replica that cannot be read; it will be replaced.
-        while let Ok(page) = next_page(&replica, &mut after) {
-            if page.is_empty() {
-                break;
-            }
-            for (_, id, row) in page {
-                let is_expired = row.expires_ms <= (media.context().wall_clock)();
-                let Some(blob) = BlobId::parse(&id).filter(|_| !is_expired && !row.is_in_bucket)
-                else {
-                    continue;
-                };
-                let may_fetch = started.elapsed() < fetch_time_limit(media)
-                    && !media.context().health.file_space_low();
-                match ensure_local_copy(media, blob, &row, may_fetch).await {
-                    Ok(true) => {}
-                    Ok(false) => missing_count += 1,
-                    Err(error) => {
-                        missing_count += 1;
-                        tracing::warn!(%error, "failed to store a copy of a media file");
-                    }
-                }
-            }
+/// Deletes those of the files of another node's shard that all of the shard's nodes have, and those
+/// whose local copy is unusable. Returns `None` if that cannot be confirmed now.
+async fn delete_handed_over(media: &Media, shard: ShardId, ids: &[BlobId]) -> Option<()> {
+    if hosts_shard(media, shard) {
+        return None;
+    }
+    let (router, context) = (&media.router, media.context());
+    // With a stale placement, two former hosts could each rely on the other's copy.
+    let placement = router.refresh_placement(context.request_timeout).await.ok()?;
+    let find = |node| copies::find(router, node, ids.iter().copied().map(copies::any_content).collect());
+    let hosts: Option<Vec<_>> = join_all(placement.hosts(shard).map(find)).await.into_iter().collect();
+    let (hosts, local) = (hosts.filter(|hosts| !hosts.is_empty())?, find(context.node_id).await?);
+    for (index, id) in ids.iter().enumerate() {
+        // The shard may have split, or started to move, since the round began.
+        let current = router.placement();
+        let is_settled = ShardId::of_hash(id.owner_hash(), current.shards) == shard
+            && current.replicas(shard) == placement.replicas(shard)
+            && current.move_of(shard).is_none()
+            && !hosts_shard(media, shard);
+        if is_settled && (!local[index] || hosts.iter().all(|has_copy| has_copy[index])) {
+            delete(media, *id).await;
         }
     }
-    metrics::MISSING_FILES
-        .handle()
-        .set(f64::from(missing_count));
+    Some(())
 }
-
-async fn ensure_local_copy(
-    media: &Media,
-    id: BlobId,
-    row: &storage::Media,
-    may_fetch: bool,
-) -> io::Result<bool> {
-    let stat = move |blobs: &Blobs| blobs.stat(id);
-    let status = media.context().blobs.run(stat).await?;
-    if status.is_complete || !row.is_complete {
-        return Ok(true);
-    }
-    Ok(may_fetch && fetch(media, id, row).await?)
-}
-
-/// Copies a file from another node. Returns false if no node currently has it.
-async fn fetch(media: &Media, id: BlobId, row: &storage::Media) -> io::Result<bool> {
-    let blobs = &media.context().blobs;
-    for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_from_nodes(id, number).await else {
-            return Ok(false);
-        };
-        let offset = number * BLOCK_BYTES as u64;
-        blobs.run(move |blobs| blobs.write(id, offset, &block)).await?;
-    }
-    let size = row.size;
-    let digest = blobs.run(move |blobs| blobs.seal(id, size)).await?;
-    if digest == row.digest {
-        return Ok(true);
-    }
-    blobs.run(move |blobs| blobs.delete(id)).await?;
-    Ok(false)
-}
-
