@@ -512,6 +512,27 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     );
     let (status, _, _) = web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
     ensure!(status == 200, "the app's image is missing: status {status}");
+
+    // A reference to a file for someone else grants nothing.
+    let file = account.upload(&image, CAROL, |_, _| ()).await?;
+    client.send(BOB, file.encode_to_vec(), SendOptions::default().kind(Kind::File)).await?.await?;
+    let received = app.read_until("</url>").await?;
+    let foreign_url = received.split(['<', '>']).rfind(|text| text.starts_with("http"));
+    let foreign_url = foreign_url.and_then(path).context("the message does not contain a URL")?;
+    // A suspension ends the links that the user holds, and no others.
+    for (user, is_suspended, expected) in [
+        (ANN, true, [200, 200, 403, 404]),
+        (BOB, true, [404; 4]),
+        (BOB, false, [200, 200, 403, 404]),
+    ] {
+        cluster.admin()?.suspend_account(user, is_suspended).await?;
+        let requests = [("GET", &url), ("GET", &get), ("PUT", &put), ("GET", &foreign_url)];
+        for ((method, path), expected) in requests.into_iter().zip(expected) {
+            let head = format!("{method} {path} HTTP/1.1");
+            let (status, ..) = web_request(&cluster, None, &head, b"").await?;
+            ensure!(status == expected, "{head}: unexpected status {status}");
+        }
+    }
     client.close().await;
     cluster.finish().await
 }

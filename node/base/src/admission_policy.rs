@@ -229,6 +229,7 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         | Query::ReadGroup(_)
         | Query::ReadGroups(_)
         | Query::ReadGroupReceipts(_)
+        | Query::ReadFileRecipients(_)
         | Query::ReadMedia(_) => Cost::of(Budget::Requests),
         // Already charged as a frame, or charged to `FailedLogins` afterward.
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,

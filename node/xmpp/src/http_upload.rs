@@ -9,7 +9,7 @@ use prost::Message as _;
 use roost_base::ids::UserId;
 use roost_client::Kind;
 use roost_messaging::accounts::Identity;
-use roost_messaging::media::{NewFile, Purpose};
+use roost_messaging::media::{NewFile, Purpose, SignedUrl};
 use roost_proto::v1::{Envelope, File, Stanza};
 
 use crate::context::{Failure, Xmpp, to_failure};
@@ -57,7 +57,9 @@ pub(crate) async fn create_slot(
         .await
         .map_err(to_failure)?;
     let url = |purpose| {
-        let signed_path = media.signed_url(identity.user.as_str(), &id, purpose, field("filename"));
+        let holder = (&identity.user, identity.device);
+let url = media.signed_url(holder, identity.user.as_str(), &id, purpose);
+let signed_path = url.path(field("filename"));
         format!("{}{signed_path}", xmpp.services.context.config.web_url())
     };
     let url_element = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
@@ -112,16 +114,16 @@ async fn share_upload(
 ) -> Option<File> {
     let path = url.strip_prefix(&xmpp.services.context.config.web_url())?;
     let parts: Vec<&str> = path.split('/').collect();
-    let ["", "files", owner, id, expires_ms, signature, name] = parts[..] else {
+    let ["", "files", owner, id, holder, signature, name] = parts[..] else {
         return None;
     };
     if owner != identity.user.as_str() {
         return None;
     }
     let media = xmpp.services.media()?;
-    let url_parts = (owner, id, expires_ms.parse().ok()?, signature);
+    let signed_url = SignedUrl { owner: owner.to_owned(), id: id.to_owned(), holder: holder.to_owned(), signature: signature.to_owned() };
     let (file, _) = media
-        .resolve_signed_url(Purpose::Download, url_parts)
+        .resolve_signed_url(Purpose::Download, &signed_url)
         .await
         .ok()?;
     if !file.row.is_complete || media.share(identity, id, to).await.is_err() {
@@ -140,19 +142,36 @@ async fn share_upload(
 }
 
 /// Converts a file message to the form that XMPP clients understand: a link, which they display
-/// inline if it is an image. Returns `None` for other messages.
-pub(crate) fn to_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
-    if envelope.kind() != Kind::File || envelope.is_redacted {
+/// inline if it is an image. The link is issued to `holder`, the receiving device, even if the
+/// sender has included their own. Returns `None` if the message needs no change.
+pub(crate) fn to_link_message(xmpp: &Xmpp, holder: (&UserId, u32), envelope: &Envelope) -> Option<Envelope> {
+    if envelope.file_id.is_empty() {
         return None;
     }
-    let file = File::decode(envelope.body.clone()).ok()?;
     let media = xmpp.services.media()?;
-    let signed_path = media.signed_url(&envelope.from, &file.id, Purpose::Download, &file.name);
+    let url = media.signed_url(holder, &envelope.from, &envelope.file_id, Purpose::Download);
+    let stanza = match envelope.kind() {
+        Kind::File => link_stanza(xmpp, &File::decode(envelope.body.clone()).ok()?, &url),
+        Kind::Stanza if envelope.from != holder.0.as_str() => {
+            let stanza = Stanza::decode(envelope.body.clone()).ok()?;
+            Stanza {
+                text: url.substitute_in(&stanza.text),
+                payload: url.substitute_in(&stanza.payload),
+                ..stanza
+            }
+        }
+        Kind::Stanza | Kind::Text | Kind::Data | Kind::Notice | Kind::Unspecified => return None,
+    };
+    Some(Envelope { kind: Kind::Stanza.into(), body: stanza.encode_to_vec().into(), ..envelope.clone() })
+}
+
+fn link_stanza(xmpp: &Xmpp, file: &File, url: &SignedUrl) -> Stanza {
+    let signed_path = url.path(&file.name);
     let url = format!("{}{signed_path}", xmpp.services.context.config.web_url());
     let out_of_band = Element::new(ns::OUT_OF_BAND, "x")
         .with_child(Element::new(ns::OUT_OF_BAND, "url").with_text(&*url));
-    let file_sharing = file_sharing_element(&file, &url);
-    let stanza = Stanza {
+    let file_sharing = file_sharing_element(file, &url);
+    Stanza {
         // Clients display the image inline only if the body contains nothing but the URL.
         text: if file.caption.is_empty() {
             url
@@ -164,12 +183,7 @@ pub(crate) fn to_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelo
             element_allowlist::is_allowed_in_message,
         ),
         ..Stanza::default()
-    };
-    Some(Envelope {
-        kind: Kind::Stanza.into(),
-        body: stanza.encode_to_vec().into(),
-        ..envelope.clone()
-    })
+    }
 }
 
 /// Describes a linked file (XEP-0447). XEP-0385 is not used, because Converse.js mistakes its

@@ -335,6 +335,11 @@ impl Replica {
                 self.read(|rows| authorized_queries::groups(rows, &request.user))
                     .await?,
             ),
+            shard_request::Request::ReadFileRecipients(request) => {
+                shard_response::Response::FileRecipients(
+                    self.read(|rows| authorized_queries::file_recipients(rows, &self.secret, &request)).await?,
+                )
+            }
             shard_request::Request::ReadMedia(request) => {
                 shard_response::Response::MediaLookupResponse(self.read_media(&request).await?)
             }

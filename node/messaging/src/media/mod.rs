@@ -6,6 +6,7 @@
 //! [`roost_cluster::router::files`] creates the remaining copies, and [`cleaner`] deletes those that
 //! are no longer needed. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
 
+mod access;
 mod bucket;
 mod cleaner;
 mod signed_urls;
@@ -29,12 +30,12 @@ use roost_cluster::router::files::copies::{self, BLOCK_TIMEOUT};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::{
-    MediaRequest, MediaResponse, ReadAccount, ReadGroup, ReadMedia, shard_request, shard_response,
+    MediaRequest, MediaResponse, ReadMedia, shard_request, shard_response,
 };
-use roost_proto::storage::{self, ChangeMedia, DeviceRef, change_media, command};
+use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::ANY_READER;
-pub use signed_urls::Purpose;
+pub use signed_urls::{Purpose, SignedUrl};
 use transfer_limits::Transfers;
 pub use transfer_limits::{BlockPermit, Transfer};
 pub use upload::Writer;
@@ -279,100 +280,6 @@ impl Media {
         self.propose_change(actor, id, share).await
     }
 
-    /// Records that this device has downloaded a file or does not want it. The file is deleted once
-    /// it has been released by every device that can receive the message it is attached to: the
-    /// readers' devices and the owner's other devices. With `queue.history_ms`, it is kept as
-    /// history instead.
-    ///
-    /// # Errors
-    /// Same as [`Media::find`].
-    pub async fn release(&self, actor: &Identity, owner: &str, id: &str) -> Result<(), Error> {
-        let owner = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
-        let mut file = self.find(actor, owner.user.as_str(), id).await?;
-        if file.row.reader == ANY_READER {
-            return Ok(());
-        }
-        let device = DeviceRef {
-            user: actor.user.to_string(),
-            device: actor.device,
-        };
-        if !file.row.released_by.contains(&device) {
-            let release = change_media::Step::Release(device);
-            self.propose_change(&owner, id, release).await?;
-            // Reread the row, so that if two devices release the file concurrently, the later one
-            // sees both releases.
-            file = self.find(&owner, owner.user.as_str(), id).await?;
-        }
-        match self.is_released(actor, &owner.user, &file.row).await {
-            Ok(true) if self.context().config.queue.history_ms > 0 => {
-                let keep = change_media::Step::KeepAsHistory(true);
-                self.propose_change(&owner, id, keep).await
-            }
-            Ok(true) => self.delete_file(&owner, id).await,
-            Ok(false) => Ok(()),
-            Err(error) => {
-                tracing::debug!(
-                    reason = error.message,
-                    "failed to check whether a released file can be deleted; it may remain until \
-                     it expires"
-                );
-                Ok(())
-            }
-        }
-    }
-
-    async fn is_released(
-        &self,
-        actor: &Identity,
-        owner: &UserId,
-        file: &storage::Media,
-    ) -> Result<bool, Error> {
-        let mut users = match self.group_members(actor, &file.reader).await? {
-            members if members.is_empty() => vec![file.reader.clone()],
-            members => members,
-        };
-        users.retain(|user_id| user_id != owner.as_str());
-        users.push(owner.to_string());
-        let has_released = |user_id: &str, device: Option<u32>| {
-            let mut releases = file.released_by.iter();
-            releases.any(|release| {
-                release.user == user_id && device.is_none_or(|device| release.device == device)
-            })
-        };
-        // Fast path: usually at least one reader has not released the file yet, so there is no need
-        // to read any accounts.
-        if !users.iter().all(|user_id| has_released(user_id, None)) {
-            return Ok(false);
-        }
-        for user_id in users {
-            let Ok(user) = UserId::parse(&user_id) else {
-                continue;
-            };
-            let read = shard_request::Request::ReadAccount(ReadAccount {
-                user: user_id.clone(),
-            });
-            let shard_response::Response::Account(account) =
-                self.query(actor, self.router.shard_of(&user), read).await?
-            else {
-                return Ok(false);
-            };
-            let mut devices = account.devices.iter();
-            if !devices.all(|account_device| has_released(&user_id, Some(account_device.device))) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Finds any user's file without an access check. Used for backups and exports.
-    ///
-    /// # Errors
-    /// Same as [`Media::find`].
-    pub async fn find_any(&self, owner: &str, id: &str) -> Result<File, Error> {
-        let actor = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
-        self.find(&actor, owner, id).await
-    }
-
     /// Returns the identity with which the cluster acts on a user's behalf.
     fn internal_identity(&self, user: UserId) -> Identity {
         Identity {
@@ -410,21 +317,6 @@ impl Media {
         proposal.await.map(drop)
     }
 
-    /// Finds a file that this user may read.
-    ///
-    /// # Errors
-    /// `NOT_FOUND` if the file does not exist or the user may not read it; `UNAVAILABLE` if a shard
-    /// does not respond.
-    pub async fn find(&self, actor: &Identity, owner: &str, id: &str) -> Result<File, Error> {
-        let file = self.load(&actor.caller(), owner, id).await?.ok_or_else(file_not_found)?;
-        let row = &file.row;
-        let may_read = actor.user.as_str() == owner
-            || (row.is_complete && [ANY_READER, actor.user.as_str()].contains(&&*row.reader))
-            || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
-        let may_read = may_read && !self.is_discarded_history(actor, row).await?;
-        may_read.then_some(file).ok_or_else(file_not_found)
-    }
-
     /// Reads a file's row without an access check.
     async fn load(&self, caller: &Caller, owner: &str, id: &str) -> Result<Option<File>, Error> {
         let (Ok(owner), Some(blob)) = (UserId::parse(owner), BlobId::parse(id)) else {
@@ -441,65 +333,6 @@ impl Media {
         let parse = |ids: &[String]| ids.iter().filter_map(|id| NodeId::parse(id).ok()).collect();
         let (nodes, voters) = (parse(&response.members), parse(&response.voters));
         Ok(response.media.map(|row| File { id: blob, row, nodes, voters }))
-    }
-
-    /// Whether the user sent or downloaded a file before their number was registered again. The
-    /// file remains in other users' histories, but the number's new owner must not read it.
-    async fn is_discarded_history(
-        &self,
-        actor: &Identity,
-        file: &storage::Media,
-    ) -> Result<bool, Error> {
-        let user = actor.user.to_string();
-        let releases = file
-            .released_by
-            .iter()
-            .filter(|release| release.user == user);
-        let oldest = releases
-            .map(|release| release.device)
-            .filter(|device| (1..actor.device).contains(device))
-            .min();
-        let Some(oldest) = oldest else {
-            return Ok(false);
-        };
-        let read = shard_request::Request::ReadAccount(ReadAccount { user });
-        Ok(match self.query(actor, actor.shard, read).await? {
-            shard_response::Response::Account(account) => oldest < account.history_first_device,
-            _ => true,
-        })
-    }
-
-    /// Returns a group's members. Empty if `group` is not a group or the user is not a member.
-    async fn group_members(&self, actor: &Identity, group: &str) -> Result<Vec<String>, Error> {
-        let Some(group) = UserId::parse(group)
-            .ok()
-            .filter(|_| UserId::is_group(group))
-        else {
-            return Ok(Vec::new());
-        };
-        let request = shard_request::Request::ReadGroup(ReadGroup {
-            group: group.to_string(),
-            requester: actor.user.to_string(),
-        });
-        match self
-            .query(actor, self.router.shard_of(&group), request)
-            .await?
-        {
-            shard_response::Response::Group(group) => {
-                let members = group.members.into_iter();
-                Ok(members.map(|member| member.user).collect())
-            }
-            _ => Ok(Vec::new()),
-        }
-    }
-
-    async fn query(
-        &self,
-        actor: &Identity,
-        shard: ShardId,
-        request: shard_request::Request,
-    ) -> Result<shard_response::Response, Error> {
-        self.limiter.query(&actor.caller(), shard, request).await
     }
 
     async fn call(

@@ -1,4 +1,5 @@
-//! Signed URLs, which give unauthenticated clients access to a file.
+//! Signed URLs, which give unauthenticated clients access to a file. Each is issued to one user,
+//! its *holder*, and allows only what that user may currently do.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -10,9 +11,8 @@ use subtle::ConstantTimeEq as _;
 
 use super::{File, Media};
 use crate::accounts::Identity;
+use crate::limiter::Caller;
 
-/// Lifetime of a signed upload URL.
-const UPLOAD_URL_TTL_MS: u64 = 3_600_000;
 /// Length of a URL signature, in bytes.
 const SIGNATURE_BYTES: usize = 18;
 /// Maximum length of the file name in a signed URL, in characters.
@@ -30,49 +30,88 @@ pub enum Purpose {
     Download,
 }
 
-impl Media {
-    /// Returns the path of a signed URL for a file, for use by unauthenticated clients. The path
-    /// ends with the sanitized file name, because apps rely on the extension.
+/// The segments of the path `/files/OWNER/ID/HOLDER/SIGNATURE/NAME`. The URL has no expiry time of
+/// its own, because both files and unfinished uploads expire.
+#[derive(Debug, serde::Deserialize)]
+pub struct SignedUrl {
+    /// The user who uploaded the file.
+    pub owner: String,
+    /// The file's id.
+    pub id: String,
+    /// The device that the URL was issued to, as `USER.DEVICE`.
+    pub holder: String,
+    /// The cluster's signature of the other segments and the [`Purpose`].
+    pub signature: String,
+}
+
+impl SignedUrl {
+    /// Returns the URL's path. It ends with the sanitized file name, because apps rely on the
+    /// extension.
     #[must_use]
-    pub fn signed_url(&self, owner: &str, id: &str, purpose: Purpose, name: &str) -> String {
-        let valid_ms = match purpose {
-            Purpose::Upload => UPLOAD_URL_TTL_MS,
-            Purpose::Download => self.context().config.media.ttl_ms,
-        };
-        let expires_ms = (self.context().wall_clock)().saturating_add(valid_ms);
-        let signature = self.url_signature(owner, id, purpose, expires_ms);
-        let name = path_segment(name);
-        format!("/files/{owner}/{id}/{expires_ms}/{signature}/{name}")
+    pub fn path(&self, name: &str) -> String {
+        let Self { owner, id, holder, signature } = self;
+        format!("/files/{owner}/{id}/{holder}/{signature}/{}", path_segment(name))
     }
 
-    fn url_signature(&self, owner: &str, id: &str, purpose: Purpose, expires_ms: u64) -> String {
-        let purpose = [u8::from(purpose == Purpose::Upload)];
-        let expires = expires_ms.to_be_bytes();
-        let parts = [owner.as_bytes(), id.as_bytes(), &purpose, &expires];
+    /// Replaces the holder and signature in each URL of the same file in `text`.
+    #[must_use]
+    pub fn substitute_in(&self, text: &str) -> String {
+        let prefix = format!("/files/{}/{}/", self.owner, self.id);
+        let parts = text.split(&prefix).enumerate();
+        let parts = parts.map(|(index, part)| match part.splitn(3, '/').nth(2) {
+            Some(rest) if index > 0 => format!("{}/{}/{rest}", self.holder, self.signature),
+            _ => part.to_owned(),
+        });
+        parts.collect::<Vec<_>>().join(&prefix)
+    }
+}
+
+impl Media {
+    /// Issues a URL for one of `owner`'s files to a device. Access is checked when it is used.
+    #[must_use]
+    pub fn signed_url(
+        &self,
+        (user, device): (&UserId, u32),
+        owner: &str,
+        id: &str,
+        purpose: Purpose,
+    ) -> SignedUrl {
+        let (holder, purpose) = (format!("{user}.{device}"), [u8::from(purpose == Purpose::Upload)]);
+        let parts = [owner.as_bytes(), id.as_bytes(), &purpose, holder.as_bytes()];
         let signature = self.router.placement().secret.url_signature(&parts);
-        URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES])
+        let signature = URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES]);
+        SignedUrl { owner: owner.to_owned(), id: id.to_owned(), holder, signature }
     }
 
-    /// Verifies a signed URL and returns the file that it points to.
+    /// Verifies a signed URL. Returns its file, and an identity that acts for its holder.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the URL was not issued for this purpose or has expired; `UNAVAILABLE` if the
-    /// shard does not respond.
+    /// `NOT_FOUND` if the URL was not issued for this purpose, or its holder is suspended, erased or
+    /// may not read the file; `UNAVAILABLE` if a shard does not respond.
     pub async fn resolve_signed_url(
         &self,
         purpose: Purpose,
-        (owner, id, expires_ms, signature): (&str, &str, u64, &str),
+        url: &SignedUrl,
     ) -> Result<(File, Identity), Error> {
-        let expected = self.url_signature(owner, id, purpose, expires_ms);
-        let is_valid: bool = expected.as_bytes().ct_eq(signature.as_bytes()).into();
-        let owner = UserId::parse(owner).ok().filter(|_| is_valid);
-        let owner = owner.filter(|_| (self.context().wall_clock)() < expires_ms);
-        let owner = owner.ok_or_else(|| {
-            client_errors::permanent(Code::NotFound, "the link is invalid or has expired")
-        })?;
-        let identity = self.internal_identity(owner);
-        let file = self.find(&identity, identity.user.as_str(), id).await?;
-        Ok((file, identity))
+        let invalid = || client_errors::permanent(Code::NotFound, "the link is not valid");
+        let holder = self.verify(purpose, url).ok_or_else(invalid)?;
+        // Anyone may have the URL, so its use must not drain the holder's rate limits.
+        let caller = Caller::Trusted;
+        let account = self.read_account(&caller, holder.user.as_str()).await?;
+        if !account.exists || account.suspended {
+            return Err(invalid());
+        }
+        let file = self.find_as(&caller, &holder, &url.owner, &url.id).await?;
+        Ok((file, holder.as_trusted()))
+    }
+
+    /// Returns a URL's holder if its signature is valid.
+    fn verify(&self, purpose: Purpose, url: &SignedUrl) -> Option<Identity> {
+        let (user, device) = url.holder.rsplit_once('.')?;
+        let (user, device) = (UserId::parse(user).ok()?, device.parse().ok()?);
+        let expected = self.signed_url((&user, device), &url.owner, &url.id, purpose).signature;
+        let is_valid: bool = expected.as_bytes().ct_eq(url.signature.as_bytes()).into();
+        is_valid.then(|| Identity { device, ..self.internal_identity(user) })
     }
 }
 
@@ -101,6 +140,16 @@ fn path_segment(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn substitution_changes_only_the_urls_of_its_file() {
+        let [owner, id, holder, signature] = ["ann", "1", "bob.2", "new"].map(str::to_owned);
+        let url = SignedUrl { owner, id, holder, signature };
+        assert_eq!(
+            url.substitute_in("//x/files/ann/1/ann.1/old/a.png /files/ann/2/ann.1/old/b /files/ann/1/"),
+            "//x/files/ann/1/bob.2/new/a.png /files/ann/2/ann.1/old/b /files/ann/1/"
+        );
+    }
 
     #[test]
     fn file_name_keeps_unicode_and_stays_one_path_segment() {

@@ -350,6 +350,7 @@ impl Sends {
             .as_ref()
             .is_some_and(|target| target.relation() == Relation::Deletion);
         let kind = send.kind();
+        let declared_file_id = Some(send.file_id).filter(|id| BlobId::parse(id).is_some());
         let body = if rejection == Code::Unspecified {
             send.body
         } else {
@@ -359,7 +360,7 @@ impl Sends {
             producer_id: send.producer_id,
             position: send.position,
             kind: send.kind,
-            file_id: file_id(kind, &body).unwrap_or_default(),
+            file_id: file_id(kind, &body).or(declared_file_id).unwrap_or_default(),
             body,
             sent_at_ms: send.sent_at_ms,
             ttl_ms: if send.ttl_ms == 0 || is_deletion {

@@ -20,10 +20,9 @@ use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::Identity;
-use roost_messaging::media::{BlockPermit, File, Media, NewFile, Purpose, Transfer, Writer};
+use roost_messaging::media::{BlockPermit, File, Media, NewFile, Purpose, SignedUrl, Transfer, Writer};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
-use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -65,7 +64,7 @@ pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Rou
         .route("/media/{owner}/{id}", file)
         .route("/media/{owner}/{id}/release", post(release))
         .route(
-            "/files/{owner}/{id}/{expires_at_ms}/{signature}/{name}",
+            "/files/{owner}/{id}/{holder}/{signature}/{name}",
             get(download_by_signed_url)
                 .put(upload_by_signed_url)
                 .options(preflight),
@@ -73,34 +72,17 @@ pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Rou
         .with_state(services)
 }
 
-/// The path parameters of a signed URL created by [`Media::signed_url`].
-#[derive(Deserialize)]
-struct SignedUrl {
-    owner: String,
-    id: String,
-    expires_at_ms: u64,
-    signature: String,
-}
-
-impl SignedUrl {
-    /// Returns the file and its owner's identity. A valid URL signature authenticates the
-    /// connection, so that the transfer can take as long as it needs.
-    async fn resolve(
-        &self,
-        media: &Media,
-        purpose: Purpose,
-        connection: &Connection,
-    ) -> Result<(File, Identity), HttpError> {
-        let parts = (
-            &self.owner[..],
-            &self.id[..],
-            self.expires_at_ms,
-            &self.signature[..],
-        );
-        let file_and_owner = media.resolve_signed_url(purpose, parts).await?;
-        connection.record_login();
-        Ok(file_and_owner)
-    }
+/// Returns a signed URL's file and holder. A valid signature authenticates the connection, so that
+/// the transfer can take as long as it needs.
+async fn resolve(
+    media: &Media,
+    url: &SignedUrl,
+    purpose: Purpose,
+    connection: &Connection,
+) -> Result<(File, Identity), HttpError> {
+    let file_and_holder = media.resolve_signed_url(purpose, url).await?;
+    connection.record_login();
+    Ok(file_and_holder)
 }
 
 /// Pages from any origin may use signed URLs, because a signed URL carries its own authorization.
@@ -122,8 +104,7 @@ async fn download_by_signed_url(
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, _) = signed_url
-        .resolve(media, Purpose::Download, &connection)
+    let (file, _) = resolve(media, &signed_url, Purpose::Download, &connection)
         .await?;
     let transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
     let content = file_response(media, file, transfer, &headers).await?;
@@ -138,8 +119,7 @@ async fn upload_by_signed_url(
     body: Body,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, caller) = signed_url
-        .resolve(media, Purpose::Upload, &connection)
+    let (file, caller) = resolve(media, &signed_url, Purpose::Upload, &connection)
         .await?;
     if file.row.is_complete {
         return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));

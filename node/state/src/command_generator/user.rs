@@ -427,8 +427,8 @@ Step::SetLost(_) => Step::SetLost(self.flag()),
             released_by: Vec::new(),
             is_in_bucket: false,
             is_lost: false,
-            conversation_hash: Bytes::new(),
-            sent_seq: 0,
+            messages: Vec::new(),
+has_unlisted_messages: false,
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use roost_base::ids::UserHash;
 use roost_proto::storage::change_media::Step as Change;
 use roost_proto::storage::{
-    AccountSettings, ChangeMedia, DeviceRef, Media, Outcome, SentFile, job,
+    AccountSettings, ChangeMedia, DeviceRef, FileMessage, Media, Outcome, SentFile, job,
 };
 use roost_proto::v1::{Code, Envelope, Relation};
 
@@ -24,11 +24,15 @@ pub const ANY_READER: &str = "*";
 const CHARGED_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum duration of an upload.
-const UPLOAD_MAX_MS: u64 = DAY_MS;
+pub(crate) const UPLOAD_MAX_MS: u64 = DAY_MS;
 
 /// Maximum number of devices recorded as having released a file: eight per member of a 1,024-member
 /// group. Beyond this limit, the file is kept until it expires.
 const RELEASED_MAX: usize = 8_192;
+
+/// Maximum number of messages that a file's row lists. Beyond this limit, deleting the messages no
+/// longer deletes the file.
+const MESSAGES_MAX: usize = 64;
 
 /// Maximum number of files that one expiry job scans.
 const PASS_FILES_MAX: usize = 1_024;
@@ -191,28 +195,29 @@ pub(crate) fn record_sent(
         return Ok(());
     };
     let key = Key::Media(ctx.prefix(), user, &id);
-    let Some(stored_media) = ctx.txn.row::<Media>(&key)? else {
+    let Some(mut media) = ctx.txn.row::<Media>(&key)? else {
         return Ok(());
     };
-    // Deleting one of the messages must not delete a file that many of them share.
-    if stored_media.reader == ANY_READER {
+    // A message to anyone but the reader has no say over the file, and an edit is part of the
+    // message that it edits.
+    if media.reader != envelope.to || envelope.relates_to.as_ref().is_some_and(|it| it.redacts()) {
         return Ok(());
     }
-    delete_sent_index(ctx, user, &stored_media);
-    let conversation = message_index::own_scope(ctx.secret, envelope);
-    let media = Media {
-        conversation_hash: Bytes::copy_from_slice(&conversation.0),
-        sent_seq: envelope.message_ref.unwrap_or_default().seq,
-        ..stored_media
-    };
-    let index_key = Key::SentFile(ctx.prefix(), user, conversation, media.sent_seq);
+    if media.messages.len() < MESSAGES_MAX {
+        let conversation = message_index::own_scope(ctx.secret, envelope);
+        let seq = envelope.message_ref.unwrap_or_default().seq;
+        media.messages.push(FileMessage { conversation_hash: Bytes::copy_from_slice(&conversation.0), seq });
+        let index_key = Key::SentFile(ctx.prefix(), user, conversation, seq);
+        ctx.txn.put_row(&index_key, &SentFile { id: id.clone() });
+    } else {
+        media.has_unlisted_messages = true;
+    }
     ctx.txn.put_row(&key, &media);
-    ctx.txn.put_row(&index_key, &SentFile { id: id.clone() });
     Ok(())
 }
 
 /// Deletes the file attached to the user's message with the given message ref, in the conversation
-/// of `envelope`.
+/// of `envelope`, unless another message refers to it.
 pub(crate) fn delete_for_message(
     ctx: &mut ApplyContext<'_, '_>,
     user: &str,
@@ -220,17 +225,23 @@ pub(crate) fn delete_for_message(
     sent_ref: u64,
 ) -> Result<(), Error> {
     let conversation = message_index::target_scope(ctx.secret, envelope);
-    let sent_ref = Key::SentFile(ctx.prefix(), user, conversation, sent_ref);
-    let Some(SentFile { id }) = ctx.txn.row(&sent_ref)? else {
+    let index_key = Key::SentFile(ctx.prefix(), user, conversation, sent_ref);
+    let Some(SentFile { id }) = ctx.txn.row(&index_key)? else {
         return Ok(());
     };
+    ctx.txn.delete_row(&index_key);
     let key = Key::Media(ctx.prefix(), user, &id);
-    if let Some(media) = ctx.txn.row::<Media>(&key)? {
+    let Some(mut media) = ctx.txn.row::<Media>(&key)? else {
+        return Ok(());
+    };
+    media.messages.retain(|it| it.seq != sent_ref || it.conversation_hash != conversation.0[..]);
+    if media.messages.is_empty() && !media.has_unlisted_messages {
         let mut account = settings::load(ctx, user)?;
         delete(ctx, user, &mut account, key.encode(), &media);
         settings::put(ctx, user, &account);
+    } else {
+        ctx.txn.put_row(&key, &media);
     }
-    ctx.txn.delete_row(&sent_ref);
     Ok(())
 }
 
@@ -305,13 +316,11 @@ fn delete(
         account.history_media_bytes = subtract(account.history_media_bytes, charged_bytes(media));
     }
     ctx.txn.delete(key);
-    delete_sent_index(ctx, user, media);
-}
-
-fn delete_sent_index(ctx: &mut ApplyContext<'_, '_>, user: &str, media: &Media) {
-    if let Ok(conversation) = <[u8; 16]>::try_from(&media.conversation_hash[..]) {
-        let index_key = Key::SentFile(ctx.prefix(), user, UserHash(conversation), media.sent_seq);
-        ctx.txn.delete_row(&index_key);
+    for message in &media.messages {
+        if let Ok(conversation) = message.conversation_hash[..].try_into() {
+            let index_key = Key::SentFile(ctx.prefix(), user, UserHash(conversation), message.seq);
+            ctx.txn.delete_row(&index_key);
+        }
     }
 }
 

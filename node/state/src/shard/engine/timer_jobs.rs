@@ -11,7 +11,7 @@ use super::rejection::{done, rejected};
 use super::timers;
 use super::timers::{expires_ms, is_external};
 use crate::shard::accounts::{devices, media, push_targets_and_jobs, sign_up, webhooks};
-use crate::shard::groups::management;
+use crate::shard::groups::{file_recipients, management};
 use crate::shard::recovery::reconcile;
 use crate::storage::Error;
 
@@ -52,6 +52,7 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
         Some(job::Job::SendPush(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
         Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
         Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
+Some(job::Job::ExpireFileRecipients(file)) => { file_recipients::expire(ctx, file); Ok(()) }
         Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
         Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
         Some(job::Job::SendPin(_)) | None => Ok(()),

@@ -19,7 +19,7 @@ use roost_proto::v1::{
 };
 
 use super::user_group_list::Member;
-use super::{group_receipts, user_group_list};
+use super::{file_recipients, group_receipts, user_group_list};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
@@ -108,6 +108,9 @@ pub(crate) fn post(
         (number, sender.role()),
         relates_to,
     )? {
+        return Ok(Err(error));
+    }
+    if let Err(error) = file_recipients::record(ctx, group, &envelope, &group_sender.recipients, ttl_ms)? {
         return Ok(Err(error));
     }
     group_receipts::start_tracking(

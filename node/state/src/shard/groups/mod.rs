@@ -1,6 +1,7 @@
 //! Groups: membership, message fan-out to members, and receipts.
 
 pub(crate) mod fan_out;
+pub(crate) mod file_recipients;
 pub mod group_receipts;
 pub(crate) mod group_state;
 pub(crate) mod management;

@@ -146,14 +146,15 @@ pub(crate) fn load_headers(
     headers.collect()
 }
 
-/// Removes the body of an entry, if it exists. If `author` is set, the entry must be a direct
-/// message from that user. The caller stores `user`.
+/// Shortens the body of an entry with `redact`, if the entry exists. If `author` is set, it must be
+/// a direct message from that user. The caller stores `user`.
 pub(crate) fn redact_body(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
     seq: u64,
     author: Option<&str>,
+    redact: impl FnOnce(&mut Envelope),
 ) -> Result<(), Error> {
     let key = Key::Entry(ctx.prefix(), user_id, seq);
     let Some(mut entry) = ctx.txn.row::<Entry>(&key)? else {
@@ -166,9 +167,9 @@ pub(crate) fn redact_body(
     let Some(envelope) = entry.envelope.as_mut().filter(is_redactable) else {
         return Ok(());
     };
-    let bytes = std::mem::take(&mut envelope.body).len() as u64;
-    envelope.file_id.clear();
-    envelope.is_redacted = true;
+    let old_length = envelope.body.len();
+    redact(envelope);
+    let bytes = (old_length - envelope.body.len()) as u64;
     subtract_usage(ctx, user, seq, 0, bytes);
     if let Some(holder) = holder(&entry).filter(|_| seq > user.history_seq) {
         let mut share = load_share(ctx, user_id, holder)?;

@@ -1,8 +1,10 @@
 //! Redacts messages that were edited or deleted before all devices received them. The edit or
 //! deletion itself follows as a separate message.
 
+use bytes::Bytes;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use roost_proto::storage::{GroupReceipts, SendItem, User};
-use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Reference, Relation};
+use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Kind, Reference, Relation};
 
 use super::{entries, message_index};
 use crate::shard::accounts::media;
@@ -10,6 +12,10 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::storage::Error;
 use crate::storage::keys::Key;
+
+/// Field numbers of `File.caption` and `Stanza.file`.
+const CAPTION_FIELD: u32 = 7;
+const STANZA_FILE_FIELD: u32 = 5;
 
 /// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
 pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
@@ -78,10 +84,52 @@ pub(crate) fn redact(
     let author = is_direct.then_some(&envelope.from[..]);
     for seq in seqs {
         if seq > user.trimmable_seq {
-            entries::redact_body(ctx, user_id, user, seq, author)?;
+            entries::redact_body(ctx, user_id, user, seq, author, |target| remove_content(target, relates_to.relation()))?;
         }
     }
     Ok(())
+}
+
+/// Removes what an edit or deletion supersedes. An edit replaces only the caption of a file.
+fn remove_content(message: &mut Envelope, relation: Relation) {
+    let is_earlier_edit = message.relates_to.as_ref().is_some_and(|it| it.redacts());
+    if relation == Relation::Deletion || message.file_id.is_empty() || is_earlier_edit {
+        message.body = Bytes::new();
+        message.file_id.clear();
+        message.is_redacted = true;
+    } else if let Some(file) = file_without_caption(message) {
+        (message.kind, message.body) = (Kind::File.into(), file.into());
+    }
+}
+
+/// Returns a message's encoded `File` without its caption, or `None` if the body is opaque.
+fn file_without_caption(message: &Envelope) -> Option<Vec<u8>> {
+    match message.kind() {
+        Kind::File => filter_fields(&message.body, |number| number != CAPTION_FIELD),
+        Kind::Stanza => {
+            let field = filter_fields(&message.body, |number| number == STANZA_FILE_FIELD)?;
+            let mut value = &field[..];
+            decode_key(&mut value).ok()?;
+            let length = prost::decode_length_delimiter(&mut value).ok()?;
+            filter_fields(value.get(..length)?, |number| number != CAPTION_FIELD)
+        }
+        Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice => None,
+    }
+}
+
+/// Copies some fields of an encoded protobuf message. Decoding it instead would drop unknown
+/// fields, so replicas that run different versions would diverge.
+fn filter_fields(mut message: &[u8], is_kept: fn(u32) -> bool) -> Option<Vec<u8>> {
+    let mut kept = Vec::new();
+    while !message.is_empty() {
+        let field = message;
+        let (number, wire_type) = decode_key(&mut message).ok()?;
+        skip_field(wire_type, number, &mut message, DecodeContext::default()).ok()?;
+        if is_kept(number) {
+            kept.extend_from_slice(&field[..field.len() - message.len()]);
+        }
+    }
+    Some(kept)
 }
 
 fn not_author_error() -> Rejection {

@@ -9,17 +9,19 @@ use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupBudget,
-    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList, ReadGroup,
+    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup,
     ReadGroupReceipts, ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList,
     UserSummary,
 };
-use roost_proto::storage::{Access, Media, MemberRow};
+use roost_proto::storage::{Access, FileRecipients, Media, MemberRow};
 use roost_proto::v1::{Cursor, ephemeral_event};
 
 use super::Reader;
+use crate::shard::groups::file_recipients::{file_hash, recipient_hash};
 use crate::shard::groups::group_receipts;
 use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, to_group_member};
-use crate::storage;
+use crate::storage::keys::Key;
+use crate::storage::{self, value};
 
 /// Maximum number of users per page of a listing.
 const LIST_USERS_MAX: usize = 500;
@@ -156,6 +158,27 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
         return Ok(None);
     }
     Ok(reader.media(user.as_str(), &request.id)?)
+}
+
+/// Returns the members who were sent a file. If a recovery of this shard may have lost the record,
+/// returns those who were members before the recovery and still are.
+pub fn file_recipients(
+    reader: &Reader<'_>,
+    secret: &ClusterSecret,
+    request: &ReadFileRecipients,
+) -> Result<FileRecipients, Error> {
+    let group = UserId::parse(&request.group)?;
+    let file = file_hash(secret, group.as_str(), &request.owner, &request.id);
+    if let Some(record) = value::get(reader.store, &Key::FileRecipients(reader.prefix, file))? {
+        return Ok(record);
+    }
+    let Some(gap) = reader.user(group.as_str())?.and_then(|mut row| row.lost_seqs.pop()) else {
+        return Ok(FileRecipients::default());
+    };
+    let members = reader.group(group.as_str())?.1.into_iter();
+    let members = members.filter(|(_, member)| member.added_at_seq <= gap.last);
+    let hashes: BTreeSet<_> = members.map(|(_, member)| recipient_hash(secret, &member.user)).collect();
+    Ok(FileRecipients { user_hashes: hashes.into_iter().collect() })
 }
 
 /// Returns the part of a user's profile that is visible to the requester. Returns an empty profile

@@ -1,12 +1,17 @@
 //! File metadata in the shard.
 
+use prost::Message as _;
+use roost_base::auth::ClusterSecret;
+use roost_proto::peer::ReadFileRecipients;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
     AccountSettings, ChangeMedia, DeviceRef, Media, RunJob, Send, SendItem,
 };
-use roost_proto::v1::{Code, Kind, Reference, Relation, Status};
+use roost_proto::v1::{Code, Cursor, File, Kind, Reference, Relation, Stanza, Status};
 
+use crate::shard::read::authorized_queries;
+use crate::shard::recipient_hash;
 use crate::testing::shard_fixture::*;
 
 fn change(id: &str, step: Step) -> Command {
@@ -166,6 +171,7 @@ fn deleting_message_deletes_its_file() {
     shard.drain_outbox();
     for (to, deleter) in [("bob", "alice"), ("group.a", "bob")] {
         assert_eq!(shard.execute(begin("a", 5)), Ok(false));
+        assert_eq!(shard.execute(change("a", Step::Share(to.into()))), Ok(false));
         let send = Send {
             from: "alice".into(),
             device: 1,
@@ -220,4 +226,65 @@ fn history_files_make_room_for_uploads_and_expire_with_the_window() {
     shard.now_ms += DAY_MS;
     run_jobs(&mut shard);
     assert_eq!(exist(&shard), [false, false]);
+}
+
+/// Returns a shard in which Alice and Bob share a group, and Alice has sent the file "a" to `to`.
+/// Also returns the message's ref.
+fn shard_with_message(to: &str, kind: Kind, body: Vec<u8>) -> (Shard, Option<Cursor>) {
+    let mut shard = Shard::new();
+    assert_eq!(shard.execute(create_group("group.a", "bob", &["alice"])), Ok(false));
+    shard.drain_outbox();
+    let message = SendItem { kind: kind.into(), body: body.into(), file_id: "a".into(), ..item(1) };
+    let send = Send { from: "alice".into(), device: 1, to: to.into(), items: vec![message], ..Send::default() };
+    let message_ref = shard.send(send).remove(0).message_ref;
+    shard.drain_outbox();
+    (shard, message_ref)
+}
+
+#[test]
+fn edits_remove_only_the_caption_of_a_queued_file() {
+    let bare = File { id: "a".into(), size: 5, width: 7, ..File::default() };
+    let file = File { caption: "Teh".into(), ..bare.clone() };
+    let stanza = Stanza { text: "Teh".into(), file: Some(file.clone()), ..Stanza::default() };
+    let with_unknown_field = |file: &File| [file.encode_to_vec(), vec![0xf8, 0x07, 1]].concat();
+    for to in ["bob", "group.a"] {
+        for (kind, body, expected) in [
+            (Kind::File, with_unknown_field(&file), with_unknown_field(&bare)),
+            (Kind::Stanza, stanza.encode_to_vec(), bare.encode_to_vec()),
+            (Kind::Data, b"opaque".to_vec(), b"opaque".to_vec()),
+        ] {
+            let (mut shard, message_ref) = shard_with_message(to, kind, body);
+            let seq = *shard.seqs("bob").last().unwrap();
+            for (position, relation, expected) in [
+                (2, Relation::Edit, &expected[..]),
+                (3, Relation::Edit, &expected),
+                (4, Relation::Deletion, &[]),
+            ] {
+                let target = Reference { relation: relation.into(), author: "alice".into(), message_ref };
+                let revision = SendItem { relates_to: Some(target.into()), ..item(position) };
+                assert_eq!(shard.send_one("alice", to, revision), Ok(Status::Accepted));
+                shard.drain_outbox();
+                let mut queue = shard.reader().entries("bob", seq, 1, u64::MAX).unwrap();
+                let message = queue.entries.remove(0).1.envelope.unwrap();
+                assert_eq!((&message.body[..], message.is_redacted), (expected, expected.is_empty()));
+            }
+        }
+    }
+}
+
+#[test]
+fn recipients_of_a_group_file_are_recorded_until_it_has_expired() {
+    let (mut shard, _) = shard_with_message("group.a", Kind::File, Vec::new());
+    let secret = ClusterSecret::default();
+    let recipients = |shard: &Shard, owner: &str| {
+        let query = ReadFileRecipients { group: "group.a".into(), owner: owner.into(), id: "a".into() };
+        authorized_queries::file_recipients(&shard.reader(), &secret, &query).unwrap().user_hashes
+    };
+    assert!(recipients(&shard, "bob").is_empty());
+    shard.now_ms += shard.limits.media_ttl_ms;
+    run_jobs(&mut shard);
+    assert_eq!(recipients(&shard, "alice"), [recipient_hash(&secret, "bob")]);
+    shard.now_ms += 2 * DAY_MS;
+    run_jobs(&mut shard);
+    assert!(recipients(&shard, "alice").is_empty());
 }

@@ -61,6 +61,7 @@ pub(super) mod ordinal {
     pub(in super::super) const LOOKUPS: u8 = 37;
     pub(in super::super) const MESSAGE_ID: u8 = 38;
     pub(in super::super) const ACCESS: u8 = 39;
+    pub(in super::super) const FILE_RECIPIENTS: u8 = 40;
 }
 
 impl<'a> Key<'a> {
@@ -131,6 +132,7 @@ impl<'a> Key<'a> {
             Self::SentFile(..) => "sent file",
             Self::MessageId(..) => "webhook message id",
             Self::Access(..) => "access list entry",
+Self::FileRecipients(..) => "file recipients",
         }
     }
 
@@ -272,6 +274,7 @@ impl<'a> Key<'a> {
                     .hash(conversation)
                     .u64(conversation_seq)
             }
+Self::FileRecipients(prefix, file) => Writer::state(prefix, o::FILE_RECIPIENTS).hash(file),
             Self::SentFile(prefix, user, conversation, conversation_seq) => {
                 Writer::state(prefix, o::SENT_FILE)
                     .text(user)
@@ -408,6 +411,7 @@ impl<'a> Key<'a> {
                 reader.hash()?,
                 reader.u64()?,
             ),
+ordinal::FILE_RECIPIENTS => Self::FileRecipients(prefix, reader.hash()?),
             ordinal::SENT_FILE => {
                 Self::SentFile(prefix, reader.text()?, reader.hash()?, reader.u64()?)
             }

@@ -181,6 +181,9 @@ pub enum Key<'a> {
     /// otherwise 0. Kept until a service account removes it or the owner is erased. A peer is also
     /// removed when that peer is erased.
     Access(StatePrefix, &'a str, AccessList, &'a str),
+    /// State, `R G 40 #file`: `storage.FileRecipients`, under a hash of the group, the sender and
+    /// the file's id. Kept until the file has expired, even if the group is deleted.
+    FileRecipients(StatePrefix, UserHash),
 }
 
 /// The components of a dedup entry's key.

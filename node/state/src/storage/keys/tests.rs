@@ -192,6 +192,7 @@ fn layouts_are_frozen() {
             Key::Lookups(prefix, "u"),
             "0000000000000102 00000003 25 7500",
         ),
+(Key::FileRecipients(prefix, hash("c")), "0000000000000102 00000003 28 63000000000000000000000000000000"),
     ];
     for (key, hex) in &golden {
         assert_eq!(hex::encode(key.encode()), hex.replace(' ', ""), "{key:?}");
@@ -229,7 +230,7 @@ struct KeyParts {
     status: Status,
 }
 
-const KIND_COUNT: u8 = 48;
+const KIND_COUNT: u8 = 49;
 
 impl KeyParts {
     fn key(&self) -> Key<'_> {
@@ -295,6 +296,7 @@ impl KeyParts {
             45 => Key::Lookups(prefix, a),
             46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
             47 => Key::Access(prefix, a, AccessList::Bans, b),
+48 => Key::FileRecipients(prefix, hash(a)),
             _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
@@ -388,6 +390,7 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::MessageId(state_prefix, a, p, b, n) => {
             state(state_prefix, 38, vec![T(a), N(p), U(b), N(n)])
         }
+Key::FileRecipients(state_prefix, a) => state(state_prefix, 40, vec![U(a)]),
         Key::SentFile(state_prefix, a, b, n) => state(state_prefix, 36, vec![T(a), U(b), N(n)]),
     }
 }

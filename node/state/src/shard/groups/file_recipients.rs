@@ -1,0 +1,72 @@
+//! Records who was sent a file through a group, because access follows the message rather than the
+//! current membership. The record is written together with the fan-out, so it exists before any
+//! member sees the message. It contains only keyed hashes, and outlives the group.
+
+use bytes::Bytes;
+use roost_base::auth::ClusterSecret;
+use roost_base::ids::UserHash;
+use roost_proto::storage::{FileRecipients, Recipient, job};
+use roost_proto::v1::{Code, Envelope, Error as Rejection};
+
+use crate::shard::accounts::media::UPLOAD_MAX_MS;
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::rejection::rejection;
+use crate::shard::engine::timers;
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// Maximum number of different members to whom one file can be sent through a group. Beyond it, the
+/// message is rejected.
+const RECIPIENTS_MAX: usize = 8_192;
+
+/// Returns the value that stands for a user in [`FileRecipients`].
+#[must_use]
+pub fn recipient_hash(secret: &ClusterSecret, user: &str) -> u64 {
+    u128::from_be_bytes(secret.user_hash(user).0) as u64
+}
+
+/// Returns the hash in a record's key. It covers the sender, so referring to another user's file
+/// grants nothing.
+pub(crate) fn file_hash(secret: &ClusterSecret, group: &str, sender: &str, id: &str) -> UserHash {
+    secret.user_hash(&format!("{group}/{sender}/{id}"))
+}
+
+/// Adds a message's recipients to the record of its file, if it has one. A rejection writes nothing.
+pub(crate) fn record(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &str,
+    envelope: &Envelope,
+    recipients: &[Recipient],
+    ttl_ms: u64,
+) -> Result<Result<(), Rejection>, Error> {
+    if envelope.file_id.is_empty() {
+        return Ok(Ok(()));
+    }
+    let file = file_hash(ctx.secret, group, &envelope.from, &envelope.file_id);
+    let key = Key::FileRecipients(ctx.prefix(), file);
+    let stored: Option<FileRecipients> = ctx.txn.row(&key)?;
+    let is_new = stored.is_none();
+    let mut user_hashes = stored.unwrap_or_default().user_hashes;
+    user_hashes.extend(recipients.iter().map(|to| recipient_hash(ctx.secret, &to.user)));
+    user_hashes.sort_unstable();
+    user_hashes.dedup();
+    if user_hashes.len() > RECIPIENTS_MAX {
+        let reason = "the file has been sent to too many members; upload it again";
+        return Ok(Err(rejection(Code::TooLarge, reason)));
+    }
+    ctx.txn.put_row(&key, &FileRecipients { user_hashes });
+    if is_new {
+        let life_ms = ctx.limits.media_ttl_ms.max(ttl_ms).saturating_add(UPLOAD_MAX_MS);
+        let job = job::Job::ExpireFileRecipients(Bytes::copy_from_slice(&file.0));
+        timers::add(ctx, ctx.now().saturating_add(life_ms), job);
+    }
+    Ok(Ok(()))
+}
+
+/// Deletes the record with this [`file_hash`].
+pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, file: &[u8]) {
+    if let Ok(file) = file.try_into() {
+        let key = Key::FileRecipients(ctx.prefix(), UserHash(file));
+        ctx.txn.delete_row(&key);
+    }
+}
