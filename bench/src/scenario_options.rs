@@ -40,6 +40,8 @@ pub(crate) enum Scenario {
     Groups,
     /// Uploads, downloads, and their effect on messages.
     Files,
+    /// Restoring the redundancy of 10,000 files after a volume is replaced.
+    FileRepair,
 }
 
 impl Scenario {
@@ -62,6 +64,7 @@ impl Scenario {
             Self::ShardSplit => "shard-split",
             Self::Groups => "groups",
             Self::Files => "files",
+            Self::FileRepair => "file-repair",
         }
     }
 }

@@ -163,7 +163,7 @@ impl Conversation {
         pending.sent_at_ms = Some(sent_at_ms);
         Some(v1::Send {
             content_hash: 0,
-file_id: String::new(),
+            file_id: String::new(),
             id: message.id.clone(),
             to: to.to_owned(),
             producer_id: self.producer_id,

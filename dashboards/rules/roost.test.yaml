@@ -482,6 +482,36 @@ tests:
         runbook: "docs/RUNBOOK.md#roostbackupstale"
   - eval_time: 130m
     alertname: RoostBackupStale
+# A repair takes 5 min. Another is stuck from 10 min, and its files are lost at 40 min.
+- interval: 1m
+  input_series:
+  - series: 'roost_media_missing_files{job="roost",instance="roost-0:7600"}'
+    values: '9x4 0x4 2x29 0x40'
+  - series: 'roost_media_lost_files{job="roost",instance="roost-0:7600"}'
+    values: '0x39 2x40'
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: RoostFilesUnderReplicated
+  - eval_time: 30m
+    alertname: RoostFilesUnderReplicated
+    exp_alerts:
+    - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
+      exp_annotations:
+        summary: "Node roost-0:7600 has lacked some user files for 15 minutes."
+        description: "These files have too few copies. Do not stop or replace another node."
+        runbook: "docs/RUNBOOK.md#roostfilesunderreplicated"
+  - eval_time: 35m
+    alertname: RoostFilesLost
+  - eval_time: 45m
+    alertname: RoostFilesLost
+    exp_alerts:
+    - exp_labels: {job: roost, severity: critical}
+      exp_annotations:
+        summary: "No node has a copy of some user files."
+        description: "Their recipients cannot download them. Keep any disk that was recently removed."
+        runbook: "docs/RUNBOOK.md#roostfileslost"
+  - eval_time: 75m
+    alertname: RoostFilesLost
 # The bucket drops one request at 5 min, and is down from 30 min to 60 min.
 - interval: 1m
   input_series:

@@ -245,6 +245,24 @@ groups:
 
 - name: roost-accounts
   rules:
+  - alert: RoostFilesUnderReplicated
+    expr: roost_media_missing_files > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: Node {{ $labels.instance }} has lacked some user files for 15 minutes.
+      description: These files have too few copies. Do not stop or replace another node.
+      runbook: docs/RUNBOOK.md#roostfilesunderreplicated
+  - alert: RoostFilesLost
+    # Lost files are counted until they expire, so only an increase fires the alert.
+    expr: >-
+      max by (job) (roost_media_lost_files
+      > max_over_time(roost_media_lost_files[1h] offset 30m))
+    labels: {severity: critical}
+    annotations:
+      summary: No node has a copy of some user files.
+      description: Their recipients cannot download them. Keep any disk that was recently removed.
+      runbook: docs/RUNBOOK.md#roostfileslost
   - alert: RoostMediaBucketErrors
     # A leader retries a minute after a failure. If the bucket hangs, an attempt takes about 3
     # minutes to fail.

@@ -60,7 +60,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     };
     let send = Send {
         content_hash: 0,
-file_id: String::new(),
+        file_id: String::new(),
         id: "m-1".to_owned(),
         to: "bob".to_owned(),
         producer_id: 7,

@@ -136,7 +136,7 @@ impl Sender {
             .generate(message.due, seed, self.body_bytes);
         self.session.send(ClientFrameKind::Send(Send {
             content_hash: 0,
-file_id: String::new(),
+            file_id: String::new(),
             id: message.id.to_string(),
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
             producer_id: message.producer_id,

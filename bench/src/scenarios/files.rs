@@ -39,10 +39,13 @@ pub(crate) struct FileServers {
 }
 
 /// Lifts the upload rate limit for the throughput measurements.
-const NO_UPLOAD_RATE_LIMIT: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
+pub(super) const NO_UPLOAD_RATE_LIMIT: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
 
 /// Starts a cluster with the given settings.
-async fn start(options: &ScenarioOptions, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
+pub(super) async fn start(
+    options: &ScenarioOptions,
+    toml: &str,
+) -> Result<(Roost, Arc<FileServers>)> {
     let roost = Roost::start_with(options, options.shards, toml).await?;
     roost.add_users(TRANSFER_USERS).await?;
     let address = |url: String| url.trim_start_matches("http://").to_owned();
@@ -179,7 +182,7 @@ impl Transfers {
 }
 
 impl FileServers {
-    async fn open(&self, number: usize) -> Result<HttpClient> {
+    pub(super) async fn open(&self, number: usize) -> Result<HttpClient> {
         HttpClient::open(&self.servers[number % self.servers.len()]).await
     }
 
@@ -215,7 +218,7 @@ impl FileServers {
     }
 
     /// Uploads a file and returns its path.
-    async fn upload(
+    pub(super) async fn upload(
         &self,
         http: &mut HttpClient,
         user: u32,
@@ -228,15 +231,20 @@ impl FileServers {
                 .await?;
             return Ok(path);
         }
-        let path = self.create_upload(http, user).await?;
+        let path = self.create_upload(http, user, content.len()).await?;
         http.request(&self.patch_request_head(&path, user), content)
             .await?;
         Ok(path)
     }
 
-    async fn create_upload(&self, http: &mut HttpClient, user: u32) -> Result<String> {
+    async fn create_upload(
+        &self,
+        http: &mut HttpClient,
+        user: u32,
+        bytes: usize,
+    ) -> Result<String> {
         let head = self.request_head("POST", "/media", user);
-        let head = format!("{head}\r\nUpload-Length: {FILE_BYTES}");
+        let head = format!("{head}\r\nUpload-Length: {bytes}");
         Ok(http.request(&head, &[]).await?.location)
     }
 
@@ -258,7 +266,7 @@ impl FileServers {
     async fn upload_slowly(self: Arc<Self>, number: usize) -> Result<()> {
         let mut http = self.open(number).await?;
         let user = TRANSFER_USERS.first + number as u32 % TRANSFER_USERS.count;
-        let path = self.create_upload(&mut http, user).await?;
+        let path = self.create_upload(&mut http, user, FILE_BYTES).await?;
         http.begin_request(&self.patch_request_head(&path, user), FILE_BYTES)
             .await?;
         loop {

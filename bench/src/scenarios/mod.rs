@@ -5,6 +5,7 @@ mod cold_restart;
 mod cost_per_message;
 mod failover;
 mod fairness;
+mod file_repair;
 pub(crate) mod files;
 mod groups;
 mod idle_cluster;
@@ -46,5 +47,6 @@ pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result
         Scenario::ShardSplit => shard_split::run(options).await,
         Scenario::Groups => groups::run(options).await,
         Scenario::Files => files::run(options).await,
+        Scenario::FileRepair => file_repair::run(options).await,
     }
 }

@@ -134,7 +134,9 @@ impl MediaWorkload {
         }
         client.close().await;
         for file in &late_files {
-            self.download(file, directory).await.context("after the last fault")?;
+            self.download(file, directory)
+                .await
+                .context("after the last fault")?;
         }
         Ok(received_count)
     }
@@ -142,8 +144,11 @@ impl MediaWorkload {
     /// Downloads a file, which also verifies its SHA-256 and releases it.
     async fn download(&self, file: &File, directory: &Path) -> Result<()> {
         let (account, from) = (&self.receiver.account, &self.sender.device.user);
-        let path = retry_transfer(async || account.download(from, file, directory, |_, _| ()).await);
-        let path = path.await.context("failed to download the file of an accepted message")?;
+        let path =
+            retry_transfer(async || account.download(from, file, directory, |_, _| ()).await);
+        let path = path
+            .await
+            .context("failed to download the file of an accepted message")?;
         Ok(std::fs::remove_file(path)?)
     }
 }

@@ -515,10 +515,21 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
 
     // A reference to a file for someone else grants nothing.
     let file = account.upload(&image, CAROL, |_, _| ()).await?;
-    client.send(BOB, file.encode_to_vec(), SendOptions::default().kind(Kind::File)).await?.await?;
+    client
+        .send(
+            BOB,
+            file.encode_to_vec(),
+            SendOptions::default().kind(Kind::File),
+        )
+        .await?
+        .await?;
     let received = app.read_until("</url>").await?;
-    let foreign_url = received.split(['<', '>']).rfind(|text| text.starts_with("http"));
-    let foreign_url = foreign_url.and_then(path).context("the message does not contain a URL")?;
+    let foreign_url = received
+        .split(['<', '>'])
+        .rfind(|text| text.starts_with("http"));
+    let foreign_url = foreign_url
+        .and_then(path)
+        .context("the message does not contain a URL")?;
     // A suspension ends the links that the user holds, and no others.
     for (user, is_suspended, expected) in [
         (ANN, true, [200, 200, 403, 404]),
@@ -526,7 +537,12 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         (BOB, false, [200, 200, 403, 404]),
     ] {
         cluster.admin()?.suspend_account(user, is_suspended).await?;
-        let requests = [("GET", &url), ("GET", &get), ("PUT", &put), ("GET", &foreign_url)];
+        let requests = [
+            ("GET", &url),
+            ("GET", &get),
+            ("PUT", &put),
+            ("GET", &foreign_url),
+        ];
         for ((method, path), expected) in requests.into_iter().zip(expected) {
             let head = format!("{method} {path} HTTP/1.1");
             let (status, ..) = web_request(&cluster, None, &head, b"").await?;
@@ -796,5 +812,77 @@ async fn registering_again_revokes_access_to_earlier_files() -> Result<()> {
             "{get}"
         );
     }
+    cluster.finish().await
+}
+
+/// All operator commands agree on whether files are safe, from a file's last copy through its loss
+/// to its return.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn operator_commands_account_for_files() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
+    let cli = cli_runner::Cli::new(&cluster.local, cluster.directory())?;
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
+    let ann = accounts.login(&cluster.add_device(ANN, "phone").await?)?;
+    ann.upload(
+        &std::path::Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg"),
+        BOB,
+        |_, _| (),
+    )
+    .await?;
+    let media = |node| cluster.local.node(node).data_dir().join("media");
+    let expect_output = async |command: &[&str], text: &str| {
+        poll_until(STEP_TIMEOUT, text, async || {
+            Ok(cli.run(command).await?.stdout.contains(text).then_some(()))
+        })
+        .await
+    };
+    let dry_run = ["node", "remove", "node-1", "--lost", "--dry-run"];
+    expect_output(&["status"], "\nhealthy").await?;
+
+    // A regular file in place of the directory prevents the repair.
+    for node in [2, 3] {
+        fs::remove_dir_all(media(node))?;
+        fs::write(media(node), "")?;
+    }
+    expect_output(
+        &["status"],
+        "DEGRADED: node-2 has yet to copy user files: 1; node-3",
+    )
+    .await?;
+    expect_output(&dry_run, "no other responding node has: 1").await?;
+    for (path, status) in [("/readyz", 200), ("/caughtup", 503)] {
+        ensure!(
+            cluster.local.node(2).get(path).await?.status == status,
+            "{path}"
+        );
+    }
+    let drain = async {
+        cli.run(&["node", "drain", "node-1"])
+            .await?
+            .expect(cli_runner::OK)?;
+        ensure!(
+            count_copies(&cluster, &[2, 3])? == 2,
+            "the drain did not wait for the file"
+        );
+        Ok(())
+    };
+    let allow_repair = async {
+        expect_output(&["node", "list"], "drained").await?;
+        anyhow::Ok([2, 3].map(media).iter().try_for_each(fs::remove_file)?)
+    };
+    tokio::try_join!(drain, allow_repair)?;
+    expect_output(&dry_run, "shard 0: loses nothing").await?;
+
+    let saved = |node| cluster.directory().join(format!("media-{node}"));
+    (1..=3).try_for_each(|node| fs::rename(media(node), saved(node)))?;
+    expect_output(
+        &["status"],
+        "1 user file lost; see RoostFilesLost in the runbook\nhealthy",
+    )
+    .await?;
+    fs::rename(saved(1), media(1))?;
+    expect_output(&["status", "--json"], r#"{"lost":0,"missing_copies":0}"#).await?;
+    ensure!(count_copies(&cluster, &[1, 2, 3])? == 3);
     cluster.finish().await
 }

@@ -65,13 +65,18 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
         Action::Drain(node) => drain(&node.name, &node.admin.admin(server)?).await,
         Action::Resume(node) => {
-            node.admin.admin(server)?.set_node_state(&node.name, NodeState::Serving).await?;
+            node.admin
+                .admin(server)?
+                .set_node_state(&node.name, NodeState::Serving)
+                .await?;
             writeln!(std::io::stdout(), "{} is serving again", node.name)?;
             Ok(Exit::Done)
         }
-        Action::Remove { node, dry_run: true, .. } => {
-            dry_run(&node.name, &node.admin.admin(server)?).await
-        }
+        Action::Remove {
+            node,
+            dry_run: true,
+            ..
+        } => dry_run(&node.name, &node.admin.admin(server)?).await,
         Action::Remove { node, lost, .. } => {
             let state = if lost {
                 NodeState::Lost
@@ -92,12 +97,20 @@ async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
             writeln!(std::io::stdout(), "{name} is drained")?;
             return Ok(Exit::Done);
         }
-        report_and_wait(&mut last_progress, format!("do not stop {name} yet: {problems}")).await;
+        report_and_wait(
+            &mut last_progress,
+            format!("do not stop {name} yet: {problems}"),
+        )
+        .await;
     }
 }
 
 async fn dry_run(name: &str, admin: &Admin) -> Result<Exit, Failure> {
-    write!(std::io::stdout(), "{}", format_losses(&admin.preview_node_loss(name).await?))?;
+    write!(
+        std::io::stdout(),
+        "{}",
+        format_losses(&admin.preview_node_loss(name).await?)
+    )?;
     let problems = problems_of_other_nodes(admin.status().await?, name);
     if !problems.is_empty() {
         eprintln!("warning: if this disk still works, keep it for now: {problems}");
@@ -107,7 +120,9 @@ async fn dry_run(name: &str, admin: &Admin) -> Result<Exit, Failure> {
 
 /// Describes the problems of all nodes except the one with this name or id.
 fn problems_of_other_nodes(mut status: StatusResponse, node: &str) -> String {
-    status.nodes.retain(|other| other.id != node && other.name != node);
+    status
+        .nodes
+        .retain(|other| other.id != node && other.name != node);
     problems(&status.nodes).join("; ")
 }
 

@@ -209,7 +209,9 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
 /// Describes each of these nodes that is not healthy.
 pub(crate) fn problems(nodes: &[Node]) -> Vec<String> {
     let unhealthy_nodes = nodes.iter().filter(|node| !node.problem.is_empty());
-    unhealthy_nodes.map(|node| format!("{} {}", node.name, node.problem)).collect()
+    unhealthy_nodes
+        .map(|node| format!("{} {}", node.name, node.problem))
+        .collect()
 }
 
 fn format_health(nodes: &[Node]) -> String {

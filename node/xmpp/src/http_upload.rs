@@ -58,8 +58,8 @@ pub(crate) async fn create_slot(
         .map_err(to_failure)?;
     let url = |purpose| {
         let holder = (&identity.user, identity.device);
-let url = media.signed_url(holder, identity.user.as_str(), &id, purpose);
-let signed_path = url.path(field("filename"));
+        let url = media.signed_url(holder, identity.user.as_str(), &id, purpose);
+        let signed_path = url.path(field("filename"));
         format!("{}{signed_path}", xmpp.services.context.config.web_url())
     };
     let url_element = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
@@ -121,7 +121,12 @@ async fn share_upload(
         return None;
     }
     let media = xmpp.services.media()?;
-    let signed_url = SignedUrl { owner: owner.to_owned(), id: id.to_owned(), holder: holder.to_owned(), signature: signature.to_owned() };
+    let signed_url = SignedUrl {
+        owner: owner.to_owned(),
+        id: id.to_owned(),
+        holder: holder.to_owned(),
+        signature: signature.to_owned(),
+    };
     let (file, _) = media
         .resolve_signed_url(Purpose::Download, &signed_url)
         .await
@@ -144,7 +149,11 @@ async fn share_upload(
 /// Converts a file message to the form that XMPP clients understand: a link, which they display
 /// inline if it is an image. The link is issued to `holder`, the receiving device, even if the
 /// sender has included their own. Returns `None` if the message needs no change.
-pub(crate) fn to_link_message(xmpp: &Xmpp, holder: (&UserId, u32), envelope: &Envelope) -> Option<Envelope> {
+pub(crate) fn to_link_message(
+    xmpp: &Xmpp,
+    holder: (&UserId, u32),
+    envelope: &Envelope,
+) -> Option<Envelope> {
     if envelope.file_id.is_empty() {
         return None;
     }
@@ -162,7 +171,11 @@ pub(crate) fn to_link_message(xmpp: &Xmpp, holder: (&UserId, u32), envelope: &En
         }
         Kind::Stanza | Kind::Text | Kind::Data | Kind::Notice | Kind::Unspecified => return None,
     };
-    Some(Envelope { kind: Kind::Stanza.into(), body: stanza.encode_to_vec().into(), ..envelope.clone() })
+    Some(Envelope {
+        kind: Kind::Stanza.into(),
+        body: stanza.encode_to_vec().into(),
+        ..envelope.clone()
+    })
 }
 
 fn link_stanza(xmpp: &Xmpp, file: &File, url: &SignedUrl) -> Stanza {

@@ -195,7 +195,8 @@ impl Inbox {
         (chat, message_ref): (&str, Cursor),
         (from, to): (&str, &str),
     ) -> Option<Element> {
-        let link_envelope = http_upload::to_link_message(&self.xmpp, (&self.user, self.device), envelope);
+        let link_envelope =
+            http_upload::to_link_message(&self.xmpp, (&self.user, self.device), envelope);
         let bytes_max = self.xmpp.stanza_bytes_max();
         let message = message_translation::from_envelope(
             link_envelope.as_ref().unwrap_or(envelope),

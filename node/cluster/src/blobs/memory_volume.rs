@@ -44,7 +44,10 @@ impl MemoryVolume {
                 entries.insert(path.clone(), Arc::new(survivor.into()));
             }
         }
-        Self { synced_entries: entries.clone().into(), entries: entries.into() }
+        Self {
+            synced_entries: entries.clone().into(),
+            entries: entries.into(),
+        }
     }
 
     /// Returns the ids and stored bytes of all complete files.
@@ -52,7 +55,10 @@ impl MemoryVolume {
     pub fn files(&self) -> BTreeMap<BlobId, Vec<u8>> {
         let entries = self.entries.lock();
         let files = entries.iter().filter_map(|(path, inode)| {
-            Some((BlobId::parse(path.file_name()?.to_str()?)?, inode.lock().bytes.clone()))
+            Some((
+                BlobId::parse(path.file_name()?.to_str()?)?,
+                inode.lock().bytes.clone(),
+            ))
         });
         files.collect()
     }
@@ -60,7 +66,10 @@ impl MemoryVolume {
     /// Inverts a byte of a complete file, if it exists. `offset` wraps around at the file's end.
     pub fn corrupt(&self, id: BlobId, offset: usize) {
         let entries = self.entries.lock();
-        for (_, inode) in entries.iter().filter(|(path, _)| path.ends_with(id.to_string())) {
+        for (_, inode) in entries
+            .iter()
+            .filter(|(path, _)| path.ends_with(id.to_string()))
+        {
             let inode = &mut *inode.lock();
             let offset = offset % inode.bytes.len();
             inode.bytes[offset] ^= u8::MAX;
@@ -69,12 +78,18 @@ impl MemoryVolume {
     }
 
     fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
-        Ok(self.entries.lock().get(path).cloned().ok_or(io::ErrorKind::NotFound)?)
+        Ok(self
+            .entries
+            .lock()
+            .get(path)
+            .cloned()
+            .ok_or(io::ErrorKind::NotFound)?)
     }
 }
 
 fn has_parent(entries: &Entries, path: &Path) -> bool {
-    path.parent().is_some_and(|parent| parent.parent().is_none() || entries.contains_key(parent))
+    path.parent()
+        .is_some_and(|parent| parent.parent().is_none() || entries.contains_key(parent))
 }
 
 impl Volume for MemoryVolume {
@@ -90,8 +105,17 @@ impl Volume for MemoryVolume {
     }
 
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let (inode, range) = (self.inode(path)?, offset as usize..offset as usize + buffer.len());
-        buffer.copy_from_slice(inode.lock().bytes.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let (inode, range) = (
+            self.inode(path)?,
+            offset as usize..offset as usize + buffer.len(),
+        );
+        buffer.copy_from_slice(
+            inode
+                .lock()
+                .bytes
+                .get(range)
+                .ok_or(io::ErrorKind::UnexpectedEof)?,
+        );
         Ok(())
     }
 
@@ -121,7 +145,9 @@ impl Volume for MemoryVolume {
         }
         let (entries, mut synced) = (self.entries.lock(), self.synced_entries.lock());
         synced.retain(|entry, _| entry.parent() != Some(path));
-        let children = entries.iter().filter(|(entry, _)| entry.parent() == Some(path));
+        let children = entries
+            .iter()
+            .filter(|(entry, _)| entry.parent() == Some(path));
         synced.extend(children.map(|(entry, inode)| (entry.clone(), Arc::clone(inode))));
         Ok(())
     }
@@ -133,11 +159,19 @@ impl Volume for MemoryVolume {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        Ok(self.entries.lock().remove(path).map(drop).ok_or(io::ErrorKind::NotFound)?)
+        Ok(self
+            .entries
+            .lock()
+            .remove(path)
+            .map(drop)
+            .ok_or(io::ErrorKind::NotFound)?)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        for directory in path.ancestors().filter(|directory| directory.parent().is_some()) {
+        for directory in path
+            .ancestors()
+            .filter(|directory| directory.parent().is_some())
+        {
             self.entries.lock().entry(directory.to_owned()).or_default();
         }
         Ok(())
@@ -146,6 +180,8 @@ impl Volume for MemoryVolume {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let entries = self.entries.lock();
         let children = entries.keys().filter(|entry| entry.parent() == Some(path));
-        Ok(children.filter_map(|entry| Some(entry.file_name()?.to_str()?.to_owned())).collect())
+        Ok(children
+            .filter_map(|entry| Some(entry.file_name()?.to_str()?.to_owned()))
+            .collect())
     }
 }

@@ -199,7 +199,8 @@ impl Blobs {
         for entry in self.list()? {
             let part = self.path(entry.id, ".part");
             if let Some((bytes, _)) = if_exists(self.volume.metadata(&part))? {
-                self.volume.truncate(&part, bytes - bytes % SYNC_INTERVAL_BYTES)?;
+                self.volume
+                    .truncate(&part, bytes - bytes % SYNC_INTERVAL_BYTES)?;
             }
         }
         self.refresh_has_files()
@@ -211,10 +212,16 @@ impl Blobs {
     /// Fails on a disk error.
     pub fn stat(&self, id: BlobId) -> io::Result<BlobStat> {
         if let Some(trailer) = self.trailer(id)? {
-            return Ok(BlobStat { bytes: trailer.size, is_complete: true });
+            return Ok(BlobStat {
+                bytes: trailer.size,
+                is_complete: true,
+            });
         }
         let part = if_exists(self.volume.metadata(&self.path(id, ".part")))?;
-        Ok(BlobStat { bytes: part.map_or(0, |(bytes, _)| bytes), is_complete: false })
+        Ok(BlobStat {
+            bytes: part.map_or(0, |(bytes, _)| bytes),
+            is_complete: false,
+        })
     }
 
     /// Whether there is a complete copy with this SHA-256, or with any content if `digest` is
@@ -243,21 +250,32 @@ impl Blobs {
 
     fn read_trailer(&self, path: &Path) -> io::Result<Trailer> {
         let (length, _) = self.volume.metadata(path)?;
-        let offset = length.checked_sub(TRAILER_BYTES as u64).ok_or_else(incomplete_error)?;
+        let offset = length
+            .checked_sub(TRAILER_BYTES as u64)
+            .ok_or_else(incomplete_error)?;
         let mut bytes = [0; TRAILER_BYTES];
         self.volume.read(path, offset, &mut bytes)?;
         let size = u64::from_le_bytes(std::array::from_fn(|index| bytes[DIGEST_BYTES + index]));
         if size.checked_add(4 * size.div_ceil(BLOCK_BYTES as u64)) != Some(offset) {
             return Err(incomplete_error());
         }
-        Ok(Trailer { digest: std::array::from_fn(|index| bytes[index]), size })
+        Ok(Trailer {
+            digest: std::array::from_fn(|index| bytes[index]),
+            size,
+        })
     }
 
     /// Takes a copy out of service.
     pub(crate) fn quarantine(&self, id: BlobId, reason: &str) -> io::Result<()> {
-        tracing::warn!(reason, "a copy of a media file is corrupt and will be replaced");
+        tracing::warn!(
+            reason,
+            "a copy of a media file is corrupt and will be replaced"
+        );
         metrics::CORRUPT_FILES.handle().increment(1);
-        if_exists(self.volume.rename(&self.path(id, ""), &self.path(id, ".bad")))?;
+        if_exists(
+            self.volume
+                .rename(&self.path(id, ""), &self.path(id, ".bad")),
+        )?;
         self.damaged_owners.lock().insert(id.owner_hash());
         Ok(())
     }
@@ -296,7 +314,10 @@ impl Blobs {
     fn create_partition(&self, id: BlobId) -> io::Result<()> {
         let _guard = self.sync_lock.lock();
         self.volume.create_dir(&self.partition_path(id))?;
-        self.directory.ancestors().take(2).try_for_each(|parent| self.volume.sync(parent))
+        self.directory
+            .ancestors()
+            .take(2)
+            .try_for_each(|parent| self.volume.sync(parent))
     }
 
     /// Completes an upload of `size` bytes and makes it durable. Returns the SHA-256 of the
@@ -364,9 +385,13 @@ impl Blobs {
         }
         let (mut block, mut checksum) = (vec![0; block_bytes(size, start)], [0; 4]);
         self.volume.read(path, start, &mut block)?;
-        self.volume.read(path, size + 4 * block_index, &mut checksum)?;
+        self.volume
+            .read(path, size + 4 * block_index, &mut checksum)?;
         if crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "block checksum mismatch"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "block checksum mismatch",
+            ));
         }
         Ok(block)
     }
@@ -495,7 +520,10 @@ mod tests {
             assert_eq!(blobs.read(id, 0).unwrap(), content);
             assert_eq!(blobs.list().unwrap().len(), 1);
             volume.corrupt(id, offset);
-            assert!(!blobs.has(id, &digest).unwrap() || blobs.read(id, 0).is_err(), "{offset}");
+            assert!(
+                !blobs.has(id, &digest).unwrap() || blobs.read(id, 0).is_err(),
+                "{offset}"
+            );
             assert!(!blobs.stat(id).unwrap().is_complete);
         }
     }

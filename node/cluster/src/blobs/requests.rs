@@ -50,7 +50,9 @@ pub async fn find_copies(blobs: &Arc<Blobs>, request: FindCopies) -> io::Result<
         });
         has_copy.collect()
     };
-    Ok(FoundCopies { has_copy: blobs.run(work).await? })
+    Ok(FoundCopies {
+        has_copy: blobs.run(work).await?,
+    })
 }
 
 fn execute_request(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {

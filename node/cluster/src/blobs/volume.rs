@@ -42,7 +42,10 @@ impl Volume for OsVolume {
 
     fn metadata(&self, path: &Path) -> io::Result<(u64, Duration)> {
         let metadata = fs::metadata(path)?;
-        Ok((metadata.len(), metadata.modified()?.elapsed().unwrap_or_default()))
+        Ok((
+            metadata.len(),
+            metadata.modified()?.elapsed().unwrap_or_default(),
+        ))
     }
 
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -77,6 +80,8 @@ impl Volume for OsVolume {
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let entries = fs::read_dir(path)?;
-        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        entries
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     }
 }

@@ -41,7 +41,10 @@ impl fmt::Display for Loss {
                  message, and every file has a copy on another node"
             }
             Self::Files(count) => {
-                return write!(f, "loses the user files that no other responding node has: {count}");
+                return write!(
+                    f,
+                    "loses the user files that no other responding node has: {count}"
+                );
             }
             Self::UncheckedFiles => {
                 "may lose user files, because its other replicas have not checked theirs yet"
@@ -75,14 +78,19 @@ pub async fn analyze_loss(
         let majority = query_majority_without(router, shard, node, timeout).await;
         (shard, classify_loss(&placement, shard, node, majority))
     });
-    let (losses, statuses) =
-        futures::join!(join_all(losses), health::query_nodes(router, &placement, timeout));
+    let (losses, statuses) = futures::join!(
+        join_all(losses),
+        health::query_nodes(router, &placement, timeout)
+    );
     let mut losses = BTreeMap::from_iter(losses);
     for shard in placement.user_shards() {
         let reports = health::file_reports(&placement, &statuses, shard);
         let reports = reports.filter(|(_, host, _)| *host != node);
         let counts = reports.map(|(.., report)| report.sole_copies.get(&node.to_string()).copied());
-        let loss = match (losses.get(&shard), counts.map(Option::unwrap_or_default).max()) {
+        let loss = match (
+            losses.get(&shard),
+            counts.map(Option::unwrap_or_default).max(),
+        ) {
             (Some(Loss::Unknown | Loss::Majority), _) | (_, Some(0)) | (None, None) => continue,
             (_, Some(count)) => Loss::Files(count),
             (Some(_), None) => Loss::UncheckedFiles,

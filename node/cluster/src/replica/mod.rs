@@ -337,7 +337,10 @@ impl Replica {
             ),
             shard_request::Request::ReadFileRecipients(request) => {
                 shard_response::Response::FileRecipients(
-                    self.read(|rows| authorized_queries::file_recipients(rows, &self.secret, &request)).await?,
+                    self.read(|rows| {
+                        authorized_queries::file_recipients(rows, &self.secret, &request)
+                    })
+                    .await?,
                 )
             }
             shard_request::Request::ReadMedia(request) => {

@@ -28,7 +28,7 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::ReadAccessList(request) => &request.owner,
         Request::ReadGroups(request) => &request.user,
         Request::ReadGroupReceipts(request) => &request.group,
-Request::ReadFileRecipients(request) => &request.group,
+        Request::ReadFileRecipients(request) => &request.group,
         Request::ReadMedia(request) => &request.user,
         Request::ReadLookupBudget(request) => &request.user,
         Request::Propose(proposal) => return proposal.subject_hash.into_iter().collect(),

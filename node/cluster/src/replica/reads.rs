@@ -227,8 +227,13 @@ impl Replica {
     }
 
     /// Returns a file's row, and the nodes that must store the file.
-    pub(super) async fn read_media(&self, request: &ReadMedia) -> Result<MediaLookupResponse, Error> {
-        let media = self.read(|rows| authorized_queries::media(rows, request)).await?;
+    pub(super) async fn read_media(
+        &self,
+        request: &ReadMedia,
+    ) -> Result<MediaLookupResponse, Error> {
+        let media = self
+            .read(|rows| authorized_queries::media(rows, request))
+            .await?;
         let state = self.group.state().current();
         let voters = state.voters.iter().filter_map(|id| state.members.get(id));
         Ok(MediaLookupResponse {
@@ -240,7 +245,10 @@ impl Replica {
     }
 
     /// Returns the subset of the given files that must be stored on node disks.
-    pub(super) async fn find_media(&self, request: FindRequiredMedia) -> Result<Vec<String>, Error> {
+    pub(super) async fn find_media(
+        &self,
+        request: FindRequiredMedia,
+    ) -> Result<Vec<String>, Error> {
         let mut found_ids = Vec::new();
         if !request.owners.is_empty() {
             let look_up = |rows: &Reader<'_>| {

@@ -464,7 +464,7 @@ pub fn limits(config: &Config) -> Limits {
         device_idle_max_ms: session.device_idle_max_ms,
         sms_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
-media_ttl_ms: config.media.ttl_ms,
+        media_ttl_ms: config.media.ttl_ms,
         history_ms: queue.history_ms,
         restricts_app_users: config.app.restrict_users,
     }

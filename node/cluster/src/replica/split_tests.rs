@@ -117,7 +117,7 @@ async fn parent_redirects_requests_for_moved_users_and_their_files() {
             user: moved_user.clone(),
         }),
         shard_request::Request::FindRequiredMedia(FindRequiredMedia {
-owners: Vec::new(),
+            owners: Vec::new(),
             ids: vec![file.to_string()],
         }),
     ] {

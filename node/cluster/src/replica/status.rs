@@ -44,8 +44,14 @@ static LEADER_GAUGES: [&Gauge; 10] = [
 
 impl Replicas {
     /// Returns the role and progress of every replica, for the operator.
-    pub(crate) fn status(&self, files: impl Fn(&Replica) -> Option<FileReport>) -> Vec<ReplicaStatus> {
-        self.all().iter().map(|replica| status(replica, files(replica))).collect()
+    pub(crate) fn status(
+        &self,
+        files: impl Fn(&Replica) -> Option<FileReport>,
+    ) -> Vec<ReplicaStatus> {
+        self.all()
+            .iter()
+            .map(|replica| status(replica, files(replica)))
+            .collect()
     }
 
     /// Updates the gauges of every shard. Call this once per second.

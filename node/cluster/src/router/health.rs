@@ -45,7 +45,9 @@ pub async fn local_status(router: &Router) -> StatusResponse {
     let context = &router.context;
     StatusResponse {
         ready: router.readiness().is_ok(),
-        replicas: router.replicas.status(|replica| router.inventory.report(replica)),
+        replicas: router
+            .replicas
+            .status(|replica| router.inventory.report(replica)),
         warnings: context.warnings(),
         load: context.metrics.as_ref().map(Exposition::load),
         has_files: context.blobs.has_files(),
@@ -53,10 +55,19 @@ pub async fn local_status(router: &Router) -> StatusResponse {
 }
 
 /// Queries the status of all nodes. Each has `timeout` to respond.
-pub async fn query_nodes(router: &Router, placement: &Placement, timeout: Duration) -> NodeStatuses {
+pub async fn query_nodes(
+    router: &Router,
+    placement: &Placement,
+    timeout: Duration,
+) -> NodeStatuses {
     let calls = placement.nodes().keys().map(|node| async {
-        let request = Request { request: Some(request::Request::Status(StatusRequest {})) };
-        let response = router.peers.call(*node, Lane::Control, timeout, request).await;
+        let request = Request {
+            request: Some(request::Request::Status(StatusRequest {})),
+        };
+        let response = router
+            .peers
+            .call(*node, Lane::Control, timeout, request)
+            .await;
         match response.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
             _ => (*node, None),
@@ -67,7 +78,11 @@ pub async fn query_nodes(router: &Router, placement: &Placement, timeout: Durati
 
 /// Returns the reason, if any, why a node with this status is not healthy.
 #[must_use]
-pub fn problem(placement: &Placement, node: NodeId, status: Option<&StatusResponse>) -> Option<Problem> {
+pub fn problem(
+    placement: &Placement,
+    node: NodeId,
+    status: Option<&StatusResponse>,
+) -> Option<Problem> {
     let state = placement.node_state(node);
     let (mut has_duties, mut behind, mut missing) = (false, None, 0);
     for shard in placement.all_shards() {
@@ -98,16 +113,27 @@ pub fn file_reports<'s>(
     shard: ShardId,
 ) -> impl Iterator<Item = (ReplicaId, NodeId, &'s FileReport)> {
     let replicas = placement.replicas(shard).iter();
-    replicas.filter_map(|(id, node)| Some((*id, *node, file_report(statuses.get(node)?.as_ref()?, *id)?)))
+    replicas.filter_map(|(id, node)| {
+        Some((*id, *node, file_report(statuses.get(node)?.as_ref()?, *id)?))
+    })
 }
 
 /// Returns the number of files of which no copy is left.
 #[must_use]
 pub fn lost_files(placement: &Placement, statuses: &NodeStatuses) -> u64 {
-    let lost = |shard| file_reports(placement, statuses, shard).map(|(.., it)| it.lost).max();
+    let lost = |shard| {
+        file_reports(placement, statuses, shard)
+            .map(|(.., it)| it.lost)
+            .max()
+    };
     placement.user_shards().filter_map(lost).sum()
 }
 
 fn file_report(status: &StatusResponse, id: ReplicaId) -> Option<&FileReport> {
-    status.replicas.iter().find(|replica| replica.replica == id.0)?.files.as_ref()
+    status
+        .replicas
+        .iter()
+        .find(|replica| replica.replica == id.0)?
+        .files
+        .as_ref()
 }

@@ -13,8 +13,7 @@ use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
 use roost_proto::peer::{
     AttachRequest, Detach, GrantCredits, HealthProbeResponse, MediaRequest,
-    RefreshPlacementResponse, Request, Response, ShardRequest,
-    TransferLeaderResponse,
+    RefreshPlacementResponse, Request, Response, ShardRequest, TransferLeaderResponse,
 };
 
 use super::{Router, health};
@@ -84,8 +83,10 @@ impl Service for PeerService {
             }
             Some(PeerRequest::Status(_)) => {
                 let router = Arc::clone(&self.0);
-                respond(async move { Ok(PeerResponse::Status(health::local_status(&router).await)) })
-                    .boxed()
+                respond(
+                    async move { Ok(PeerResponse::Status(health::local_status(&router).await)) },
+                )
+                .boxed()
             }
             Some(PeerRequest::FindCopies(request)) => {
                 let blobs = Arc::clone(&context.blobs);

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::ids::UserId;
-use roost_proto::peer::{AccountState, ReadAccount, ReadFileRecipients, shard_request, shard_response};
+use roost_proto::peer::{
+    AccountState, ReadAccount, ReadFileRecipients, shard_request, shard_response,
+};
 use roost_proto::storage::{DeviceRef, change_media};
 use roost_proto::v1::Error;
 use roost_state::shard::{ANY_READER, recipient_hash};
@@ -33,12 +35,18 @@ impl Media {
         owner: &str,
         id: &str,
     ) -> Result<File, Error> {
-        let file = self.load(caller, owner, id).await?.ok_or_else(file_not_found)?;
+        let file = self
+            .load(caller, owner, id)
+            .await?
+            .ok_or_else(file_not_found)?;
         let user = actor.user.as_str();
         let may_read = user == owner
             || file.row.is_complete
                 && (file.row.reader == ANY_READER
-                    || self.recipients(caller, owner, &file).await?.contains(&self.hash(user)));
+                    || self
+                        .recipients(caller, owner, &file)
+                        .await?
+                        .contains(&self.hash(user)));
         let may_read = may_read && !self.is_discarded_history(caller, actor, &file).await?;
         may_read.then_some(file).ok_or_else(file_not_found)
     }
@@ -48,7 +56,9 @@ impl Media {
     /// # Errors
     /// Same as [`Media::find`].
     pub async fn find_any(&self, owner: &str, id: &str) -> Result<File, Error> {
-        self.load(&Caller::Trusted, owner, id).await?.ok_or_else(file_not_found)
+        self.load(&Caller::Trusted, owner, id)
+            .await?
+            .ok_or_else(file_not_found)
     }
 
     /// Records that this device has downloaded a file or does not want it. The file is deleted once
@@ -75,7 +85,10 @@ impl Media {
             // sees both releases.
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
-        match self.is_released(&actor.caller(), owner.user.as_str(), &file).await {
+        match self
+            .is_released(&actor.caller(), owner.user.as_str(), &file)
+            .await
+        {
             Ok(true) if self.context().config.queue.history_ms > 0 => {
                 let keep = change_media::Step::KeepAsHistory(true);
                 self.propose_change(&owner, id, keep).await
@@ -96,7 +109,10 @@ impl Media {
     async fn is_released(&self, caller: &Caller, owner: &str, file: &File) -> Result<bool, Error> {
         let mut releases: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
         for release in &file.row.released_by {
-            releases.entry(&release.user).or_default().insert(release.device);
+            releases
+                .entry(&release.user)
+                .or_default()
+                .insert(release.device);
         }
         let users: BTreeSet<u64> = releases.keys().map(|user| self.hash(user)).collect();
         let recipients = self.recipients(caller, owner, file).await?;
@@ -107,7 +123,11 @@ impl Media {
         // This includes the owner, whose upload counts as a release.
         for (user, devices) in releases {
             let account = self.read_account(caller, user).await?;
-            if !account.devices.iter().all(|device| devices.contains(&device.device)) {
+            if !account
+                .devices
+                .iter()
+                .all(|device| devices.contains(&device.device))
+            {
                 return Ok(false);
             }
         }
@@ -115,7 +135,12 @@ impl Media {
     }
 
     /// Returns the [hashes](Self::hash) of the users that the file's reader stands for.
-    async fn recipients(&self, caller: &Caller, owner: &str, file: &File) -> Result<Vec<u64>, Error> {
+    async fn recipients(
+        &self,
+        caller: &Caller,
+        owner: &str,
+        file: &File,
+    ) -> Result<Vec<u64>, Error> {
         let Ok(reader) = UserId::parse(&file.row.reader) else {
             return Ok(Vec::new());
         };
@@ -127,7 +152,11 @@ impl Media {
             owner: owner.to_owned(),
             id: file.id.to_string(),
         });
-        match self.limiter.query(caller, self.router.shard_of(&reader), request).await? {
+        match self
+            .limiter
+            .query(caller, self.router.shard_of(&reader), request)
+            .await?
+        {
             shard_response::Response::FileRecipients(recipients) => Ok(recipients.user_hashes),
             _ => Err(unexpected_response()),
         }
@@ -139,19 +168,41 @@ impl Media {
 
     /// Whether the user sent or downloaded a file before their number was registered again. The
     /// file remains in other users' histories, but the number's new owner must not read it.
-    async fn is_discarded_history(&self, caller: &Caller, actor: &Identity, file: &File) -> Result<bool, Error> {
+    async fn is_discarded_history(
+        &self,
+        caller: &Caller,
+        actor: &Identity,
+        file: &File,
+    ) -> Result<bool, Error> {
         let user = actor.user.as_str();
-        let releases = file.row.released_by.iter().filter(|release| release.user == user);
+        let releases = file
+            .row
+            .released_by
+            .iter()
+            .filter(|release| release.user == user);
         let devices = releases.map(|release| release.device);
-        match devices.filter(|device| (1..actor.device).contains(device)).min() {
-            Some(oldest) => Ok(oldest < self.read_account(caller, user).await?.history_first_device),
+        match devices
+            .filter(|device| (1..actor.device).contains(device))
+            .min()
+        {
+            Some(oldest) => {
+                Ok(oldest < self.read_account(caller, user).await?.history_first_device)
+            }
             None => Ok(false),
         }
     }
 
-    pub(super) async fn read_account(&self, caller: &Caller, user: &str) -> Result<AccountState, Error> {
-        let shard = self.router.shard_of(&UserId::parse(user).map_err(|_| file_not_found())?);
-        let request = shard_request::Request::ReadAccount(ReadAccount { user: user.to_owned() });
+    pub(super) async fn read_account(
+        &self,
+        caller: &Caller,
+        user: &str,
+    ) -> Result<AccountState, Error> {
+        let shard = self
+            .router
+            .shard_of(&UserId::parse(user).map_err(|_| file_not_found())?);
+        let request = shard_request::Request::ReadAccount(ReadAccount {
+            user: user.to_owned(),
+        });
         match self.limiter.query(caller, shard, request).await? {
             shard_response::Response::Account(account) => Ok(account),
             _ => Err(unexpected_response()),

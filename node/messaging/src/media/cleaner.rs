@@ -56,11 +56,18 @@ pub(super) async fn run(media: Arc<Media>) {
     let (context, mut last_duration) = (media.context(), Duration::ZERO);
     let (interval, mut placements) = (pass_interval(context), context.placements.subscribe());
     loop {
-        let is_leaving = |it: &Arc<Placement>| it.node_state(context.node_id) == Some(NodeState::Leaving);
-        let rest = (last_duration * SLEEP_TO_WORK_RATIO)
-            .clamp(LEAVING_INTERVAL.min(interval), interval * SLEEP_INTERVALS_MAX);
+        let is_leaving =
+            |it: &Arc<Placement>| it.node_state(context.node_id) == Some(NodeState::Leaving);
+        let rest = (last_duration * SLEEP_TO_WORK_RATIO).clamp(
+            LEAVING_INTERVAL.min(interval),
+            interval * SLEEP_INTERVALS_MAX,
+        );
         sleep(rest).await;
-        let _ = timeout(interval.saturating_sub(rest), placements.wait_for(is_leaving)).await;
+        let _ = timeout(
+            interval.saturating_sub(rest),
+            placements.wait_for(is_leaving),
+        )
+        .await;
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
             tracing::warn!(%error, "failed to delete unreferenced media files");
@@ -117,12 +124,21 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
 }
 
 fn hosts_shard(media: &Media, shard: ShardId) -> bool {
-    media.router.placement().hosts(shard).any(|node| node == media.context().node_id)
+    media
+        .router
+        .placement()
+        .hosts(shard)
+        .any(|node| node == media.context().node_id)
         || media.router.replicas.get(shard).is_some()
 }
 
 async fn delete(media: &Media, id: BlobId) {
-    if let Err(error) = media.context().blobs.run(move |blobs| blobs.delete(id)).await {
+    if let Err(error) = media
+        .context()
+        .blobs
+        .run(move |blobs| blobs.delete(id))
+        .await
+    {
         tracing::warn!(%error, "failed to delete a media file; will retry later");
     }
 }
@@ -187,10 +203,25 @@ async fn delete_handed_over(media: &Media, shard: ShardId, ids: &[BlobId]) -> Op
     }
     let (router, context) = (&media.router, media.context());
     // With a stale placement, two former hosts could each rely on the other's copy.
-    let placement = router.refresh_placement(context.request_timeout).await.ok()?;
-    let find = |node| copies::find(router, node, ids.iter().copied().map(copies::any_content).collect());
-    let hosts: Option<Vec<_>> = join_all(placement.hosts(shard).map(find)).await.into_iter().collect();
-    let (hosts, local) = (hosts.filter(|hosts| !hosts.is_empty())?, find(context.node_id).await?);
+    let placement = router
+        .refresh_placement(context.request_timeout)
+        .await
+        .ok()?;
+    let find = |node| {
+        copies::find(
+            router,
+            node,
+            ids.iter().copied().map(copies::any_content).collect(),
+        )
+    };
+    let hosts: Option<Vec<_>> = join_all(placement.hosts(shard).map(find))
+        .await
+        .into_iter()
+        .collect();
+    let (hosts, local) = (
+        hosts.filter(|hosts| !hosts.is_empty())?,
+        find(context.node_id).await?,
+    );
     for (index, id) in ids.iter().enumerate() {
         // The shard may have split, or started to move, since the round began.
         let current = router.placement();

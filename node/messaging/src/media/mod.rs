@@ -29,9 +29,7 @@ use roost_cluster::listener::Connection;
 use roost_cluster::router::files::copies::{self, BLOCK_TIMEOUT};
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::media_request::Step;
-use roost_proto::peer::{
-    MediaRequest, MediaResponse, ReadMedia, shard_request, shard_response,
-};
+use roost_proto::peer::{MediaRequest, MediaResponse, ReadMedia, shard_request, shard_response};
 use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::ANY_READER;
@@ -252,7 +250,8 @@ impl Media {
     pub async fn delete_file(&self, actor: &Identity, id: &str) -> Result<(), Error> {
         // Look up the row first, because the id may belong to another user's file.
         if let Some(file) = self.load(&Caller::Trusted, actor.user.as_str(), id).await? {
-            self.propose_change(actor, id, change_media::Step::Delete(true)).await?;
+            self.propose_change(actor, id, change_media::Step::Delete(true))
+                .await?;
             self.delete_blob(&file).await;
         }
         Ok(())
@@ -326,13 +325,21 @@ impl Media {
             user: owner.to_string(),
             id: id.to_owned(),
         });
-        let response = self.limiter.query(caller, self.router.shard_of(&owner), request).await?;
+        let response = self
+            .limiter
+            .query(caller, self.router.shard_of(&owner), request)
+            .await?;
         let shard_response::Response::MediaLookupResponse(response) = response else {
             return Err(unexpected_response());
         };
         let parse = |ids: &[String]| ids.iter().filter_map(|id| NodeId::parse(id).ok()).collect();
         let (nodes, voters) = (parse(&response.members), parse(&response.voters));
-        Ok(response.media.map(|row| File { id: blob, row, nodes, voters }))
+        Ok(response.media.map(|row| File {
+            id: blob,
+            row,
+            nodes,
+            voters,
+        }))
     }
 
     async fn call(
@@ -342,7 +349,11 @@ impl Media {
         step: Step,
         timeout: Duration,
     ) -> Option<MediaResponse> {
-        let request = MediaRequest { id: id.to_string(), step: Some(step), digest: Bytes::new() };
+        let request = MediaRequest {
+            id: id.to_string(),
+            step: Some(step),
+            digest: Bytes::new(),
+        };
         copies::call(&self.router, node, request, timeout).await
     }
 
@@ -370,14 +381,22 @@ impl Media {
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn read_from_nodes(&self, id: BlobId, row: &storage::Media, number: u64) -> Option<Bytes> {
+    async fn read_from_nodes(
+        &self,
+        id: BlobId,
+        row: &storage::Media,
+        number: u64,
+    ) -> Option<Bytes> {
         let placement = self.router.placement();
         let shard = ShardId::of_hash(id.owner_hash(), placement.shards);
         // After a move, only the shard's former nodes may have the file.
         let mut nodes: Vec<NodeId> = placement.nodes().keys().copied().collect();
         nodes.retain(|node| !placement.has_left(*node));
         nodes.sort_by_cached_key(|node| {
-            (placement.hosts(shard).all(|host| host != *node), *node != self.context().node_id)
+            (
+                placement.hosts(shard).all(|host| host != *node),
+                *node != self.context().node_id,
+            )
         });
         copies::read_block(&self.router, &nodes, (id, &row.digest), number).await
     }

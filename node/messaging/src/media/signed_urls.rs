@@ -49,8 +49,16 @@ impl SignedUrl {
     /// extension.
     #[must_use]
     pub fn path(&self, name: &str) -> String {
-        let Self { owner, id, holder, signature } = self;
-        format!("/files/{owner}/{id}/{holder}/{signature}/{}", path_segment(name))
+        let Self {
+            owner,
+            id,
+            holder,
+            signature,
+        } = self;
+        format!(
+            "/files/{owner}/{id}/{holder}/{signature}/{}",
+            path_segment(name)
+        )
     }
 
     /// Replaces the holder and signature in each URL of the same file in `text`.
@@ -76,11 +84,19 @@ impl Media {
         id: &str,
         purpose: Purpose,
     ) -> SignedUrl {
-        let (holder, purpose) = (format!("{user}.{device}"), [u8::from(purpose == Purpose::Upload)]);
+        let (holder, purpose) = (
+            format!("{user}.{device}"),
+            [u8::from(purpose == Purpose::Upload)],
+        );
         let parts = [owner.as_bytes(), id.as_bytes(), &purpose, holder.as_bytes()];
         let signature = self.router.placement().secret.url_signature(&parts);
         let signature = URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES]);
-        SignedUrl { owner: owner.to_owned(), id: id.to_owned(), holder, signature }
+        SignedUrl {
+            owner: owner.to_owned(),
+            id: id.to_owned(),
+            holder,
+            signature,
+        }
     }
 
     /// Verifies a signed URL. Returns its file, and an identity that acts for its holder.
@@ -109,9 +125,14 @@ impl Media {
     fn verify(&self, purpose: Purpose, url: &SignedUrl) -> Option<Identity> {
         let (user, device) = url.holder.rsplit_once('.')?;
         let (user, device) = (UserId::parse(user).ok()?, device.parse().ok()?);
-        let expected = self.signed_url((&user, device), &url.owner, &url.id, purpose).signature;
+        let expected = self
+            .signed_url((&user, device), &url.owner, &url.id, purpose)
+            .signature;
         let is_valid: bool = expected.as_bytes().ct_eq(url.signature.as_bytes()).into();
-        is_valid.then(|| Identity { device, ..self.internal_identity(user) })
+        is_valid.then(|| Identity {
+            device,
+            ..self.internal_identity(user)
+        })
     }
 }
 
@@ -144,9 +165,16 @@ mod tests {
     #[test]
     fn substitution_changes_only_the_urls_of_its_file() {
         let [owner, id, holder, signature] = ["ann", "1", "bob.2", "new"].map(str::to_owned);
-        let url = SignedUrl { owner, id, holder, signature };
+        let url = SignedUrl {
+            owner,
+            id,
+            holder,
+            signature,
+        };
         assert_eq!(
-            url.substitute_in("//x/files/ann/1/ann.1/old/a.png /files/ann/2/ann.1/old/b /files/ann/1/"),
+            url.substitute_in(
+                "//x/files/ann/1/ann.1/old/a.png /files/ann/2/ann.1/old/b /files/ann/1/"
+            ),
             "//x/files/ann/1/bob.2/new/a.png /files/ann/2/ann.1/old/b /files/ann/1/"
         );
     }

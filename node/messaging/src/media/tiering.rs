@@ -78,7 +78,8 @@ async fn move_page(
     page: MediaPage,
 ) -> Result<()> {
     let pending = page.into_iter();
-    let pending = pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket && !row.is_lost);
+    let pending =
+        pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket && !row.is_lost);
     let moves = pending.map(|(owner, id, row)| async move {
         let Some(blob) = BlobId::parse(&id) else {
             return Ok(());
@@ -107,7 +108,12 @@ async fn move_page(
 }
 
 /// Copies a file to the bucket. Returns false if none of the nodes that have the file responds.
-async fn copy_to_bucket(media: &Media, bucket: &Bucket, id: BlobId, row: &storage::Media) -> Result<bool> {
+async fn copy_to_bucket(
+    media: &Media,
+    bucket: &Bucket,
+    id: BlobId,
+    row: &storage::Media,
+) -> Result<bool> {
     let mut writer = bucket.write(id);
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
         let Some(block) = media.read_from_nodes(id, row, number).await else {

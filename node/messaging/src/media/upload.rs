@@ -24,7 +24,11 @@ const EXISTENCE_CHECK_BYTES: u64 = 1 << 20;
 impl File {
     /// Whether `nodes` include a majority of the voters of the file's shard.
     fn is_majority<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> bool {
-        2 * nodes.into_iter().filter(|node| self.voters.contains(node)).count() > self.voters.len()
+        2 * nodes
+            .into_iter()
+            .filter(|node| self.voters.contains(node))
+            .count()
+            > self.voters.len()
     }
 }
 
@@ -130,7 +134,10 @@ impl Writer {
     /// quota.
     async fn reload(&self) -> Result<File, Error> {
         let (caller, id) = (self.owner.caller(), self.file.id.to_string());
-        let file = self.media.load(&caller, self.owner.user.as_str(), &id).await?;
+        let file = self
+            .media
+            .load(&caller, self.owner.user.as_str(), &id)
+            .await?;
         if file.is_none() {
             self.media.delete_blob(&self.file).await;
         }
@@ -166,10 +173,16 @@ impl Writer {
             .await;
         // The shard may have moved or grown since the upload began.
         let file = self.reload().await?;
-        let majority_digest = responses.iter().map(|(_, response)| &response.digest).find(|digest| {
-            let matches = responses.iter().filter(|(_, other)| other.digest == **digest);
-            digest.len() == DIGEST_BYTES && file.is_majority(matches.map(|(node, _)| node))
-        });
+        let majority_digest =
+            responses
+                .iter()
+                .map(|(_, response)| &response.digest)
+                .find(|digest| {
+                    let matches = responses
+                        .iter()
+                        .filter(|(_, other)| other.digest == **digest);
+                    digest.len() == DIGEST_BYTES && file.is_majority(matches.map(|(node, _)| node))
+                });
         let digest = majority_digest.ok_or_else(no_quorum_error)?.clone();
         let id = self.file.id.to_string();
         let expected = &file.row.digest;

@@ -360,7 +360,9 @@ impl Sends {
             producer_id: send.producer_id,
             position: send.position,
             kind: send.kind,
-            file_id: file_id(kind, &body).or(declared_file_id).unwrap_or_default(),
+            file_id: file_id(kind, &body)
+                .or(declared_file_id)
+                .unwrap_or_default(),
             body,
             sent_at_ms: send.sent_at_ms,
             ttl_ms: if send.ttl_ms == 0 || is_deletion {

@@ -164,7 +164,11 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
 /// not decide where clients are sent: a node serves them while it copies files.
 async fn caught_up(State(state): State<ProbeState>) -> (StatusCode, String) {
     let check = state.runtime.spawn(async move {
-        let router = &state.services.sessions().map_err(|error| error.message)?.router;
+        let router = &state
+            .services
+            .sessions()
+            .map_err(|error| error.message)?
+            .router;
         let status = health::local_status(router).await;
         let problem = health::problem(&router.placement(), router.context.node_id, Some(&status));
         problem.map_or(Ok(()), |problem| Err(format!("this node {problem}")))

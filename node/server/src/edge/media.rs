@@ -20,7 +20,9 @@ use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::Identity;
-use roost_messaging::media::{BlockPermit, File, Media, NewFile, Purpose, SignedUrl, Transfer, Writer};
+use roost_messaging::media::{
+    BlockPermit, File, Media, NewFile, Purpose, SignedUrl, Transfer, Writer,
+};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
 use tokio::sync::mpsc;
@@ -104,8 +106,7 @@ async fn download_by_signed_url(
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, _) = resolve(media, &signed_url, Purpose::Download, &connection)
-        .await?;
+    let (file, _) = resolve(media, &signed_url, Purpose::Download, &connection).await?;
     let transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
     let content = file_response(media, file, transfer, &headers).await?;
     Ok(([ALLOW_ANY_ORIGIN], content))
@@ -119,8 +120,7 @@ async fn upload_by_signed_url(
     body: Body,
 ) -> Result<impl IntoResponse, HttpError> {
     let media = media_service(&services)?;
-    let (file, caller) = resolve(media, &signed_url, Purpose::Upload, &connection)
-        .await?;
+    let (file, caller) = resolve(media, &signed_url, Purpose::Upload, &connection).await?;
     if file.row.is_complete {
         return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));
     }

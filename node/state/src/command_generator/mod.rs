@@ -68,7 +68,7 @@ const LIMITS: Limits = Limits {
     device_idle_max_ms: 2 * DAY_MS,
     sms_per_day_max: 4,
     media_bytes_max: 200_000,
-media_ttl_ms: DAY_MS,
+    media_ttl_ms: DAY_MS,
     history_ms: 0,
     restricts_app_users: false,
 };

@@ -405,7 +405,7 @@ impl Generator<'_> {
                 Step::Release(_) => Step::Release(self.device_name()),
                 Step::MarkInBucket(_) => Step::MarkInBucket(true),
                 Step::KeepAsHistory(_) => Step::KeepAsHistory(true),
-Step::SetLost(_) => Step::SetLost(self.flag()),
+                Step::SetLost(_) => Step::SetLost(self.flag()),
             }),
         }
     }
@@ -428,7 +428,7 @@ Step::SetLost(_) => Step::SetLost(self.flag()),
             is_in_bucket: false,
             is_lost: false,
             messages: Vec::new(),
-has_unlisted_messages: false,
+            has_unlisted_messages: false,
         }
     }
 }

@@ -60,7 +60,7 @@ pub fn limits() -> Limits {
         device_idle_max_ms: 30 * 86_400_000,
         sms_per_day_max: 1_000,
         media_bytes_max: 200_000,
-media_ttl_ms: 30 * 86_400_000,
+        media_ttl_ms: 30 * 86_400_000,
         history_ms: 0,
         restricts_app_users: false,
     }

@@ -295,7 +295,7 @@ pub fn limits() -> Limits {
         device_idle_max_ms: 30 * DAY_MS,
         sms_per_day_max: 1000,
         media_bytes_max: 200_000,
-media_ttl_ms: 30 * DAY_MS,
+        media_ttl_ms: 30 * DAY_MS,
         history_ms: 0,
         restricts_app_users: false,
     }

@@ -175,7 +175,10 @@ impl Applier {
                         effects.push(applied.effects);
                     } else if !applied.effects.completed_files.is_empty() {
                         let completed_files = applied.effects.completed_files;
-                        effects.push(Effects { completed_files, ..Effects::default() });
+                        effects.push(Effects {
+                            completed_files,
+                            ..Effects::default()
+                        });
                     }
                     Outcomes(applied.outcomes)
                 }

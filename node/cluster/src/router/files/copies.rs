@@ -38,8 +38,11 @@ pub async fn read_block(
     (id, digest): (BlobId, &Bytes),
     number: u64,
 ) -> Option<Bytes> {
-    let request =
-        MediaRequest { id: id.to_string(), digest: digest.clone(), step: Some(Step::Read(number)) };
+    let request = MediaRequest {
+        id: id.to_string(),
+        digest: digest.clone(),
+        step: Some(Step::Read(number)),
+    };
     let mut nodes = nodes.to_vec();
     nodes.sort_by_cached_key(|node| is_down(router, *node));
     for node in nodes {
@@ -56,7 +59,10 @@ pub async fn find(router: &Router, node: NodeId, files: Vec<FileDigest>) -> Opti
     if is_down(router, node) {
         return None;
     }
-    let (count, request) = (files.len(), request::Request::FindCopies(FindCopies { files }));
+    let (count, request) = (
+        files.len(),
+        request::Request::FindCopies(FindCopies { files }),
+    );
     match send(router, node, request, BLOCK_TIMEOUT).await? {
         response::Response::FoundCopies(found) if found.has_copy.len() == count => {
             Some(found.has_copy)
@@ -68,7 +74,10 @@ pub async fn find(router: &Router, node: NodeId, files: Vec<FileDigest>) -> Opti
 /// Returns a query for a file's copy, whatever its content.
 #[must_use]
 pub fn any_content(id: BlobId) -> FileDigest {
-    FileDigest { id: id.to_string(), digest: Bytes::new() }
+    FileDigest {
+        id: id.to_string(),
+        digest: Bytes::new(),
+    }
 }
 
 fn is_down(router: &Router, node: NodeId) -> bool {
@@ -81,8 +90,11 @@ async fn send(
     request: request::Request,
     timeout: Duration,
 ) -> Option<response::Response> {
-    let request = Request { request: Some(request) };
+    let request = Request {
+        request: Some(request),
+    };
     let result = router.peers.call(node, Lane::Bulk, timeout, request).await;
-    let result = result.inspect_err(|error| tracing::debug!(%error, "file request to a node failed"));
+    let result =
+        result.inspect_err(|error| tracing::debug!(%error, "file request to a node failed"));
     result.ok()?.response
 }

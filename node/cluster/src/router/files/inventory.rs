@@ -71,7 +71,9 @@ impl Inventory {
             return Some(FileReport::default());
         }
         let (prefix, shards) = (replica.view().prefix(), self.shards.lock());
-        let files = shards.get(&replica.shard()).filter(|files| files.prefix == prefix)?;
+        let files = shards
+            .get(&replica.shard())
+            .filter(|files| files.prefix == prefix)?;
         Some(files.findings.report.clone())
     }
 
@@ -83,21 +85,38 @@ impl Inventory {
             Some((*shard, queue.find(|(_, file)| !active.contains(&file.id))?))
         });
         let (shard, (priority, file)) = candidates.min_by_key(|(_, (priority, _))| *priority)?;
-        Some(Repair { shard, priority: *priority, file: file.clone() })
+        Some(Repair {
+            shard,
+            priority: *priority,
+            file: file.clone(),
+        })
     }
 
     /// Removes a file from the queue. If it is still missing, a later scan queues it again.
     pub(super) fn finish_repair(&self, repair: &Repair, is_repaired: bool) {
         let mut shards = self.shards.lock();
-        let Some(ShardFiles { findings, scanned_at, .. }) = shards.get_mut(&repair.shard) else {
+        let Some(ShardFiles {
+            findings,
+            scanned_at,
+            ..
+        }) = shards.get_mut(&repair.shard)
+        else {
             return;
         };
-        let Some(file) = findings.queue.remove(&repair.priority).filter(|_| is_repaired) else {
+        let Some(file) = findings
+            .queue
+            .remove(&repair.priority)
+            .filter(|_| is_repaired)
+        else {
             return;
         };
         findings.report.missing -= 1;
         if let [holder] = file.holders[..] {
-            findings.report.sole_copies.entry(holder.to_string()).and_modify(|count| *count -= 1);
+            findings
+                .report
+                .sole_copies
+                .entry(holder.to_string())
+                .and_modify(|count| *count -= 1);
         }
         if findings.queue.is_empty() && findings.report.missing > 0 {
             *scanned_at = None;
@@ -124,11 +143,17 @@ impl Inventory {
         let shards = self.shards.lock();
         let mut due = Vec::new();
         for (lacks_files, interval) in [(true, Duration::ZERO), (false, interval)] {
-            let class = shards.iter().filter(|(_, it)| (it.findings.report.missing > 0) == lacks_files);
+            let class = shards
+                .iter()
+                .filter(|(_, it)| (it.findings.report.missing > 0) == lacks_files);
             let rows: u64 = class.clone().map(|(_, files)| files.findings.rows).sum();
-            let interval = interval.max(Duration::from_millis(rows * 1_000 / SCANNED_ROWS_PER_SECOND_MAX));
+            let interval = interval.max(Duration::from_millis(
+                rows * 1_000 / SCANNED_ROWS_PER_SECOND_MAX,
+            ));
             let scans = class.map(|(shard, files)| (files.scanned_at, *shard));
-            due.extend(scans.filter(|(time, _)| time.is_none_or(|time| time.elapsed() >= interval)));
+            due.extend(
+                scans.filter(|(time, _)| time.is_none_or(|time| time.elapsed() >= interval)),
+            );
         }
         due.sort_unstable();
         due.into_iter().map(|(_, shard)| shard).collect()
@@ -141,13 +166,19 @@ impl Inventory {
         let (view, mut after, mut findings) = (replica.view(), None, Findings::default());
         loop {
             let page = reader(&view).media_page(&mut after);
-            let page = page.map_err(|error| replica.handle_read_error(error)).ok()?;
+            let page = page
+                .map_err(|error| replica.handle_read_error(error))
+                .ok()?;
             if page.is_empty() {
                 break;
             }
             findings.merge(scanner.check(replica.shard(), page).await?);
         }
-        let files = ShardFiles { prefix: view.prefix(), scanned_at: Some(Instant::now()), findings };
+        let files = ShardFiles {
+            prefix: view.prefix(),
+            scanned_at: Some(Instant::now()),
+            findings,
+        };
         self.shards.lock().insert(replica.shard(), files);
         self.has_work.notify_one();
         Some(())
@@ -163,7 +194,11 @@ impl Inventory {
         }
         if !page.is_empty() {
             let findings = scanner.check(replica.shard(), page).await?;
-            self.shards.lock().get_mut(&replica.shard())?.findings.merge(findings);
+            self.shards
+                .lock()
+                .get_mut(&replica.shard())?
+                .findings
+                .merge(findings);
         }
         Some(())
     }
@@ -173,7 +208,9 @@ impl Inventory {
         let reports = || shards.values().map(|files| &files.findings.report);
         let missing: u64 = reports().map(|report| report.missing).sum();
         metrics::MISSING_FILES.handle().set(missing as f64);
-        metrics::LOST_FILES.handle().set(reports().map(|report| report.lost).sum::<u64>() as f64);
+        metrics::LOST_FILES
+            .handle()
+            .set(reports().map(|report| report.lost).sum::<u64>() as f64);
         if missing > 0 {
             self.has_work.notify_one();
         }
@@ -191,8 +228,13 @@ impl CatchUpTargets {
         let (Some(lag), Some(applied)) = (group.lag_entries(), group.last_applied()) else {
             return false;
         };
-        let earlier = self.0.remove(&replica.shard()).filter(|(earlier_id, _)| *earlier_id == id);
-        let target = earlier.map_or(u64::MAX, |(_, index)| index).min(applied + lag);
+        let earlier = self
+            .0
+            .remove(&replica.shard())
+            .filter(|(earlier_id, _)| *earlier_id == id);
+        let target = earlier
+            .map_or(u64::MAX, |(_, index)| index)
+            .min(applied + lag);
         if applied < target {
             self.0.insert(replica.shard(), (id, target));
         }
@@ -222,7 +264,10 @@ async fn run_round(router: &Router, targets: &mut CatchUpTargets, is_requested: 
         }
         let is_known = inventory.shards.lock().contains_key(&replica.shard());
         let needs_scan = if is_known {
-            inventory.check_new_files(&mut scanner, &replica).await.is_none()
+            inventory
+                .check_new_files(&mut scanner, &replica)
+                .await
+                .is_none()
         } else {
             targets.is_reached(&replica)
         };
@@ -231,10 +276,17 @@ async fn run_round(router: &Router, targets: &mut CatchUpTargets, is_requested: 
             inventory.scan(&mut scanner, &replica).await;
         }
     }
-    let interval = if is_requested { Duration::ZERO } else { pass_interval(&router.context) };
+    let interval = if is_requested {
+        Duration::ZERO
+    } else {
+        pass_interval(&router.context)
+    };
     let start = Instant::now();
     for shard in inventory.due_shards(interval) {
-        if let Some(replica) = router.replicas.get(shard).filter(|_| start.elapsed() < ROUND_INTERVAL)
+        if let Some(replica) = router
+            .replicas
+            .get(shard)
+            .filter(|_| start.elapsed() < ROUND_INTERVAL)
             && inventory.scan(&mut scanner, &replica).await.is_none()
         {
             inventory.shards.lock().remove(&shard);

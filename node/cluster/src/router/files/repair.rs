@@ -50,7 +50,13 @@ pub(super) async fn run(router: Arc<Router>) {
 
 /// Copies a file to the local disk. Returns false if its holders do not provide an intact copy.
 async fn fetch(router: &Router, throttle: &ByteThrottle, file: RequiredFile) -> io::Result<bool> {
-    let RequiredFile { id, size, digest, mut holders, .. } = file;
+    let RequiredFile {
+        id,
+        size,
+        digest,
+        mut holders,
+        ..
+    } = file;
     let (blobs, expected) = (&router.context.blobs, digest.clone());
     if blobs.run(move |blobs| blobs.has(id, &expected)).await? {
         return Ok(true);
@@ -64,8 +70,12 @@ async fn fetch(router: &Router, throttle: &ByteThrottle, file: RequiredFile) -> 
         let Some(block) = copies::read_block(router, &holders, (id, &digest), number).await else {
             return Ok(false);
         };
-        blobs.run(move |blobs| blobs.write(id, offset, &block)).await?;
+        blobs
+            .run(move |blobs| blobs.write(id, offset, &block))
+            .await?;
         metrics::FILE_REPAIR_BYTES.handle().increment(bytes);
     }
-    blobs.run(move |blobs| blobs.seal(id, size).and_then(|_| blobs.has(id, &digest))).await
+    blobs
+        .run(move |blobs| blobs.seal(id, size).and_then(|_| blobs.has(id, &digest)))
+        .await
 }

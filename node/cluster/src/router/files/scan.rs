@@ -87,12 +87,19 @@ pub(super) struct Scanner<'r> {
 
 impl<'r> Scanner<'r> {
     pub(super) fn new(router: &'r Router) -> Self {
-        Self { router, silent_nodes: BTreeSet::new(), silent_shards: BTreeSet::new() }
+        Self {
+            router,
+            silent_nodes: BTreeSet::new(),
+            silent_shards: BTreeSet::new(),
+        }
     }
 
     /// Checks a page of a shard's files. Returns `None` if the node is shutting down.
     pub(super) async fn check(&mut self, shard: ShardId, page: MediaPage) -> Option<Findings> {
-        let mut findings = Findings { rows: page.len() as u64, ..Findings::default() };
+        let mut findings = Findings {
+            rows: page.len() as u64,
+            ..Findings::default()
+        };
         let (present, mut missing) = self.partition_by_presence(page).await?;
         self.set_lost(shard, &present, false).await;
         self.retain_required(shard, &mut missing).await;
@@ -101,7 +108,9 @@ impl<'r> Scanner<'r> {
         }
         let placement = self.router.placement();
         let silent_nodes = self.locate(&placement, shard, &mut missing).await;
-        let is_conclusive = missing.iter().any(|file| file.holders.is_empty() && !file.is_lost)
+        let is_conclusive = missing
+            .iter()
+            .any(|file| file.holders.is_empty() && !file.is_lost)
             && silent_nodes.is_empty()
             && !self.silent_shards.contains(&shard)
             && self.has_all_nodes(&placement).await;
@@ -121,7 +130,9 @@ impl<'r> Scanner<'r> {
         &self,
         page: MediaPage,
     ) -> Option<(Vec<RequiredFile>, Vec<RequiredFile>)> {
-        let rows = page.into_iter().filter(|(.., row)| row.is_complete && !row.is_in_bucket);
+        let rows = page
+            .into_iter()
+            .filter(|(.., row)| row.is_complete && !row.is_in_bucket);
         let files = rows.filter_map(|(owner, id, row)| {
             Some(RequiredFile {
                 id: BlobId::parse(&id)?,
@@ -145,7 +156,10 @@ impl<'r> Scanner<'r> {
         if files.is_empty() || self.silent_shards.contains(&shard) {
             return;
         }
-        let (ids, owners) = files.iter().map(|file| (file.id.to_string(), file.owner.clone())).unzip();
+        let (ids, owners) = files
+            .iter()
+            .map(|file| (file.id.to_string(), file.owner.clone()))
+            .unzip();
         let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia { ids, owners });
         match self.router.request(shard, request, LEADER_TIMEOUT).await {
             Ok(shard_response::Response::MediaLookupResponse(response)) => {
@@ -164,7 +178,10 @@ impl<'r> Scanner<'r> {
         shard: ShardId,
         files: &mut [RequiredFile],
     ) -> Vec<NodeId> {
-        let nodes = placement.nodes().keys().filter(|node| !placement.has_left(**node));
+        let nodes = placement
+            .nodes()
+            .keys()
+            .filter(|node| !placement.has_left(**node));
         let (hosts, others): (Vec<NodeId>, _) =
             nodes.partition(|node| placement.hosts(shard).any(|host| host == **node));
         self.ask(hosts, files).await;
@@ -176,9 +193,14 @@ impl<'r> Scanner<'r> {
 
     async fn ask(&mut self, mut nodes: Vec<NodeId>, files: &mut [RequiredFile]) {
         nodes.retain(|node| !self.silent_nodes.contains(node));
-        let query = |file: &RequiredFile| FileDigest { id: file.id.to_string(), digest: file.digest.clone() };
+        let query = |file: &RequiredFile| FileDigest {
+            id: file.id.to_string(),
+            digest: file.digest.clone(),
+        };
         let query: Vec<_> = files.iter().map(query).collect();
-        let responses = nodes.iter().map(|node| copies::find(self.router, *node, query.clone()));
+        let responses = nodes
+            .iter()
+            .map(|node| copies::find(self.router, *node, query.clone()));
         for (node, response) in nodes.iter().zip(join_all(responses).await) {
             self.silent_nodes.extend(response.is_none().then_some(node));
             for (file, has_copy) in files.iter_mut().zip(response.unwrap_or_default()) {
@@ -190,20 +212,27 @@ impl<'r> Scanner<'r> {
     /// Whether the meta shard confirms that the cluster has no nodes beyond those in `placement`.
     async fn has_all_nodes(&self, placement: &Placement) -> bool {
         let latest = self.router.refresh_placement(LEADER_TIMEOUT).await;
-        latest.is_ok_and(|it| it.nodes().keys().all(|node| placement.nodes().contains_key(node)))
+        latest.is_ok_and(|it| {
+            it.nodes()
+                .keys()
+                .all(|node| placement.nodes().contains_key(node))
+        })
     }
 
     /// Records a loss in the files' rows, so that it remains confirmed while a node is down.
     async fn set_lost(&self, shard: ShardId, files: &[RequiredFile], is_lost: bool) {
-        let proposals = files.iter().filter(|file| file.is_lost != is_lost).map(|file| {
-            let command = command::Command::ChangeMedia(ChangeMedia {
-                user: file.owner.clone(),
-                by_device: 0,
-                id: file.id.to_string(),
-                step: Some(change_media::Step::SetLost(is_lost)),
+        let proposals = files
+            .iter()
+            .filter(|file| file.is_lost != is_lost)
+            .map(|file| {
+                let command = command::Command::ChangeMedia(ChangeMedia {
+                    user: file.owner.clone(),
+                    by_device: 0,
+                    id: file.id.to_string(),
+                    step: Some(change_media::Step::SetLost(is_lost)),
+                });
+                self.router.propose(shard, command, LEADER_TIMEOUT)
             });
-            self.router.propose(shard, command, LEADER_TIMEOUT)
-        });
         // The next scan repeats any proposal that fails.
         let count = join_all(proposals).await.len();
         if is_lost && count > 0 {
@@ -236,6 +265,13 @@ mod tests {
         }
         assert_eq!(findings.queue.len(), QUEUED_FILES_MAX);
         assert_eq!(findings.report.missing, QUEUED_FILES_MAX as u64 + 1);
-        assert_eq!(findings.queue.values().next().map(|file| file.holders.len()), Some(1));
+        assert_eq!(
+            findings
+                .queue
+                .values()
+                .next()
+                .map(|file| file.holders.len()),
+            Some(1)
+        );
     }
 }

@@ -24,10 +24,14 @@ pub(super) async fn run(router: Arc<Router>) {
     let throttle = ByteThrottle::new(rate());
     loop {
         sleep(pass_interval(context)).await;
-        let mut files = context.blobs.run(Blobs::list).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to list the media files");
-            Vec::new()
-        });
+        let mut files = context
+            .blobs
+            .run(Blobs::list)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to list the media files");
+                Vec::new()
+            });
         // Start anywhere, so that frequent restarts do not exempt some files.
         let start = rand::random_range(0..=files.len());
         files.rotate_left(start);
@@ -51,7 +55,9 @@ async fn scrub(router: &Router, throttle: &ByteThrottle, id: BlobId) -> io::Resu
                 if Errno::from_io_error(&error) == Some(Errno::IO)
                     && has_other_copy(router, id).await =>
             {
-                return blobs.run(move |blobs| blobs.quarantine(id, &error.to_string())).await;
+                return blobs
+                    .run(move |blobs| blobs.quarantine(id, &error.to_string()))
+                    .await;
             }
             Err(error) => return Err(error),
         };

@@ -9,7 +9,6 @@ mod nodes;
 mod recovery;
 mod status;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use roost_base::audit_log::Action;
 use roost_base::auth::{AdminToken, DeviceKey};
-use roost_base::ids::{NodeId, ShardId, UserId, validate_device_name};
+use roost_base::ids::{ShardId, UserId, validate_device_name};
 use roost_base::logging::Throttle;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::router::{Router, client_errors};
@@ -37,7 +36,6 @@ use roost_proto::admin::{
     StatusRequest, StatusResponse, SuspendAccountRequest, SuspendAccountResponse,
     UnlockAccountRequest, UnlockAccountResponse,
 };
-use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::{Code, Error};
@@ -60,7 +58,6 @@ const PAGE_SIZE: u32 = 200;
 const EXPORT_ROWS_MAX: usize = 16;
 /// Timeout for refreshing this node's placement after the admin token is rotated.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::rebalance::ClusterView;
-use roost_cluster::router::health::{self, NodeStatuses, Problem};
 use roost_cluster::router::Router;
+use roost_cluster::router::health::{self, NodeStatuses, Problem};
 use roost_proto::admin::{Node, Queues, Replica, Shard, StatusResponse};
 use roost_proto::peer;
 use roost_proto::storage::Move;
@@ -34,7 +34,9 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         state: placement.node_state(*id).unwrap_or_default().into(),
         blocked_reason: nodes::blocked_reason(&placement, &view, *id).unwrap_or_default(),
         wait_reasons: nodes::wait_reasons(&placement, &responses, *id),
-        problem: problem(id).map(|problem| problem.to_string()).unwrap_or_default(),
+        problem: problem(id)
+            .map(|problem| problem.to_string())
+            .unwrap_or_default(),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -107,7 +109,9 @@ fn unfinished_moves(placement: &Placement, responses: &NodeStatuses) -> Vec<Move
 
 fn displayed_role(replica: Option<&peer::ReplicaStatus>) -> &str {
     match replica {
-        Some(peer::ReplicaStatus { files: Some(files), .. }) if files.missing > 0 => "copying files",
+        Some(peer::ReplicaStatus {
+            files: Some(files), ..
+        }) if files.missing > 0 => "copying files",
         Some(replica) => &replica.role,
         None => "unreachable",
     }

@@ -140,7 +140,7 @@ impl Cluster {
             let node = Node {
                 id,
                 disk: cluster.bootstrapped_disk(id),
-volume: Arc::default(),
+                volume: Arc::default(),
                 store_id: 1,
                 offset_ms: Arc::new(AtomicI64::new(offset_ms.cast_signed())),
                 running: None,
@@ -173,7 +173,7 @@ volume: Arc::default(),
         self.nodes.borrow_mut().push(Node {
             id,
             disk: MemoryStore::new(),
-volume: Arc::default(),
+            volume: Arc::default(),
             store_id: 1,
             offset_ms: Arc::default(),
             running: None,
@@ -450,7 +450,11 @@ volume: Arc::default(),
         context.spawn(purge_task);
         self.network.serve(id, Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), None);
-        RunningNode { shutdown, core, media }
+        RunningNode {
+            shutdown,
+            core,
+            media,
+        }
     }
 
     fn wall_clock(&self, node: &Node) -> WallClock {

@@ -29,7 +29,12 @@ use super::run::Finding;
 use super::scenario_driver::Scenario;
 
 /// The first user owns the group, and the last one repeatedly joins and leaves it.
-const USERS: [&str; 4] = ["+4915100000021", "+4915100000022", "+4915100000023", "+4915100000024"];
+const USERS: [&str; 4] = [
+    "+4915100000021",
+    "+4915100000022",
+    "+4915100000023",
+    "+4915100000024",
+];
 const GROUP: &str = "group.photos";
 /// Timeout for one attempt at a message or a group change.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -102,20 +107,38 @@ impl<'a> FileWorkload<'a> {
         let blocks = usize::from(self.pick(16) == 0);
         let mut content = vec![0; blocks * BLOCK_BYTES + 2 + self.pick(500)];
         self.rng.borrow_mut().fill_bytes(&mut content);
-        let id = self.upload(owner, to, &content).await.expect("the upload completes");
+        let id = self
+            .upload(owner, to, &content)
+            .await
+            .expect("the upload completes");
         let message_ref = self.send(owner, file_message(to, &id)).await;
         let recipients = match to {
             GROUP => self.members.borrow().clone(),
             user => BTreeSet::from([user.to_owned()]),
         };
-        let expected = SentFile { content, recipients, ..SentFile::default() };
-        self.uploads.borrow_mut().push(Upload { owner, id, expected, to, message_ref });
+        let expected = SentFile {
+            content,
+            recipients,
+            ..SentFile::default()
+        };
+        self.uploads.borrow_mut().push(Upload {
+            owner,
+            id,
+            expected,
+            to,
+            message_ref,
+        });
     }
 
     async fn upload(&self, owner: &str, to: &str, content: &[u8]) -> Option<String> {
-        let new_file =
-            NewFile { size: content.len() as u64, reader: to.to_owned(), ..NewFile::default() };
-        let id = self.call(owner, async |media, actor| media.begin_upload(&actor, new_file.clone()).await);
+        let new_file = NewFile {
+            size: content.len() as u64,
+            reader: to.to_owned(),
+            ..NewFile::default()
+        };
+        let id = self.call(owner, async |media, actor| {
+            media.begin_upload(&actor, new_file.clone()).await
+        });
         let id = id.await?;
         let upload = self.call(owner, async |media, actor| {
             let file = media.find(&actor, owner, &id).await?;
@@ -136,7 +159,13 @@ impl<'a> FileWorkload<'a> {
 
     /// Edits or deletes a file's message, or sends and deletes another message with the same file.
     async fn revise(&self, index: usize) {
-        let Upload { owner, id, mut to, mut message_ref, .. } = self.uploads.borrow()[index].clone();
+        let Upload {
+            owner,
+            id,
+            mut to,
+            mut message_ref,
+            ..
+        } = self.uploads.borrow()[index].clone();
         let mut relation = Relation::Deletion;
         match self.pick(4) {
             0 => relation = Relation::Edit,
@@ -184,18 +213,32 @@ impl<'a> FileWorkload<'a> {
         let change = self.retry(async |node| {
             let router = self.scenario.cluster.router(node)?;
             let shard = ShardId::of_str(GROUP, router.placement().shards);
-            router.propose(shard, command.clone(), ATTEMPT_TIMEOUT).await.ok()
+            router
+                .propose(shard, command.clone(), ATTEMPT_TIMEOUT)
+                .await
+                .ok()
         });
         change.await.expect("the group changes");
     }
 
     /// Lets most of a file's recipients download and release it.
     async fn download_and_release(&self, index: usize) {
-        let Upload { owner, id, expected, .. } = self.uploads.borrow()[index].clone();
+        let Upload {
+            owner,
+            id,
+            expected,
+            ..
+        } = self.uploads.borrow()[index].clone();
         for user in expected.recipients.iter().filter(|_| self.pick(4) > 0) {
             self.download(index, user).await;
-            self.uploads.borrow_mut()[index].expected.released_by.insert(user.clone());
-            self.call(user, async |media, actor| media.release(&actor, owner, &id).await).await;
+            self.uploads.borrow_mut()[index]
+                .expected
+                .released_by
+                .insert(user.clone());
+            self.call(user, async |media, actor| {
+                media.release(&actor, owner, &id).await
+            })
+            .await;
         }
     }
 
@@ -206,7 +249,13 @@ impl<'a> FileWorkload<'a> {
     }
 
     async fn download(&self, index: usize, user: &str) {
-        let Upload { owner, id, expected, to, .. } = self.uploads.borrow()[index].clone();
+        let Upload {
+            owner,
+            id,
+            expected,
+            to,
+            ..
+        } = self.uploads.borrow()[index].clone();
         if user == owner {
             return;
         }
@@ -220,7 +269,8 @@ impl<'a> FileWorkload<'a> {
             Ok(content)
         });
         let content = content.await;
-        self.scenario.count_events("file download", content.is_some().into());
+        self.scenario
+            .count_events("file download", content.is_some().into());
         if let Err(violation) = expected.check_download(user, content.as_deref()) {
             self.scenario.file_findings.borrow_mut().push(Finding {
                 kind: format!("File{violation:?}"),
@@ -231,7 +281,10 @@ impl<'a> FileWorkload<'a> {
 
     /// Sends a message until it is accepted, and returns its ref.
     async fn send(&self, user: &str, message: Send) -> Cursor {
-        let account = self.accounts.iter().find(|account| account.device.user == user);
+        let account = self
+            .accounts
+            .iter()
+            .find(|account| account.device.user == user);
         let account = account.expect("the user exists");
         let producer_id = 1 + self.pick(usize::MAX) as u64;
         let response = self.retry(async |node| {
@@ -262,7 +315,12 @@ impl<'a> FileWorkload<'a> {
             let (media, node_died) = self.scenario.cluster.media(node)?;
             let user = UserId::parse(user).expect("the user id is valid");
             let shard = self.scenario.cluster.router(node)?.shard_of(&user);
-            let actor = Identity { user, device: 1, shard, has_password: false };
+            let actor = Identity {
+                user,
+                device: 1,
+                shard,
+                has_password: false,
+            };
             match node_died.run_until_cancelled(call(media, actor)).await? {
                 Err(error) if error.retryable => None,
                 result => Some(result.ok()),
@@ -291,7 +349,10 @@ impl<'a> FileWorkload<'a> {
 }
 
 fn file_message(to: &str, id: &str) -> Send {
-    let file = File { id: id.to_owned(), ..File::default() };
+    let file = File {
+        id: id.to_owned(),
+        ..File::default()
+    };
     Send {
         to: to.to_owned(),
         kind: Kind::File.into(),

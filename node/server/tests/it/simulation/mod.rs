@@ -66,11 +66,11 @@ const CRASHES_MIN: u64 = 5;
 const CLIENT_TIMEOUT_S: u64 = 300;
 /// Events that must each occur in at least one seed.
 const REQUIRED_EVENTS: [&str; 19] = [
-"file download",
-"corrupted file",
-"replaced disk",
-"recovered shard",
-"lost file",
+    "file download",
+    "corrupted file",
+    "replaced disk",
+    "recovered shard",
+    "lost file",
     "split during faults",
     "election",
     "lost vote",

@@ -71,14 +71,17 @@ impl Operator<'_> {
     /// Replaces a disk. The node must regain its replicas even though it cannot copy any file yet.
     async fn replace_disk(&self, node: usize) {
         let cluster = &self.scenario.cluster;
-        self.scenario.recorder.record_fault(format!("the disk of node {node} is replaced"));
+        self.scenario
+            .recorder
+            .record_fault(format!("the disk of node {node} is replaced"));
         self.scenario.count_event("replaced disk");
         cluster.crash(node, 0);
         cluster.wipe(node);
         cluster.power_on(node).await;
         let context = Arc::clone(&self.router(node).context);
         context.health.set_file_space_low(true);
-        self.wait_for("new replicas", async || cluster.health_problems()).await;
+        self.wait_for("new replicas", async || cluster.health_problems())
+            .await;
         let delay = Duration::from_millis(self.files.pick(REPAIR_DELAY_MAX_MS) as u64);
         tokio::spawn(async move {
             sleep(delay).await;
@@ -92,14 +95,19 @@ impl Operator<'_> {
         self.wait_for_copies().await;
         let safe_count = self.files.uploads.borrow().len();
         // The survivor misses the content of one file, and everything about the next.
-        self.router(survivor).context.health.set_file_space_low(true);
+        self.router(survivor)
+            .context
+            .health
+            .set_file_space_low(true);
         self.files.send_file().await;
         cluster.crash(survivor, 0);
         self.files.send_file().await;
         for upload in &mut self.files.uploads.borrow_mut()[safe_count..] {
             upload.expected.may_be_gone = true;
         }
-        self.scenario.recorder.record_fault(format!("only the disk of node {survivor} survives"));
+        self.scenario
+            .recorder
+            .record_fault(format!("only the disk of node {survivor} survives"));
         for node in (0..NODES).filter(|node| *node != survivor) {
             cluster.crash(node, 0);
             cluster.wipe(node);
@@ -117,7 +125,12 @@ impl Operator<'_> {
             self.wait_for("a recovery", recover).await;
             self.scenario.count_event("recovered shard");
         }
-        join_all(shards.iter().map(|shard| self.add_replicas(&router, *shard))).await;
+        join_all(
+            shards
+                .iter()
+                .map(|shard| self.add_replicas(&router, *shard)),
+        )
+        .await;
     }
 
     /// Does the work of the planner, which is idle in this cluster.
@@ -131,7 +144,9 @@ impl Operator<'_> {
                 Some(start) if placement.move_of(shard).is_none() => {
                     let command = command::Command::StartMove(StartMove { from: 0, ..start });
                     // A failed command is proposed again.
-                    let _ = router.propose(ShardId::META, command, REQUEST_TIMEOUT).await;
+                    let _ = router
+                        .propose(ShardId::META, command, REQUEST_TIMEOUT)
+                        .await;
                 }
                 Some(_) | None => {}
             }
@@ -146,7 +161,10 @@ impl Operator<'_> {
         if let Some(upload) = self.files.uploads.borrow_mut().last_mut() {
             upload.expected.may_be_gone = true;
             for node in 0..self.scenario.cluster.node_count() {
-                self.scenario.cluster.volume(node).corrupt(blob_id(&upload.id), 0);
+                self.scenario
+                    .cluster
+                    .volume(node)
+                    .corrupt(blob_id(&upload.id), 0);
             }
         }
         let report = async || {
@@ -168,7 +186,10 @@ impl Operator<'_> {
             let placement = self.scenario.cluster.latest_placement();
             let statuses = health::query_nodes(&self.router(0), &placement, REQUEST_TIMEOUT).await;
             let problems = statuses.iter().filter_map(|(node, status)| {
-                Some(format!("{node} {}", health::problem(&placement, *node, status.as_ref())?))
+                Some(format!(
+                    "{node} {}",
+                    health::problem(&placement, *node, status.as_ref())?
+                ))
             });
             problems.collect()
         };
@@ -178,9 +199,14 @@ impl Operator<'_> {
     async fn wait_for_dry_run(&self, node: usize) {
         let (router, node) = (self.router(0), self.scenario.cluster.node_id(node));
         let losses = async || {
-            let losses = analyze_loss(&router, node, REQUEST_TIMEOUT).await.into_iter();
-            let losses = losses.filter(|(_, loss)| !matches!(loss, Loss::Nothing | Loss::StillReachable));
-            losses.map(|(shard, loss)| format!("shard {shard} {loss}")).collect()
+            let losses = analyze_loss(&router, node, REQUEST_TIMEOUT)
+                .await
+                .into_iter();
+            let losses =
+                losses.filter(|(_, loss)| !matches!(loss, Loss::Nothing | Loss::StillReachable));
+            losses
+                .map(|(shard, loss)| format!("shard {shard} {loss}"))
+                .collect()
         };
         self.wait_for("a dry run without loss", losses).await;
     }
@@ -195,7 +221,10 @@ impl Operator<'_> {
     }
 
     fn misplaced_files(&self, node: usize) -> Vec<String> {
-        let (router, copies) = (self.router(node), self.scenario.cluster.volume(node).files());
+        let (router, copies) = (
+            self.router(node),
+            self.scenario.cluster.volume(node).files(),
+        );
         let uploads = self.files.uploads.borrow();
         let misplaced = uploads.iter().filter(|upload| {
             let copy = copies.get(&blob_id(&upload.id));
@@ -208,7 +237,9 @@ impl Operator<'_> {
                 && !upload.expected.may_be_gone
                 && !copy.is_some_and(|copy| copy.starts_with(&upload.expected.content))
         });
-        misplaced.map(|upload| format!("file {} on node {node}", upload.id)).collect()
+        misplaced
+            .map(|upload| format!("file {} on node {node}", upload.id))
+            .collect()
     }
 
     /// Polls until there are no problems. A timeout is a violation.
@@ -228,7 +259,10 @@ impl Operator<'_> {
     }
 
     fn router(&self, node: usize) -> Arc<Router> {
-        self.scenario.cluster.router(node).expect("the node is running")
+        self.scenario
+            .cluster
+            .router(node)
+            .expect("the node is running")
     }
 }
 

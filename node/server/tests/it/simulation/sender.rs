@@ -294,7 +294,7 @@ impl<'a> Sender<'a> {
         let device = &self.account.device;
         Send {
             content_hash: 0,
-file_id: String::new(),
+            file_id: String::new(),
             id: format!(
                 "{}/{}-{}-{}",
                 device.user,

@@ -206,7 +206,10 @@ pub(crate) fn record_sent(
     if media.messages.len() < MESSAGES_MAX {
         let conversation = message_index::own_scope(ctx.secret, envelope);
         let seq = envelope.message_ref.unwrap_or_default().seq;
-        media.messages.push(FileMessage { conversation_hash: Bytes::copy_from_slice(&conversation.0), seq });
+        media.messages.push(FileMessage {
+            conversation_hash: Bytes::copy_from_slice(&conversation.0),
+            seq,
+        });
         let index_key = Key::SentFile(ctx.prefix(), user, conversation, seq);
         ctx.txn.put_row(&index_key, &SentFile { id: id.clone() });
     } else {
@@ -234,7 +237,9 @@ pub(crate) fn delete_for_message(
     let Some(mut media) = ctx.txn.row::<Media>(&key)? else {
         return Ok(());
     };
-    media.messages.retain(|it| it.seq != sent_ref || it.conversation_hash != conversation.0[..]);
+    media
+        .messages
+        .retain(|it| it.seq != sent_ref || it.conversation_hash != conversation.0[..]);
     if media.messages.is_empty() && !media.has_unlisted_messages {
         let mut account = settings::load(ctx, user)?;
         delete(ctx, user, &mut account, key.encode(), &media);

@@ -52,7 +52,10 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
         Some(job::Job::SendPush(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
         Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
         Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
-Some(job::Job::ExpireFileRecipients(file)) => { file_recipients::expire(ctx, file); Ok(()) }
+        Some(job::Job::ExpireFileRecipients(file)) => {
+            file_recipients::expire(ctx, file);
+            Ok(())
+        }
         Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
         Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
         Some(job::Job::SendPin(_)) | None => Ok(()),

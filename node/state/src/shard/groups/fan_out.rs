@@ -110,7 +110,9 @@ pub(crate) fn post(
     )? {
         return Ok(Err(error));
     }
-    if let Err(error) = file_recipients::record(ctx, group, &envelope, &group_sender.recipients, ttl_ms)? {
+    if let Err(error) =
+        file_recipients::record(ctx, group, &envelope, &group_sender.recipients, ttl_ms)?
+    {
         return Ok(Err(error));
     }
     group_receipts::start_tracking(

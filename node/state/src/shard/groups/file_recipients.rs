@@ -47,7 +47,11 @@ pub(crate) fn record(
     let stored: Option<FileRecipients> = ctx.txn.row(&key)?;
     let is_new = stored.is_none();
     let mut user_hashes = stored.unwrap_or_default().user_hashes;
-    user_hashes.extend(recipients.iter().map(|to| recipient_hash(ctx.secret, &to.user)));
+    user_hashes.extend(
+        recipients
+            .iter()
+            .map(|to| recipient_hash(ctx.secret, &to.user)),
+    );
     user_hashes.sort_unstable();
     user_hashes.dedup();
     if user_hashes.len() > RECIPIENTS_MAX {
@@ -56,7 +60,11 @@ pub(crate) fn record(
     }
     ctx.txn.put_row(&key, &FileRecipients { user_hashes });
     if is_new {
-        let life_ms = ctx.limits.media_ttl_ms.max(ttl_ms).saturating_add(UPLOAD_MAX_MS);
+        let life_ms = ctx
+            .limits
+            .media_ttl_ms
+            .max(ttl_ms)
+            .saturating_add(UPLOAD_MAX_MS);
         let job = job::Job::ExpireFileRecipients(Bytes::copy_from_slice(&file.0));
         timers::add(ctx, ctx.now().saturating_add(life_ms), job);
     }

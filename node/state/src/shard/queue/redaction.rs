@@ -84,7 +84,9 @@ pub(crate) fn redact(
     let author = is_direct.then_some(&envelope.from[..]);
     for seq in seqs {
         if seq > user.trimmable_seq {
-            entries::redact_body(ctx, user_id, user, seq, author, |target| remove_content(target, relates_to.relation()))?;
+            entries::redact_body(ctx, user_id, user, seq, author, |target| {
+                remove_content(target, relates_to.relation())
+            })?;
         }
     }
     Ok(())

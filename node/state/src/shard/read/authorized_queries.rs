@@ -9,9 +9,9 @@ use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupBudget,
-    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup,
-    ReadGroupReceipts, ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList,
-    UserSummary,
+    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList,
+    ReadFileRecipients, ReadGroup, ReadGroupReceipts, ReadLookupBudget, ReadMedia, ReadProfile,
+    ReadPublishedItems, UserList, UserSummary,
 };
 use roost_proto::storage::{Access, FileRecipients, Media, MemberRow};
 use roost_proto::v1::{Cursor, ephemeral_event};
@@ -172,13 +172,20 @@ pub fn file_recipients(
     if let Some(record) = value::get(reader.store, &Key::FileRecipients(reader.prefix, file))? {
         return Ok(record);
     }
-    let Some(gap) = reader.user(group.as_str())?.and_then(|mut row| row.lost_seqs.pop()) else {
+    let Some(gap) = reader
+        .user(group.as_str())?
+        .and_then(|mut row| row.lost_seqs.pop())
+    else {
         return Ok(FileRecipients::default());
     };
     let members = reader.group(group.as_str())?.1.into_iter();
     let members = members.filter(|(_, member)| member.added_at_seq <= gap.last);
-    let hashes: BTreeSet<_> = members.map(|(_, member)| recipient_hash(secret, &member.user)).collect();
-    Ok(FileRecipients { user_hashes: hashes.into_iter().collect() })
+    let hashes: BTreeSet<_> = members
+        .map(|(_, member)| recipient_hash(secret, &member.user))
+        .collect();
+    Ok(FileRecipients {
+        user_hashes: hashes.into_iter().collect(),
+    })
 }
 
 /// Returns the part of a user's profile that is visible to the requester. Returns an empty profile

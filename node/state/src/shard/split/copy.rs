@@ -264,7 +264,7 @@ impl SplitCopy {
             | Key::Sender(..)
             | Key::DedupUsage(..)
             | Key::SignUp(..)
-| Key::FileRecipients(..)
+            | Key::FileRecipients(..)
             | Key::FormerAccount(..) => Half::Both,
             Key::AppliedState(_) | Key::Outbox(..) | Key::OutboxHead(..) | Key::InboundMark(..) => {
                 Half::Both
@@ -339,7 +339,9 @@ fn user_of_job(job: &job::Job) -> Option<&str> {
         | job::Job::MaintainGroup(user)
         | job::Job::ExpireFiles(user)
         | job::Job::CallWebhook(user) => Some(user),
-        job::Job::ExpireSignUp(_) | job::Job::ExpireFileRecipients(_) | job::Job::Reconcile(_) => None,
+        job::Job::ExpireSignUp(_) | job::Job::ExpireFileRecipients(_) | job::Job::Reconcile(_) => {
+            None
+        }
     }
 }
 

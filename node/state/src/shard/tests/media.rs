@@ -171,7 +171,10 @@ fn deleting_message_deletes_its_file() {
     shard.drain_outbox();
     for (to, deleter) in [("bob", "alice"), ("group.a", "bob")] {
         assert_eq!(shard.execute(begin("a", 5)), Ok(false));
-        assert_eq!(shard.execute(change("a", Step::Share(to.into()))), Ok(false));
+        assert_eq!(
+            shard.execute(change("a", Step::Share(to.into()))),
+            Ok(false)
+        );
         let send = Send {
             from: "alice".into(),
             device: 1,
@@ -232,10 +235,24 @@ fn history_files_make_room_for_uploads_and_expire_with_the_window() {
 /// Also returns the message's ref.
 fn shard_with_message(to: &str, kind: Kind, body: Vec<u8>) -> (Shard, Option<Cursor>) {
     let mut shard = Shard::new();
-    assert_eq!(shard.execute(create_group("group.a", "bob", &["alice"])), Ok(false));
+    assert_eq!(
+        shard.execute(create_group("group.a", "bob", &["alice"])),
+        Ok(false)
+    );
     shard.drain_outbox();
-    let message = SendItem { kind: kind.into(), body: body.into(), file_id: "a".into(), ..item(1) };
-    let send = Send { from: "alice".into(), device: 1, to: to.into(), items: vec![message], ..Send::default() };
+    let message = SendItem {
+        kind: kind.into(),
+        body: body.into(),
+        file_id: "a".into(),
+        ..item(1)
+    };
+    let send = Send {
+        from: "alice".into(),
+        device: 1,
+        to: to.into(),
+        items: vec![message],
+        ..Send::default()
+    };
     let message_ref = shard.send(send).remove(0).message_ref;
     shard.drain_outbox();
     (shard, message_ref)
@@ -243,13 +260,29 @@ fn shard_with_message(to: &str, kind: Kind, body: Vec<u8>) -> (Shard, Option<Cur
 
 #[test]
 fn edits_remove_only_the_caption_of_a_queued_file() {
-    let bare = File { id: "a".into(), size: 5, width: 7, ..File::default() };
-    let file = File { caption: "Teh".into(), ..bare.clone() };
-    let stanza = Stanza { text: "Teh".into(), file: Some(file.clone()), ..Stanza::default() };
+    let bare = File {
+        id: "a".into(),
+        size: 5,
+        width: 7,
+        ..File::default()
+    };
+    let file = File {
+        caption: "Teh".into(),
+        ..bare.clone()
+    };
+    let stanza = Stanza {
+        text: "Teh".into(),
+        file: Some(file.clone()),
+        ..Stanza::default()
+    };
     let with_unknown_field = |file: &File| [file.encode_to_vec(), vec![0xf8, 0x07, 1]].concat();
     for to in ["bob", "group.a"] {
         for (kind, body, expected) in [
-            (Kind::File, with_unknown_field(&file), with_unknown_field(&bare)),
+            (
+                Kind::File,
+                with_unknown_field(&file),
+                with_unknown_field(&bare),
+            ),
             (Kind::Stanza, stanza.encode_to_vec(), bare.encode_to_vec()),
             (Kind::Data, b"opaque".to_vec(), b"opaque".to_vec()),
         ] {
@@ -260,13 +293,23 @@ fn edits_remove_only_the_caption_of_a_queued_file() {
                 (3, Relation::Edit, &expected),
                 (4, Relation::Deletion, &[]),
             ] {
-                let target = Reference { relation: relation.into(), author: "alice".into(), message_ref };
-                let revision = SendItem { relates_to: Some(target.into()), ..item(position) };
+                let target = Reference {
+                    relation: relation.into(),
+                    author: "alice".into(),
+                    message_ref,
+                };
+                let revision = SendItem {
+                    relates_to: Some(target.into()),
+                    ..item(position)
+                };
                 assert_eq!(shard.send_one("alice", to, revision), Ok(Status::Accepted));
                 shard.drain_outbox();
                 let mut queue = shard.reader().entries("bob", seq, 1, u64::MAX).unwrap();
                 let message = queue.entries.remove(0).1.envelope.unwrap();
-                assert_eq!((&message.body[..], message.is_redacted), (expected, expected.is_empty()));
+                assert_eq!(
+                    (&message.body[..], message.is_redacted),
+                    (expected, expected.is_empty())
+                );
             }
         }
     }
@@ -277,13 +320,22 @@ fn recipients_of_a_group_file_are_recorded_until_it_has_expired() {
     let (mut shard, _) = shard_with_message("group.a", Kind::File, Vec::new());
     let secret = ClusterSecret::default();
     let recipients = |shard: &Shard, owner: &str| {
-        let query = ReadFileRecipients { group: "group.a".into(), owner: owner.into(), id: "a".into() };
-        authorized_queries::file_recipients(&shard.reader(), &secret, &query).unwrap().user_hashes
+        let query = ReadFileRecipients {
+            group: "group.a".into(),
+            owner: owner.into(),
+            id: "a".into(),
+        };
+        authorized_queries::file_recipients(&shard.reader(), &secret, &query)
+            .unwrap()
+            .user_hashes
     };
     assert!(recipients(&shard, "bob").is_empty());
     shard.now_ms += shard.limits.media_ttl_ms;
     run_jobs(&mut shard);
-    assert_eq!(recipients(&shard, "alice"), [recipient_hash(&secret, "bob")]);
+    assert_eq!(
+        recipients(&shard, "alice"),
+        [recipient_hash(&secret, "bob")]
+    );
     shard.now_ms += 2 * DAY_MS;
     run_jobs(&mut shard);
     assert!(recipients(&shard, "alice").is_empty());

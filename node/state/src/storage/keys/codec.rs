@@ -132,7 +132,7 @@ impl<'a> Key<'a> {
             Self::SentFile(..) => "sent file",
             Self::MessageId(..) => "webhook message id",
             Self::Access(..) => "access list entry",
-Self::FileRecipients(..) => "file recipients",
+            Self::FileRecipients(..) => "file recipients",
         }
     }
 
@@ -274,7 +274,9 @@ Self::FileRecipients(..) => "file recipients",
                     .hash(conversation)
                     .u64(conversation_seq)
             }
-Self::FileRecipients(prefix, file) => Writer::state(prefix, o::FILE_RECIPIENTS).hash(file),
+            Self::FileRecipients(prefix, file) => {
+                Writer::state(prefix, o::FILE_RECIPIENTS).hash(file)
+            }
             Self::SentFile(prefix, user, conversation, conversation_seq) => {
                 Writer::state(prefix, o::SENT_FILE)
                     .text(user)
@@ -411,7 +413,7 @@ Self::FileRecipients(prefix, file) => Writer::state(prefix, o::FILE_RECIPIENTS).
                 reader.hash()?,
                 reader.u64()?,
             ),
-ordinal::FILE_RECIPIENTS => Self::FileRecipients(prefix, reader.hash()?),
+            ordinal::FILE_RECIPIENTS => Self::FileRecipients(prefix, reader.hash()?),
             ordinal::SENT_FILE => {
                 Self::SentFile(prefix, reader.text()?, reader.hash()?, reader.u64()?)
             }

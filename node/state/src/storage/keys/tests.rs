@@ -36,7 +36,7 @@ fn layouts_are_frozen() {
         id: "i",
     };
     let (replica, prefix) = (STATE_PREFIX.replica, STATE_PREFIX);
-    let golden: [(Key<'_>, &str); 48] = [
+    let golden: [(Key<'_>, &str); 49] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
         (Key::Replica(replica), "03 0000000000000102"),
@@ -192,7 +192,10 @@ fn layouts_are_frozen() {
             Key::Lookups(prefix, "u"),
             "0000000000000102 00000003 25 7500",
         ),
-(Key::FileRecipients(prefix, hash("c")), "0000000000000102 00000003 28 63000000000000000000000000000000"),
+        (
+            Key::FileRecipients(prefix, hash("c")),
+            "0000000000000102 00000003 28 63000000000000000000000000000000",
+        ),
     ];
     for (key, hex) in &golden {
         assert_eq!(hex::encode(key.encode()), hex.replace(' ', ""), "{key:?}");
@@ -296,7 +299,7 @@ impl KeyParts {
             45 => Key::Lookups(prefix, a),
             46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
             47 => Key::Access(prefix, a, AccessList::Bans, b),
-48 => Key::FileRecipients(prefix, hash(a)),
+            48 => Key::FileRecipients(prefix, hash(a)),
             _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
@@ -390,7 +393,7 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::MessageId(state_prefix, a, p, b, n) => {
             state(state_prefix, 38, vec![T(a), N(p), U(b), N(n)])
         }
-Key::FileRecipients(state_prefix, a) => state(state_prefix, 40, vec![U(a)]),
+        Key::FileRecipients(state_prefix, a) => state(state_prefix, 40, vec![U(a)]),
         Key::SentFile(state_prefix, a, b, n) => state(state_prefix, 36, vec![T(a), U(b), N(n)]),
     }
 }
