@@ -9,7 +9,7 @@
 //! | `backups/NAME/shard-N` | the state of a user shard (`replica/backup_snapshot.rs`), as snapshot chunks |
 //! | `backups/NAME/contents` | the manifest (`storage.BackupManifest`); written last to complete the backup |
 //! | `backups/NAME/unfinished` | empty; distinguishes a failed run from a backup whose manifest is lost |
-//! | `files/SHARD/FILE_ID` | a user's file; files are immutable, so all backups share them |
+//! | `files/ID_PREFIX/FILE_ID` | a user's file; files are immutable, so all backups share them |
 //! | `lock`, `locks/ID` | empty; see [`lock`] |
 //!
 //! All non-empty objects are encrypted ([`encryption`]). The meta shard is not backed up, because a

@@ -60,8 +60,15 @@ pub(super) fn unfinished_object(backup: &Name) -> String {
     format!("{BACKUPS}/{backup}/{UNFINISHED}")
 }
 
+/// Returns the name of a file's object. It depends only on the id, because a split changes the
+/// file's shard.
 pub(super) fn file_object(file: &ManifestFile) -> String {
-    format!("{FILES}/{}/{}", file.shard, file.id)
+    format!("{FILES}/{}/{}", id_prefix(&file.id), file.id)
+}
+
+/// Returns the first two hex digits of a file id, which spread the files across directories.
+fn id_prefix(id: &str) -> &str {
+    id.get(..2).unwrap_or(id)
 }
 
 /// Returns the backup that an object under [`BACKUPS`] belongs to.
@@ -79,7 +86,7 @@ fn is_backup_object(object: &str) -> bool {
                 || part.strip_prefix("shard-").is_some_and(is_number);
             is_part && Name::parse(name).is_some()
         }
-        [FILES, shard, id] => is_number(shard) && BlobId::parse(id).is_some(),
+        [FILES, prefix, id] => prefix == id_prefix(id) && BlobId::parse(id).is_some(),
         _ => false,
     }
 }

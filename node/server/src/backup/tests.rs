@@ -311,10 +311,10 @@ async fn prune_ignores_unrelated_files_in_shared_directory() {
     let location = directory.path().to_str().unwrap();
     Repository::init(location, key.clone()).await.unwrap();
     let repository = Repository::open(location, key).await.unwrap();
-    let temporary = format!("files/0/{:0>32}#1", "a");
+    let temporary = format!("files/00/{:0>32}#1", "a");
     let names = [
         "files/photos/a.jpg",
-        "files/0/b#1",
+        "files/00/b#1",
         "backups/1960-db.sql",
         "backups/1960/contents",
         &temporary,
