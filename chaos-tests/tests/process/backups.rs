@@ -414,18 +414,35 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     for file in test_cluster::list_files(&cluster.local.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
-    for code in [cli_runner::UNAVAILABLE, cli_runner::OK] {
-        let output = backups.run(&["backup"], &[]).await?.expect(code)?;
-        ensure!(
-            output.stdout.contains("1 file is MISSING"),
-            "{}",
-            output.stdout
-        );
+    let target = TestCluster::prepare(setup(), |config| config)?;
+    for (backup_code, code, note) in [
+        (cli_runner::UNAVAILABLE, cli_runner::REJECTED, "is MISSING"),
+        (cli_runner::OK, cli_runner::OK, "is LOST"),
+    ] {
+        let output = backups
+            .run(&["backup"], &["--keep-last", "1"])
+            .await?
+            .expect(backup_code)?;
+        ensure!(output.stdout.contains(note), "{}", output.stdout);
+        let is_intact = code == cli_runner::OK;
+        let listing = backups.run(&["backup", "list"], &[]).await?.stdout;
+        ensure!(listing.contains("NOT INTACT") != is_intact, "{listing}");
+        backups
+            .run(&["backup", "verify"], &[])
+            .await?
+            .expect(code)?;
+        let output = backups
+            .restore(target.local.node(1), &[])
+            .await?
+            .expect(code)?;
+        let hint = if is_intact {
+            "files were not restored"
+        } else {
+            "--backup 000002"
+        };
+        ensure!(output.stderr.contains(hint), "{}", output.stderr);
     }
-    backups
-        .run(&["backup", "verify"], &[])
-        .await?
-        .expect(cli_runner::REJECTED)?;
+    target.tear_down().await?;
     cluster.finish().await
 }
 

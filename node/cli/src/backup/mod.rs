@@ -13,7 +13,7 @@ use clap::Subcommand;
 use roost_admin_client::AdminError;
 use roost_base::config;
 use roost_server::backup;
-use roost_server::backup::{Backup, Key, Plan, Repository, Retention, Scope};
+use roost_server::backup::{Backup, Key, Plan, Repository, Retention, Scope, Verifier};
 use serde_json::{Value, json};
 
 use self::output::{Output, format_summary, format_throughput};
@@ -200,7 +200,7 @@ async fn write(
         ))?;
         output.set("backup", output::backup_json(name, manifest));
         output.set("copied_bytes", bytes);
-        if completed_backup.newly_missing > 0 {
+        if !completed_backup.is_intact {
             return Ok(false);
         }
         // Record the backup before pruning, so that a failed prune does not also trigger the
@@ -215,7 +215,7 @@ async fn write(
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::new(
             Exit::Unavailable,
-            "the backup is incomplete because the cluster could not read some files; the next \
+            "the backup is not intact because the cluster could not read some files; the next \
              backup will retry them",
         )),
         Err(error) => Err(to_failure(error)),
@@ -252,12 +252,25 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
 async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
     let (repository, mut output) = (args.open().await?, Output::new(args.json));
     let (mut backups, mut result) = (Vec::new(), Ok(()));
+    let mut verifier = Verifier::from_listing(&repository)
+        .await
+        .map_err(to_failure)?;
     for name in repository.list_backups().await.map_err(to_failure)? {
-        let (text, value) = match repository.read_manifest(&name).await {
-            Ok(manifest) => (
-                format_summary(&manifest),
-                output::backup_json(&name, &manifest),
-            ),
+        let read = async {
+            let mut manifest = repository.read_manifest(&name).await?;
+            anyhow::Ok((verifier.verify(&name, &mut manifest).await?, manifest))
+        };
+        let (text, value) = match read.await {
+            Ok((damage, manifest)) => {
+                let mut value = output::backup_json(&name, &manifest);
+                value["missing_shards"] = damage.snapshots.len().into();
+                let note = if damage.is_empty() {
+                    ""
+                } else {
+                    ", NOT INTACT"
+                };
+                (format_summary(&manifest) + note, value)
+            }
             Err(error) => {
                 result = Err(Failure::new(Exit::Rejected, "some backups cannot be read"));
                 let error = format!("{error:#}");
@@ -290,14 +303,20 @@ async fn verify(args: &SelectionArgs) -> Result<Exit, Failure> {
     for name in names.map_err(to_failure)? {
         let (snapshot_errors, file_errors) = match Backup::open(&repository, name.clone()).await {
             Ok(mut backup) => {
-                let problems = with_progress(&repository, backup.verify()).await;
-                if problems.snapshots.is_empty() && problems.files.is_empty() {
+                let damage = match with_progress(&repository, backup.verify()).await {
+                    Ok(damage) => damage,
+                    Err(error) => {
+                        result = Err(to_failure(error));
+                        continue;
+                    }
+                };
+                if damage.is_empty() {
                     output.print_line(format!(
                         "backup {name} is intact: {}",
                         format_summary(&backup.manifest)
                     ))?;
                 }
-                (problems.snapshots, problems.files)
+                (damage.snapshots, damage.files)
             }
             Err(error) => (vec![error], Vec::new()),
         };

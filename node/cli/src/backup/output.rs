@@ -53,9 +53,10 @@ impl Output {
         for (name, verdict) in &plan.backups {
             let (action, line) = match verdict {
                 Verdict::Keep => ("keep", format!("{keep} {name}")),
-                Verdict::KeepCorrupt => {
-                    ("keep-corrupt", format!("{keep} {name}, which is CORRUPT"))
-                }
+                Verdict::KeepCorrupt => (
+                    "keep-corrupt",
+                    format!("{keep} {name}, which is NOT INTACT"),
+                ),
                 Verdict::Delete => ("delete", format!("{delete} {name}")),
                 Verdict::DeleteIncomplete => (
                     "delete-incomplete",
@@ -107,6 +108,7 @@ pub(super) fn backup_json(name: &Name, manifest: &BackupManifest) -> Value {
         "files": file_sizes(manifest, FileStatus::Stored).count(),
         "file_bytes": file_sizes(manifest, FileStatus::Stored).sum::<u64>(),
         "missing_files": file_sizes(manifest, FileStatus::Missing).count(),
+        "lost_files": file_sizes(manifest, FileStatus::Lost).count(),
     })
 }
 
@@ -122,11 +124,12 @@ pub(super) fn format_summary(manifest: &BackupManifest) -> String {
         ),
         megabytes(file_sizes(manifest, FileStatus::Stored).sum()),
     );
-    match file_sizes(manifest, FileStatus::Missing).count() {
-        0 => text,
-        1 => format!("{text}, 1 file is MISSING"),
-        missing => format!("{text}, {missing} files are MISSING"),
-    }
+    let note = |status, label| match file_sizes(manifest, status).count() {
+        0 => String::new(),
+        1 => format!(", 1 file is {label}"),
+        count => format!(", {count} files are {label}"),
+    };
+    text + &note(FileStatus::Missing, "MISSING") + &note(FileStatus::Lost, "LOST")
 }
 
 pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::Context as _;
+use roost_proto::storage::FileStatus;
 use roost_server::backup::audit_log_replay::{Entry, Replay, Verdict};
 use roost_server::backup::{Backup, Name, Repository};
 use roost_server::node;
@@ -45,9 +46,14 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     }
     let repository = args.selection.repository.open().await?;
     let name = select_backup(&repository, &args.selection).await?;
-    let backup = Backup::open(&repository, name).await;
-    let backup = backup.context("nothing was restored; choose an older backup with --backup");
-    let mut backup = backup.map_err(to_failure)?;
+    let mut backup = match Backup::open(&repository, name.clone()).await {
+        Ok(backup) => backup,
+        Err(error) => {
+            let advice = with_progress(&repository, repository.suggest_alternative(&name)).await;
+            let error = error.context(format!("nothing was restored; {advice}"));
+            return Err(to_failure(error));
+        }
+    };
     let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
     let restore_summary = with_progress(&repository, restore)
         .await
@@ -94,6 +100,13 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         "replay",
         replay.entries().iter().map(entry_json).collect::<Vec<_>>(),
     );
+    let is_left_out = |status| matches!(status, FileStatus::Missing | FileStatus::Lost);
+    if manifest.files.iter().any(|file| is_left_out(file.status())) {
+        eprintln!(
+            "warning: some files were not restored. The old cluster's disks or bucket may hold \
+             their only copies"
+        );
+    }
     let unresolved_count = replay
         .entries()
         .iter()

@@ -17,6 +17,8 @@
 
 pub mod audit_log_replay;
 mod encryption;
+#[cfg(test)]
+mod generated_tests;
 mod lock;
 mod name;
 mod progress;
@@ -25,6 +27,7 @@ mod read;
 mod repository;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod write;
 
 pub use encryption::Key;
@@ -32,8 +35,9 @@ pub use lock::Lock;
 pub use name::Name;
 pub use progress::Progress;
 pub use prune::{Plan, Retention, Scope, Verdict};
-pub use read::{Backup, Part, VerifyErrors};
+pub use read::{Backup, Part};
 pub use repository::Repository;
+pub use verify::{Damage, Verifier};
 pub use write::{CompletedBackup, write};
 
 /// Number of parts (shard snapshots and files) that are copied or verified concurrently.

@@ -1,24 +1,21 @@
 //! Deletes old backups, the leftovers of failed runs, and files that no backup references.
 //!
-//! Retention applies to each cluster separately. It counts back from the cluster's newest intact
-//! backup, which is verified by reading it in full. If the cluster has no intact backup, none of
-//! its backups are deleted. The complete [`Plan`] is computed before anything is deleted, and
-//! executing it does not require free space.
+//! Retention applies to each cluster separately, and counts only [intact](super::verify) backups.
+//! If the cluster has no intact backup, none of its backups are deleted. The complete [`Plan`] is
+//! computed before anything is deleted, and executing it does not require free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_proto::storage::BackupManifest;
 
-use super::encryption::Corruption;
-use super::read::{parts, verify_object};
 use super::repository::{
-    BACKUPS, FILES, Repository, backup_of, manifest_object, unfinished_object,
+    BACKUPS, FILES, Repository, backup_of, file_object, manifest_object, unfinished_object,
 };
-use super::{Lock, Name, PART_CONCURRENCY};
+use super::verify::none_if_corrupt;
+use super::{Lock, Name, Verifier};
 
 /// Time for which a cluster must have been backed up to count as the successor of a cluster that
 /// has had no backup meanwhile, in seconds. This prevents a restore rehearsal from being mistaken
@@ -63,8 +60,8 @@ pub enum Scope<'a> {
 pub enum Verdict {
     /// The backup is kept.
     Keep,
-    /// The backup cannot be fully restored. It does not count toward retention, and is kept until
-    /// it is older than all retained backups.
+    /// The backup is not intact. It does not count toward retention, and is kept until newer,
+    /// intact backups replace it.
     KeepCorrupt,
     /// The backup is deleted.
     Delete,
@@ -174,21 +171,39 @@ impl Plan {
 }
 
 impl Retention {
-    /// Selects the backups to keep from a list of intact ones, newest first.
-    fn select<'a>(self, backups: &[&'a Name]) -> BTreeSet<&'a Name> {
+    /// Selects the backups to keep from those of one cluster, newest first. A rule also keeps the
+    /// damaged backups that it passes over, because one corrupt file can damage many backups that
+    /// are otherwise restorable.
+    async fn select<'a>(
+        self,
+        backups: &[&'a Name],
+        verifier: &mut Verifier<'_>,
+    ) -> Result<BTreeMap<&'a Name, Verdict>> {
         type Period = fn(&Name) -> u64;
         let rules: [(usize, Period); 3] = [
             (self.last, |name| name.sequence),
             (self.daily, Name::day),
             (self.weekly, Name::week),
         ];
-        let mut retained_names = BTreeSet::new();
+        let mut kept = BTreeMap::new();
         for (count, period) in rules {
             let mut periods = BTreeSet::new();
-            let latest = backups.iter().filter(|name| periods.insert(period(name)));
-            retained_names.extend(latest.take(count));
+            for &name in backups {
+                if periods.len() == count || periods.contains(&period(name)) {
+                    continue;
+                }
+                let verdict = match kept.get(name) {
+                    Some(verdict) => *verdict,
+                    None if verifier.is_intact(name).await? => Verdict::Keep,
+                    None => Verdict::KeepCorrupt,
+                };
+                kept.insert(name, verdict);
+                if verdict == Verdict::Keep {
+                    periods.insert(period(name));
+                }
+            }
         }
-        retained_names
+        Ok(kept)
     }
 }
 
@@ -205,10 +220,16 @@ async fn decide(
         .iter()
         .map(|(name, manifest)| (name.clone(), initial_verdict(manifest)));
     let mut verdicts: BTreeMap<Name, Verdict> = verdicts.collect();
-    let (retention, cluster_filter, verified) = match scope {
-        Scope::Expired(retention, cluster) => (Some(retention), cluster, None),
-        Scope::ReplacedBy(retention, name) => (Some(retention), Some(&*name.cluster), Some(name)),
-        Scope::Cluster { id, .. } => (None, Some(id), None),
+    let mut verifier = Verifier::new(repository);
+    let (retention, cluster_filter) = match scope {
+        Scope::Expired(retention, cluster) => (Some(retention), cluster),
+        Scope::ReplacedBy(retention, name) => {
+            if let Some(Some(manifest)) = manifests.get(name) {
+                verifier.trust(name, manifest);
+            }
+            (Some(retention), Some(&*name.cluster))
+        }
+        Scope::Cluster { id, .. } => (None, Some(id)),
     };
     let names = manifests
         .keys()
@@ -227,15 +248,10 @@ async fn decide(
         match retention {
             Some(retention) if retention == Retention::default() => {}
             Some(retention) => {
-                let index = first_intact(repository, manifests, &cluster_backups, verified).await?;
-                let (corrupt, remaining_backups) =
-                    cluster_backups.split_at(index.unwrap_or(cluster_backups.len()));
-                verdicts.extend(
-                    corrupt
-                        .iter()
-                        .map(|&name| (name.clone(), Verdict::KeepCorrupt)),
-                );
-                expire(retention, remaining_backups, &mut verdicts);
+                let kept = retention.select(&cluster_backups, &mut verifier).await?;
+                for name in cluster_backups {
+                    verdicts.insert(name.clone(), *kept.get(name).unwrap_or(&Verdict::Delete));
+                }
             }
             None => {
                 let newer_backups: Vec<&Name> = newest_first
@@ -251,9 +267,7 @@ async fn decide(
                     cluster_backups[0]
                 );
                 ensure!(
-                    first_intact(repository, manifests, &newer_backups, None)
-                        .await?
-                        .is_some(),
+                    verifier.first_intact(newer_backups).await?.is_some(),
                     "nothing was deleted, because no other cluster has a newer, intact backup"
                 );
                 verdicts.extend(
@@ -286,71 +300,17 @@ async fn unused_files(
     verdicts: &BTreeMap<Name, Verdict>,
 ) -> Result<Option<BTreeMap<String, u64>>> {
     let mut files = repository.list(FILES).await?;
-    for (name, manifest) in manifests
+    for (_, manifest) in manifests
         .iter()
         .filter(|(name, _)| verdicts[*name] != Verdict::Delete)
     {
         let Some(manifest) = manifest else {
             return Ok(None);
         };
-        for (object, _) in parts(name, manifest) {
-            files.remove(&object);
+        // Ignore the status: another run may have copied a file that this backup could not.
+        for file in &manifest.files {
+            files.remove(&file_object(file));
         }
     }
     Ok(Some(files))
-}
-
-/// Applies a retention policy to the backups of one cluster, newest first.
-fn expire(retention: Retention, backups: &[&Name], verdicts: &mut BTreeMap<Name, Verdict>) {
-    let readable_backups = backups
-        .iter()
-        .copied()
-        .filter(|name| verdicts[*name] == Verdict::Keep);
-    let retained_names = retention.select(&readable_backups.collect::<Vec<_>>());
-    for &name in backups {
-        let is_expired = match verdicts[name] {
-            Verdict::KeepCorrupt => retained_names.first().is_some_and(|oldest| name < *oldest),
-            _ => !retained_names.contains(name),
-        };
-        if is_expired {
-            verdicts.insert(name.clone(), Verdict::Delete);
-        }
-    }
-}
-
-/// Returns the index of the first backup whose parts can all be read.
-async fn first_intact(
-    repository: &Repository,
-    manifests: &Manifests,
-    backups: &[&Name],
-    verified: Option<&Name>,
-) -> Result<Option<usize>> {
-    for (index, &name) in backups.iter().enumerate() {
-        let Some(manifest) = &manifests[name] else {
-            continue;
-        };
-        if Some(name) == verified {
-            return Ok(Some(index));
-        }
-        let bytes = parts(name, manifest).map(|(_, bytes)| bytes).sum();
-        repository.progress.start("verifying", Some(bytes));
-        let checks =
-            parts(name, manifest).map(|(object, bytes)| verify_object(repository, object, bytes));
-        let result = stream::iter(checks)
-            .buffered(PART_CONCURRENCY)
-            .try_collect::<()>();
-        if none_if_corrupt(result.await)?.is_some() {
-            return Ok(Some(index));
-        }
-    }
-    Ok(None)
-}
-
-/// Maps permanent corruption to `None`. Other errors are propagated, because they may be transient
-/// and must not influence what is deleted.
-pub(super) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if error.is::<Corruption>() => Ok(None),
-        result => result.map(Some),
-    }
 }

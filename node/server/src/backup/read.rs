@@ -1,19 +1,18 @@
-//! Selects, reads and verifies backups.
+//! Selects and reads backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
 use roost_proto::storage::{BackupManifest, FileStatus, ManifestFile};
 
 use super::encryption::{Corruption, Decryptor};
 use super::repository::{Repository, file_object, shard_object};
-use super::{Name, PART_CONCURRENCY, Progress};
+use super::{Damage, Name, Progress, Verifier};
 
-/// A backup whose manifest is intact.
+/// A backup whose manifest is readable.
 pub struct Backup<'r> {
     /// The repository that contains the backup.
     pub repository: &'r Repository,
@@ -32,15 +31,6 @@ pub struct Part {
     progress: Arc<Progress>,
 }
 
-/// The errors found while verifying a backup's parts.
-#[derive(Debug)]
-pub struct VerifyErrors {
-    /// Errors in shard snapshots. Any of these prevents a restore.
-    pub snapshots: Vec<anyhow::Error>,
-    /// Errors in files. Everything else can still be restored.
-    pub files: Vec<anyhow::Error>,
-}
-
 /// Verifies an object by reading it to the end.
 pub(super) async fn verify_object(
     repository: &Repository,
@@ -50,16 +40,6 @@ pub(super) async fn verify_object(
     let mut part = Part::open(repository, object, bytes).await?;
     while part.next().await?.is_some() {}
     Ok(())
-}
-
-async fn collect_errors(
-    checks: impl Iterator<Item: Future<Output = Result<()>>>,
-) -> Vec<anyhow::Error> {
-    let result = stream::iter(checks).buffered(PART_CONCURRENCY);
-    result
-        .filter_map(async |result| result.err())
-        .collect()
-        .await
 }
 
 /// Returns a backup's objects, excluding its manifest, each with its size in bytes. Shard snapshots
@@ -99,6 +79,22 @@ impl Repository {
             (false, _) => Ok(newest),
         }
     }
+
+    /// Returns advice on which backup to restore instead of a damaged one. The operator has to
+    /// choose, because an older backup loses more messages.
+    pub async fn suggest_alternative(&self, damaged: &Name) -> String {
+        let search = async {
+            let mut names = self.list_backups().await?;
+            names.retain(|name| name.cluster == damaged.cluster && name != damaged);
+            let intact = Verifier::new(self).first_intact(names.iter().rev()).await?;
+            anyhow::Ok(intact.cloned())
+        };
+        match search.await {
+            Ok(Some(name)) => format!("for the latest intact backup, use --backup {name}"),
+            Ok(None) => "no other backup of this cluster is intact".to_owned(),
+            Err(_) => "to choose another backup, use --backup".to_owned(),
+        }
+    }
 }
 
 impl<'r> Backup<'r> {
@@ -122,27 +118,14 @@ impl<'r> Backup<'r> {
             .sum()
     }
 
-    /// Reads all parts and returns an error for each one that is corrupt or missing. Affected files
-    /// are marked as missing.
-    pub async fn verify(&mut self) -> VerifyErrors {
-        let repository = self.repository;
-        repository.progress.start("verifying", Some(self.bytes()));
-        let snapshots = parts(&self.name, &self.manifest).take(self.manifest.shard_bytes.len());
-        let snapshots = snapshots.map(|(object, bytes)| verify_object(repository, object, bytes));
-        let snapshots = collect_errors(snapshots).await;
-        let files = self.manifest.files.iter_mut().map(async |file| {
-            let object = file_object(file);
-            let result = match file.status() {
-                FileStatus::Stored => verify_object(repository, object, file.size).await,
-                FileStatus::Deleted => Ok(()),
-                FileStatus::Missing => {
-                    Err(anyhow!("{object}: the cluster could not read this file"))
-                }
-            };
-            result.inspect_err(|_| file.set_status(FileStatus::Missing))
-        });
-        let files = collect_errors(files).await;
-        VerifyErrors { snapshots, files }
+    /// Reads all parts; see [`Verifier::verify`].
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub async fn verify(&mut self) -> Result<Damage> {
+        Verifier::new(self.repository)
+            .verify(&self.name, &mut self.manifest)
+            .await
     }
 
     /// Opens the snapshot of a user shard.

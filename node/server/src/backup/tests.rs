@@ -18,17 +18,17 @@ use tokio::time::{sleep, timeout};
 use super::repository::{BACKUPS, FILES, file_object, manifest_object, shard_object};
 use super::*;
 
-const DAY_MS: u64 = 86_400_000;
+pub(super) const DAY_MS: u64 = 86_400_000;
 /// A Monday, in days since the Unix epoch.
 const MONDAY: u64 = 20_003;
-const ORIGINAL_CLUSTER: &str = "11111111-real";
+pub(super) const ORIGINAL_CLUSTER: &str = "11111111-real";
 const CLONED_CLUSTER: &str = "22222222-copy";
 
 fn key() -> Key {
     Key::parse(Token::generate().reveal()).unwrap()
 }
 
-fn repository() -> Repository {
+pub(super) fn repository() -> Repository {
     Repository::new(Arc::new(InMemory::new()), key())
 }
 
@@ -48,7 +48,7 @@ async fn put(repository: &Repository, object: &str) -> u64 {
     repository.write(object, frames).await.unwrap()
 }
 
-async fn corrupt(repository: &Repository, object: &str) {
+pub(super) async fn corrupt(repository: &Repository, object: &str) {
     let bytes = Bytes::from_static(b"damaged").into();
     repository.store.put(&object.into(), bytes).await.unwrap();
 }
@@ -83,7 +83,7 @@ async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &
 }
 
 /// Prunes the repository and returns the sequence numbers of the remaining backups.
-async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
+pub(super) async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
     let result = repository.with_lock(async |lock| {
         Plan::new(repository, scope)
             .await?
@@ -174,6 +174,36 @@ async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
         write_backup(&repository, ORIGINAL_CLUSTER, 4, &[]).await;
         assert_eq!(prune(&repository, retention_scope(1, 0, 0)).await, [4]);
     }
+}
+
+#[tokio::test]
+async fn corrupt_shared_file_does_not_expire_backups_early() {
+    let repository = repository();
+    for day in 1..=2 {
+        write_backup(&repository, ORIGINAL_CLUSTER, day, &["a"]).await;
+    }
+    corrupt(&repository, &file_object(&file("a"))).await;
+    write_backup(&repository, ORIGINAL_CLUSTER, 3, &[]).await;
+    assert_eq!(
+        prune(&repository, retention_scope(0, 3, 0)).await,
+        [1, 2, 3]
+    );
+}
+
+/// Otherwise, `roost restore --without-lost-files` would drop files that the repository still has.
+#[tokio::test]
+async fn read_error_is_not_mistaken_for_damage() {
+    let (directory, key) = (tempfile::tempdir().unwrap(), key());
+    let location = directory.path().to_str().unwrap();
+    Repository::init(location, key.clone()).await.unwrap();
+    let repository = Repository::open(location, key).await.unwrap();
+    let name = write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
+    let path = directory.path().join(file_object(&file("a")));
+    std::fs::remove_file(&path).unwrap();
+    // Unlike missing permissions, a symlink loop also causes an error for root.
+    std::os::unix::fs::symlink(&path, &path).unwrap();
+    let mut backup = Backup::open(&repository, name).await.unwrap();
+    assert!(backup.verify().await.is_err());
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! finally the manifest. Every part is read back from the repository before the manifest lists it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,10 +23,10 @@ use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
 
-use super::prune::none_if_corrupt;
 use super::read::{parts, verify_object};
 use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
-use super::{Lock, Name, PART_CONCURRENCY, Plan};
+use super::verify::none_if_corrupt;
+use super::{Lock, Name, PART_CONCURRENCY, Plan, Verifier};
 
 /// Maximum number of attempts to copy the shards (each attempt takes a new backup snapshot), and to
 /// copy each file.
@@ -39,11 +39,14 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// Delay after a failed attempt, so that shards can elect leaders.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Number of unreadable files after which each remaining file gets only one attempt. Once this many
-/// files in the cluster's bucket are unreadable, the remaining files in that bucket are skipped.
+/// Number of unreadable files after which each remaining file gets only one attempt.
 const MISSING_MAX: usize = 16;
 
-/// A completed backup that can be restored.
+/// Total time spent on unreadable files in the cluster's bucket after which the bucket is assumed
+/// to be down, and its remaining files are skipped.
+const BUCKET_FAILURE_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// A backup whose manifest has been written.
 pub struct CompletedBackup {
     /// The backup's name in the repository.
     pub name: Name,
@@ -51,9 +54,8 @@ pub struct CompletedBackup {
     pub manifest: BackupManifest,
     /// Total size of the files that were missing or corrupt in the repository, in bytes.
     pub new_file_bytes: u64,
-    /// Number of files that the cluster could not read, excluding those that were already missing
-    /// from its previous backup.
-    pub newly_missing: usize,
+    /// Whether the backup is intact. If not, the cluster could not read some files.
+    pub is_intact: bool,
 }
 
 /// A part's stream ended early or contained the wrong bytes.
@@ -61,11 +63,25 @@ pub struct CompletedBackup {
 #[error("the cluster sent incomplete data")]
 struct Incomplete;
 
+/// The cluster to back up. Tests substitute a fake.
+pub(super) trait Source {
+    async fn take_snapshot(&self) -> Result<BackupSnapshot>;
+
+    /// Streams a shard's snapshot, and appends the files that it references to `files`.
+    async fn read_shard(
+        &self,
+        snapshot: ShardSnapshot,
+        files: &RefCell<Vec<ManifestFile>>,
+    ) -> Result<impl Stream<Item = Result<Bytes>>>;
+
+    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>>;
+}
+
 /// The state of one call to [`write()`].
-struct Writer<'a> {
-    admin: &'a Admin,
-    repository: &'a Repository,
-    warn: &'a dyn Fn(&anyhow::Error),
+pub(super) struct Writer<'a, S> {
+    pub(super) source: &'a S,
+    pub(super) repository: &'a Repository,
+    pub(super) warn: &'a dyn Fn(&anyhow::Error),
 }
 
 /// Creates a backup. The first backup in a repository reads the cluster secret from `secret_file`.
@@ -88,7 +104,7 @@ pub async fn write(
         .await?;
     repository.repair_config().await?;
     let writer = Writer {
-        admin,
+        source: admin,
         repository,
         warn,
     };
@@ -107,8 +123,39 @@ pub async fn write(
     result
 }
 
-impl Writer<'_> {
-    async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<CompletedBackup> {
+impl Source for Admin {
+    async fn take_snapshot(&self) -> Result<BackupSnapshot> {
+        Ok(self.begin_backup().await?)
+    }
+
+    async fn read_shard(
+        &self,
+        snapshot: ShardSnapshot,
+        files: &RefCell<Vec<ManifestFile>>,
+    ) -> Result<impl Stream<Item = Result<Bytes>>> {
+        let (shard, mut is_complete) = (snapshot.shard, false);
+        let chunks = into_stream(self.read_backup(Part::Shard(snapshot)).await?);
+        Ok(inspect_chunks(chunks, move |chunk| {
+            let Some(chunk) = chunk else {
+                return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
+            };
+            let chunk = ExportedRows::decode(chunk.clone())?;
+            is_complete = chunk.is_last;
+            list_files(shard, chunk, &mut files.borrow_mut())
+        }))
+    }
+
+    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>> {
+        Ok(into_stream(self.read_backup(Part::File(file)).await?))
+    }
+}
+
+impl<S: Source> Writer<'_, S> {
+    pub(super) async fn write(
+        &self,
+        cluster_id: &str,
+        secret_file: &Path,
+    ) -> Result<CompletedBackup> {
         let repository = self.repository;
         let previous_backups = repository.list_backups().await?;
         let sequence = previous_backups
@@ -133,7 +180,7 @@ impl Writer<'_> {
         };
         let copy_snapshot = async || {
             repository.progress.start("copying shards", None);
-            let snapshot = self.admin.begin_backup().await?;
+            let snapshot = self.source.take_snapshot().await?;
             ensure!(
                 snapshot.secret_fingerprint
                     == ClusterSecret::new(&last_manifest.secret).fingerprint(),
@@ -151,10 +198,10 @@ impl Writer<'_> {
         repository.write_manifest(&name, &manifest).await?;
         repository.read_manifest(&name).await?;
         repository.delete(&unfinished_object(&name)).await?;
+        let mut verifier = Verifier::new(repository);
+        verifier.trust(&name, &manifest);
         Ok(CompletedBackup {
-            newly_missing: missing_files(&manifest)
-                .difference(&missing_files(&last_manifest))
-                .count(),
+            is_intact: verifier.is_intact(&name).await?,
             name,
             manifest,
             new_file_bytes,
@@ -222,20 +269,12 @@ impl Writer<'_> {
         shard: u32,
         files: &RefCell<Vec<ManifestFile>>,
     ) -> Result<u64> {
-        let part = Part::Shard(ShardSnapshot {
+        let snapshot = ShardSnapshot {
             snapshot_id: snapshot.id,
             shard,
             node: snapshot.nodes[shard as usize].clone(),
-        });
-        let mut is_complete = false;
-        let chunks = inspect_chunks(self.admin.read_backup(part).await?, |chunk| {
-            let Some(chunk) = chunk else {
-                return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
-            };
-            let chunk = ExportedRows::decode(chunk.clone())?;
-            is_complete = chunk.is_last;
-            list_files(shard, chunk, &mut files.borrow_mut())
-        });
+        };
+        let chunks = self.source.read_shard(snapshot, files).await?;
         self.repository
             .write(&shard_object(name, shard), chunks)
             .await
@@ -263,8 +302,8 @@ impl Writer<'_> {
         last_manifest: &BackupManifest,
     ) -> Result<u64> {
         let repository = self.repository;
-        let (existing_files, lost_files) =
-            (repository.list(FILES).await?, missing_files(last_manifest));
+        let (existing_files, absent_files) =
+            (repository.list(FILES).await?, absent_files(last_manifest));
         // A new file counts twice, because it is written and then read back.
         let pass_count =
             |file: &ManifestFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
@@ -272,9 +311,10 @@ impl Writer<'_> {
         repository
             .progress
             .start("copying and verifying files", Some(total));
-        // Permanently lost files go last, so that they cannot cause other files to be skipped.
-        files.sort_by_cached_key(|file| lost_files.contains(&file_object(file)));
-        let (bytes, missing_count, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
+        // Missing and then lost files go last, so that they cannot cause others to be skipped.
+        files.sort_by_cached_key(|file| absent_files.get(file.id.as_str()).copied());
+        let (bytes, missing_count) = (Cell::new(0), Cell::new(0));
+        let bucket_failure_time = Cell::new(Duration::ZERO);
         let copies = files.iter_mut().map(async |file| {
             let object = file_object(file);
             if existing_files.contains_key(&object)
@@ -283,18 +323,26 @@ impl Writer<'_> {
             {
                 return Ok(());
             }
-            let is_likely_lost = lost_files.contains(&object) || missing_count.get() >= MISSING_MAX;
+            let last_status = absent_files.get(file.id.as_str()).copied();
+            if file.is_in_bucket && bucket_failure_time.get() >= BUCKET_FAILURE_TIME_MAX {
+                file.set_status(last_status.unwrap_or(FileStatus::Missing));
+                return Ok(());
+            }
+            let is_likely_lost = last_status.is_some() || missing_count.get() >= MISSING_MAX;
             let attempts = if is_likely_lost { 1 } else { ATTEMPTS_MAX };
-            let status = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
-                FileStatus::Missing
-            } else {
-                classify(self.with_retries(attempts, || self.copy_file(file)).await)?
+            let started_at = Instant::now();
+            let result = self.with_retries(attempts, || self.copy_file(file)).await;
+            let status = match classify(result)? {
+                FileStatus::Missing if last_status.is_some() => FileStatus::Lost,
+                status => status,
             };
             match status {
                 FileStatus::Stored => bytes.update(|bytes| bytes + file.size),
-                FileStatus::Missing => {
+                FileStatus::Missing | FileStatus::Lost => {
                     missing_count.update(|files| files + 1);
-                    missing_in_bucket.update(|files| files + usize::from(file.is_in_bucket));
+                    if file.is_in_bucket {
+                        bucket_failure_time.update(|time| time + started_at.elapsed());
+                    }
                 }
                 FileStatus::Deleted => {}
             }
@@ -309,12 +357,12 @@ impl Writer<'_> {
     }
 
     async fn copy_file(&self, file: &ManifestFile) -> Result<()> {
-        let part = Part::File(OwnedFile {
+        let blocks = self.source.read_file(OwnedFile {
             owner: file.owner.clone(),
             id: file.id.clone(),
         });
         let mut digest = Context::new(&SHA256);
-        let blocks = inspect_chunks(self.admin.read_backup(part).await?, |block| {
+        let blocks = inspect_chunks(blocks.await?, |block| {
             match block {
                 Some(block) => digest.update(block),
                 None => ensure!(digest.clone().finish().as_ref() == file.digest, Incomplete),
@@ -326,7 +374,7 @@ impl Writer<'_> {
     }
 }
 
-/// Returns the newest intact manifest, preferring those of this cluster.
+/// Returns the newest readable manifest, preferring those of this cluster.
 async fn latest_manifest(
     repository: &Repository,
     mut backups: Vec<Name>,
@@ -355,12 +403,12 @@ fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
     })
 }
 
-/// Returns the object names of the files that the cluster could not read for this backup.
-fn missing_files(manifest: &BackupManifest) -> BTreeSet<String> {
+/// Returns the status of the files that the cluster could not read for this backup, by id.
+fn absent_files(manifest: &BackupManifest) -> BTreeMap<&str, FileStatus> {
     let files = manifest.files.iter();
     files
-        .filter(|file| file.status() == FileStatus::Missing)
-        .map(file_object)
+        .map(|file| (file.id.as_str(), file.status()))
+        .filter(|(_, status)| matches!(status, FileStatus::Missing | FileStatus::Lost))
         .collect()
 }
 
@@ -387,13 +435,20 @@ fn classify(result: Result<()>) -> Result<FileStatus> {
     }
 }
 
+fn into_stream(chunks: BackupChunks) -> impl Stream<Item = Result<Bytes>> {
+    stream::try_unfold(chunks, async |mut chunks| {
+        Ok(chunks.next().await?.map(|chunk| (chunk, chunks)))
+    })
+}
+
 /// Calls `inspect` with each chunk, and with `None` at the end.
 fn inspect_chunks(
-    chunks: BackupChunks,
+    chunks: impl Stream<Item = Result<Bytes>>,
     inspect: impl FnMut(Option<&Bytes>) -> Result<()>,
 ) -> impl Stream<Item = Result<Bytes>> {
+    let chunks = Box::pin(chunks);
     stream::try_unfold((chunks, inspect), async |(mut chunks, mut inspect)| {
-        let chunk = chunks.next().await?;
+        let chunk = chunks.try_next().await?;
         inspect(chunk.as_ref())?;
         Ok(chunk.map(|chunk| (chunk, (chunks, inspect))))
     })

@@ -86,17 +86,17 @@ pub async fn restore(
     allow_missing_files: bool,
 ) -> Result<RestoreSummary> {
     let bucket = check_compatible(config, backup)?;
-    let errors = backup.verify().await;
-    let lost_file_count = errors.files.len();
-    if let Some(first_error) = errors.snapshots.into_iter().next() {
-        return Err(
-            first_error.context("nothing was restored; choose an older backup with --backup")
-        );
+    let damage = backup.verify().await.context("nothing was restored")?;
+    let file_count = damage.files.len();
+    if let Some(first_error) = damage.snapshots.into_iter().next() {
+        let advice = backup.repository.suggest_alternative(&backup.name).await;
+        return Err(first_error.context(format!("nothing was restored; {advice}")));
     }
-    if let (Some(first_error), false) = (errors.files.into_iter().next(), allow_missing_files) {
+    if let (Some(first_error), false) = (damage.files.into_iter().next(), allow_missing_files) {
+        let advice = backup.repository.suggest_alternative(&backup.name).await;
         return Err(first_error.context(format!(
-            "nothing was restored, because {lost_file_count} media files are missing or corrupt; \
-             use --without-lost-files to restore without them"
+            "nothing was restored, because {file_count} media files are missing or corrupt; use \
+             --without-lost-files to restore without them; {advice}"
         )));
     }
     let result = write_data_dir(config, backup, replay, bucket).await;

@@ -1,0 +1,314 @@
+//! Runs random sequences of backups, faults and prunes against a fake cluster, and compares the
+//! results with the objects in the repository.
+
+#![allow(clippy::unwrap_used)]
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures::{Stream, stream};
+use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use ring::digest::{SHA256, digest};
+use roost_admin_client::AdminError;
+use roost_base::auth::ClusterSecret;
+use roost_client::{Code, ServerError};
+use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
+use roost_proto::storage::{FileStatus, ManifestFile};
+use tempfile::NamedTempFile;
+
+use super::repository::{BACKUPS, FILES, manifest_object, shard_object};
+use super::tests::{DAY_MS, ORIGINAL_CLUSTER, corrupt, prune, repository};
+use super::write::{Source, Writer};
+use super::*;
+
+const SECRET: [u8; 32] = [7; 32];
+
+#[derive(Default)]
+struct Cluster {
+    splits: u32,
+    time_ms: u64,
+    has_bucket: bool,
+    /// Whether each file is readable, by id. A file's content is its id.
+    files: BTreeMap<String, bool>,
+    /// Time that it takes to find that a file is unreadable.
+    failure_delay: Duration,
+    /// Number of requests after which the job is aborted.
+    requests_left: Cell<u32>,
+}
+
+impl Cluster {
+    fn count_request(&self) -> Result<()> {
+        ensure!(self.requests_left.get() > 0, "aborted");
+        self.requests_left.update(|count| count - 1);
+        Ok(())
+    }
+}
+
+impl Source for Cluster {
+    async fn take_snapshot(&self) -> Result<BackupSnapshot> {
+        Ok(BackupSnapshot {
+            time_ms: self.time_ms,
+            cluster_id: ORIGINAL_CLUSTER.into(),
+            nodes: vec![String::new(); 1 << self.splits],
+            secret_fingerprint: ClusterSecret::new(&SECRET).fingerprint(),
+            ..BackupSnapshot::default()
+        })
+    }
+
+    async fn read_shard(
+        &self,
+        snapshot: ShardSnapshot,
+        files: &RefCell<Vec<ManifestFile>>,
+    ) -> Result<impl Stream<Item = Result<Bytes>>> {
+        self.count_request()?;
+        let rows = self.files.keys().map(|id| ManifestFile {
+            shard: u32::from(id.as_bytes()[0]) % (1 << self.splits),
+            id: id.clone(),
+            size: id.len() as u64,
+            digest: Bytes::copy_from_slice(digest(&SHA256, id.as_bytes()).as_ref()),
+            is_in_bucket: self.has_bucket,
+            ..ManifestFile::default()
+        });
+        files
+            .borrow_mut()
+            .extend(rows.filter(|file| file.shard == snapshot.shard));
+        Ok(stream::iter([Ok("rows".into())]))
+    }
+
+    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>> {
+        self.count_request()?;
+        if !self.files[&file.id] {
+            tokio::time::sleep(self.failure_delay).await;
+            return Err(AdminError::Rejected(ServerError::new(Code::NotDelivered, "")).into());
+        }
+        Ok(stream::iter([Ok(file.id.into())]))
+    }
+}
+
+/// The expected contents of a backup.
+struct Expected {
+    /// The file ids in its snapshots.
+    referenced: BTreeSet<String>,
+    /// The objects and file ids without which it is not intact.
+    required: BTreeSet<String>,
+    /// The file ids that neither the cluster nor the repository could provide.
+    absent: BTreeSet<String>,
+}
+
+struct World {
+    cluster: Cluster,
+    repository: Repository,
+    secret_file: NamedTempFile,
+    backups: BTreeMap<Name, Expected>,
+}
+
+impl World {
+    fn new(has_bucket: bool) -> Self {
+        let secret_file = NamedTempFile::new().unwrap();
+        std::fs::write(&secret_file, SECRET).unwrap();
+        Self {
+            cluster: Cluster {
+                has_bucket,
+                ..Cluster::default()
+            },
+            repository: repository(),
+            secret_file,
+            backups: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the undamaged objects, with files given by their ids. [`corrupt`] leaves an object
+    /// that is shorter than any valid one.
+    async fn undamaged(&self) -> BTreeSet<String> {
+        let files = self.repository.list(FILES).await.unwrap().into_iter();
+        files
+            .map(|(object, bytes)| (object.rsplit('/').next().unwrap().to_owned(), bytes))
+            .chain(self.repository.list(BACKUPS).await.unwrap())
+            .filter_map(|(object, bytes)| (bytes > 32).then_some(object))
+            .collect()
+    }
+
+    /// Returns the backups that should be intact, newest first.
+    async fn intact(&self) -> Vec<Name> {
+        let undamaged = self.undamaged().await;
+        let backups = self.backups.iter().rev();
+        let intact = backups.filter(|(_, backup)| backup.required.is_subset(&undamaged));
+        intact.map(|(name, _)| name.clone()).collect()
+    }
+
+    async fn write(&self, requests_max: u32) -> Result<CompletedBackup> {
+        self.cluster.requests_left.set(requests_max);
+        let writer = Writer {
+            source: &self.cluster,
+            repository: &self.repository,
+            warn: &|_| (),
+        };
+        writer
+            .write(ORIGINAL_CLUSTER, self.secret_file.path())
+            .await
+    }
+
+    /// Runs a backup job, and returns whether it succeeded.
+    async fn back_up(&mut self, retention: Retention, requests_max: u32) -> bool {
+        self.cluster.time_ms += DAY_MS / 3;
+        let undamaged = self.undamaged().await;
+        let Ok(CompletedBackup {
+            name, is_intact, ..
+        }) = self.write(requests_max).await
+        else {
+            assert_eq!(self.cluster.requests_left.get(), 0);
+            return false;
+        };
+        let referenced: BTreeSet<_> = self.cluster.files.keys().cloned().collect();
+        let mut absent = &referenced - &undamaged;
+        absent.retain(|id| !self.cluster.files[id]);
+        let mut required = referenced.clone();
+        let mut older = self.backups.iter();
+        if let Some((_, last)) = older.rfind(|(it, _)| undamaged.contains(&manifest_object(it))) {
+            required = &required - &(&absent & &last.absent);
+        }
+        assert_eq!(is_intact, required.is_disjoint(&absent), "result of {name}");
+        required.insert(manifest_object(&name));
+        required.extend((0..1 << self.cluster.splits).map(|shard| shard_object(&name, shard)));
+        self.backups.insert(
+            name.clone(),
+            Expected {
+                referenced,
+                required,
+                absent,
+            },
+        );
+        if is_intact {
+            self.prune(retention, Scope::ReplacedBy(retention, &name))
+                .await;
+        }
+        is_intact
+    }
+
+    async fn prune(&mut self, retention: Retention, scope: Scope<'_>) {
+        let (intact, undamaged) = (self.intact().await, self.undamaged().await);
+        prune(&self.repository, scope).await;
+        let kept = self.intact().await;
+        let mut dailies = intact.clone();
+        dailies.dedup_by_key(|name| name.day());
+        let newest = intact.iter().take(retention.last.max(1));
+        for name in newest.chain(dailies.iter().take(retention.daily)) {
+            assert!(kept.contains(name), "deleted the intact backup {name}");
+        }
+        let names = self.repository.list_backups().await.unwrap();
+        self.backups.retain(|name, _| names.contains(name));
+        let deleted = &undamaged - &self.undamaged().await;
+        for (name, backup) in &self.backups {
+            assert!(
+                backup.referenced.is_disjoint(&deleted),
+                "deleted a file of {name}"
+            );
+        }
+    }
+
+    /// Checks the verification that `verify`, `restore` and `list` use.
+    async fn check_verification(&self) {
+        let (intact, undamaged) = (self.intact().await, self.undamaged().await);
+        let mut listing = Verifier::from_listing(&self.repository).await.unwrap();
+        for name in self.repository.list_backups().await.unwrap() {
+            let is_intact = intact.contains(&name);
+            assert!(!is_intact || listing.is_intact(&name).await.unwrap());
+            let Ok(mut backup) = Backup::open(&self.repository, name).await else {
+                assert!(!is_intact);
+                continue;
+            };
+            assert_eq!(backup.verify().await.unwrap().is_empty(), is_intact);
+            for file in &backup.manifest.files {
+                let is_restored = file.status() == FileStatus::Stored;
+                assert_eq!(is_restored, undamaged.contains(&file.id));
+            }
+        }
+    }
+
+    async fn step(&mut self, random: &mut SmallRng) {
+        let retention = Retention {
+            last: random.random_range(0..4),
+            daily: random.random_range(0..3),
+            weekly: random.random_range(0..2),
+        };
+        let files = &mut self.cluster.files;
+        match random.random_range(0..14) {
+            0..3 => _ = files.insert(format!("{:032x}", random.random::<u128>()), random.random()),
+            3 => files.retain(|_, _| random.random_bool(0.7)),
+            4 => files
+                .values_mut()
+                .for_each(|is_readable| *is_readable = random.random()),
+            5 => self.cluster.splits = (self.cluster.splits + 1).min(2),
+            6 | 7 => {
+                let directory = if random.random() { FILES } else { BACKUPS };
+                let objects = self.repository.list(directory).await.unwrap();
+                match objects.keys().choose(random) {
+                    Some(object) if random.random() => corrupt(&self.repository, object).await,
+                    Some(object) => self.repository.delete(object).await.unwrap(),
+                    None => {}
+                }
+            }
+            8 => self.prune(retention, Scope::Expired(retention, None)).await,
+            9 => self.check_verification().await,
+            10 => _ = self.back_up(retention, random.random_range(0..6)).await,
+            _ => _ = self.back_up(retention, u32::MAX).await,
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn intact_backups_and_referenced_files_survive_any_sequence() {
+    for seed in (0..40).map(|run| roost_state::testing::seed().wrapping_add(run)) {
+        println!("seed {seed}");
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut world = World::new(random.random());
+        for _ in 0..50 {
+            world.step(&mut random).await;
+        }
+        world.check_verification().await;
+        // Whatever was lost, one retry is enough to resume backups and retention.
+        let keep_one = Retention {
+            last: 1,
+            ..Retention::default()
+        };
+        assert!(world.back_up(keep_one, u32::MAX).await || world.back_up(keep_one, u32::MAX).await);
+        assert_eq!(world.repository.list_backups().await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_files_in_a_bucket_never_hide_a_readable_one() {
+    // Reads fail either immediately or with a timeout, which makes a backup skip files.
+    for (delay_s, expected_failures) in [(0, 1), (5, 2)] {
+        let mut world = World::new(true);
+        world.cluster.failure_delay = Duration::from_secs(delay_s);
+        world.cluster.files = (0..=200)
+            .map(|it| (format!("{it:032x}"), it == 200))
+            .collect();
+        for _ in 0..expected_failures {
+            assert!(!world.write(u32::MAX).await.unwrap().is_intact);
+        }
+        assert!(world.write(u32::MAX).await.unwrap().is_intact);
+        assert_eq!(world.repository.list(FILES).await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_copied_later_is_kept_for_the_backup_that_missed_it() {
+    let (mut world, keep_all) = (World::new(false), Retention::default());
+    for is_readable in [false, true] {
+        world.cluster.files.insert("a".repeat(32), is_readable);
+        assert_eq!(world.back_up(keep_all, u32::MAX).await, is_readable);
+    }
+    let (later, _) = world.backups.pop_last().unwrap();
+    for object in [manifest_object(&later), shard_object(&later, 0)] {
+        world.repository.delete(&object).await.unwrap();
+    }
+    world.prune(keep_all, Scope::Expired(keep_all, None)).await;
+    assert_eq!(world.intact().await.len(), 1);
+}
