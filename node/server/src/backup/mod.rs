@@ -9,7 +9,7 @@
 //! | `backups/NAME/shard-N` | the state of a user shard (`replica/backup_snapshot.rs`), as snapshot chunks |
 //! | `backups/NAME/contents` | the manifest (`storage.BackupManifest`); written last to complete the backup |
 //! | `backups/NAME/unfinished` | empty; distinguishes a failed run from a backup whose manifest is lost |
-//! | `files/SHARD/FILE_ID` | a user's file; files are immutable, so all backups share them |
+//! | `files/ID_PREFIX/FILE_ID` | a user's file; files are immutable, so all backups share them |
 //! | `lock`, `locks/ID` | empty; see [`lock`] |
 //!
 //! All non-empty objects are encrypted ([`encryption`]). The meta shard is not backed up, because a
@@ -17,6 +17,8 @@
 
 pub mod audit_log_replay;
 mod encryption;
+#[cfg(test)]
+mod generated_tests;
 mod lock;
 mod name;
 mod progress;
@@ -25,6 +27,7 @@ mod read;
 mod repository;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod write;
 
 pub use encryption::Key;
@@ -32,8 +35,9 @@ pub use lock::Lock;
 pub use name::Name;
 pub use progress::Progress;
 pub use prune::{Plan, Retention, Scope, Verdict};
-pub use read::{Backup, Part, VerifyErrors};
+pub use read::{Backup, Part};
 pub use repository::Repository;
+pub use verify::{Damage, Verifier};
 pub use write::{CompletedBackup, write};
 
 /// Number of parts (shard snapshots and files) that are copied or verified concurrently.
