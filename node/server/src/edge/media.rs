@@ -25,7 +25,7 @@ use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
 use serde::Deserialize;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::http_auth_and_errors::{HttpError, authenticate, media_service};
@@ -40,6 +40,8 @@ const UPLOAD_CONTENT_TYPE: &str = "application/offset+octet-stream";
 
 /// Number of upload bytes buffered before they are sent to the nodes.
 const UPLOAD_BUFFER_BYTES: usize = BLOCK_BYTES / 2;
+/// Maximum time for which upload bytes are buffered. A canceled request loses its buffer.
+const UPLOAD_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of blocks that a download reads concurrently.
 const READ_AHEAD_BLOCKS: usize = 2;
 /// Idle time after which a client must resume its upload with a new request.
@@ -295,20 +297,28 @@ async fn override_method(
 /// Stores the request body until it ends or fails.
 async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
     let (mut body, mut buffer) = (body.into_data_stream(), BytesMut::new());
+    let (mut received_at, mut flush_at) = (Instant::now(), Instant::now() + UPLOAD_FLUSH_INTERVAL);
     loop {
         // Bytes received before an error are stored, so that the client need not resend them.
-        let next = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await;
-        let (bytes, is_done) = match next {
-            Ok(Some(Ok(bytes))) => (bytes, false),
-            Ok(Some(Err(_)) | None) | Err(_) => (Bytes::new(), true),
+        let is_done = match timeout_at(flush_at, body.next()).await {
+            Ok(Some(Ok(bytes))) => {
+                buffer.extend_from_slice(&bytes);
+                received_at = Instant::now();
+                false
+            }
+            Ok(Some(Err(_)) | None) => true,
+            Err(_) => received_at.elapsed() >= UPLOAD_IDLE_TIMEOUT,
         };
-        buffer.extend_from_slice(&bytes);
-        while buffer.len() >= UPLOAD_BUFFER_BYTES || (is_done && !buffer.is_empty()) {
+        let must_flush = is_done || Instant::now() >= flush_at;
+        while buffer.len() >= UPLOAD_BUFFER_BYTES || (must_flush && !buffer.is_empty()) {
             let length = buffer.len().min(UPLOAD_BUFFER_BYTES);
             writer.write(buffer.split_to(length).freeze()).await?;
         }
         if is_done {
             return Ok(());
+        }
+        if must_flush {
+            flush_at = Instant::now() + UPLOAD_FLUSH_INTERVAL;
         }
     }
 }
