@@ -168,6 +168,11 @@ impl Transaction<'_> {
         self.documents(SQL, [limit])
     }
 
+    pub(crate) fn has_downloads(&self) -> Result<bool> {
+        const SQL: &str = "SELECT 1 FROM transfers WHERE data ->> 'kind' = 'Download'";
+        Ok(self.value::<i64>(SQL, [])?.is_some())
+    }
+
     pub(crate) fn transfer(&self, chat: &str, sort_key: i64) -> Result<Option<Transfer>> {
         const SQL: &str = "SELECT data FROM transfers WHERE chat = ? AND sort_key = ?";
         Ok(self.documents(SQL, (chat, sort_key))?.pop())
@@ -316,22 +321,32 @@ impl Transaction<'_> {
 
     /// Deletes a message's file from this device, and lets the server delete it too.
     pub(super) fn delete_file(&self, message: &Message) -> Result<()> {
+        if message.is_deleted() {
+            return self.finalize_deletion(message);
+        }
         let Some(file) = message.file() else {
             return Ok(());
         };
         self.delete_chunks(message)?;
-        match self.transfer(&message.chat, message.sort_key)? {
-            Some(
-                upload @ Transfer {
-                    kind: TransferKind::Upload,
-                    ..
-                },
-            ) => self.put_transfer(&Transfer {
+        self.stop_transfer(message)?;
+        if file.is_downloaded {
+            return Ok(());
+        }
+        self.enqueue_transfer(message, TransferKind::Release)
+    }
+
+    /// Stops the upload or download of a message's file, and keeps the stored content.
+    pub(super) fn stop_transfer(&self, message: &Message) -> Result<()> {
+        let Some(transfer) = self.transfer(&message.chat, message.sort_key)? else {
+            return Ok(());
+        };
+        match transfer.kind {
+            TransferKind::Upload => self.put_transfer(&Transfer {
                 kind: TransferKind::Cancel,
-                ..upload
+                ..transfer
             }),
-            Some(_) | None if file.is_downloaded => Ok(()),
-            Some(_) | None => self.enqueue_transfer(message, TransferKind::Release),
+            TransferKind::Download => self.delete_transfer(&transfer),
+            TransferKind::Release | TransferKind::Cancel => Ok(()),
         }
     }
 

@@ -117,7 +117,7 @@ impl Transaction<'_> {
                 _ => "only its author can change this message",
             }));
         }
-        self.apply_revision(target.clone(), &revision)?;
+        self.apply_reversibly(target.clone(), &revision)?;
         let chat = target.chat.clone();
         self.enqueue_hidden(
             &chat,
@@ -286,6 +286,9 @@ impl Transaction<'_> {
             );
         };
         self.delete_outbox_row(&row.chat, sort_key)?;
+        if let Some(original) = row.take_deleted() {
+            self.delete_file(&original)?;
+        }
         if let Some(mut message) = self.message(&row.chat, sort_key)? {
             message.message_ref = Some(message_ref);
             // The device's clock was ahead when the message was written offline.
@@ -384,6 +387,19 @@ impl Transaction<'_> {
             .is_some_and(|row| row.is_resend))
     }
 
+    /// Deletes the file and the text that a pending deletion of this message keeps for a rollback.
+    pub(super) fn finalize_deletion(&self, message: &Message) -> Result<()> {
+        const SQL: &str = "SELECT data FROM outbox
+            WHERE chat = ? AND data ->> '$.payload.Revision.original.sort_key' = ?";
+        for mut row in self.documents::<OutboxRow>(SQL, (&message.chat, message.sort_key))? {
+            if let Some(original) = row.take_deleted() {
+                self.put_outbox_row(&row)?;
+                self.delete_file(&original)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Undoes a rejected revision, given its target before the change.
     fn roll_back(&self, original: Message, relation: Relation) -> Result<()> {
         // A later revision of the same message was applied on top, and must not restore this one.
@@ -410,6 +426,9 @@ impl Transaction<'_> {
         match self.message(&original.chat, original.sort_key)? {
             Some(mut message) if !is_superseded => {
                 self.undo(&mut message, &original, relation);
+                if relation == Relation::Deletion {
+                    self.maybe_download(&self.chat_row(&message.chat)?, &message)?;
+                }
                 self.put_message(&message)
             }
             Some(_) | None => Ok(()),
@@ -429,9 +448,6 @@ impl Transaction<'_> {
             Relation::Deletion => {
                 (message.content, message.text) = (content, text);
                 (message.reply, message.reactions) = (reply, reactions);
-                if let Some(file) = message.file_mut() {
-                    file.is_downloaded = false;
-                }
             }
             _ if message.is_deleted() => {}
             Relation::Edit => (message.text, message.is_edited) = (text, is_edited),
@@ -464,6 +480,15 @@ impl OutboxRow {
             id: message.id.clone(),
             ..Self::default()
         }
+    }
+
+    /// Takes the original message out of a deletion, which can then no longer be rolled back.
+    fn take_deleted(&mut self) -> Option<Box<Message>> {
+        let Payload::Revision { original, .. } = &mut self.payload else {
+            return None;
+        };
+        let relation = self.relates_to.as_ref()?.relation();
+        original.take_if(|_| relation == Relation::Deletion)
     }
 }
 

@@ -159,7 +159,15 @@ impl Transaction<'_> {
     }
 
     /// Applies a revision to a stored message, if its sender is allowed to make it.
-    pub(crate) fn apply_revision(
+    pub(crate) fn apply_revision(&self, message: Message, revision: &Revision<'_>) -> Result<()> {
+        if revision.relation == Relation::Deletion && revision.is_authorized(&message) {
+            self.delete_file(&message)?;
+        }
+        self.apply_reversibly(message, revision)
+    }
+
+    /// Applies a revision, but keeps the file of a deleted message.
+    pub(super) fn apply_reversibly(
         &self,
         mut message: Message,
         revision: &Revision<'_>,
@@ -178,7 +186,7 @@ impl Transaction<'_> {
                 (message.text, message.is_edited) = (text.to_owned(), true);
             }
             Relation::Deletion => {
-                self.delete_file(&message)?;
+                self.stop_transfer(&message)?;
                 message.content = Content::Deleted {
                     is_by_self: by == self.me.user,
                 };
@@ -245,14 +253,17 @@ impl Transaction<'_> {
 
 impl Revision<'_> {
     pub(super) fn is_allowed(&self, message: &Message) -> bool {
-        let is_allowed = match self.relation {
+        self.is_authorized(message) && !message.is_deleted()
+    }
+
+    fn is_authorized(&self, message: &Message) -> bool {
+        match self.relation {
             Relation::Reaction => is_emoji(self.text),
             Relation::Edit => self.by == message.author,
             // In a group, the server checks that the sender is the author or an admin.
             Relation::Deletion => self.by == message.author || is_group(&message.chat),
             Relation::Reply | Relation::Unspecified => false,
-        };
-        is_allowed && !message.is_deleted()
+        }
     }
 }
 

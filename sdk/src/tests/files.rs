@@ -1,0 +1,110 @@
+//! A file is deleted or released only once the deletion of its message is final.
+
+use prost::Message as _;
+use roost_api::v1::{self, Code, Kind, Relation, Status};
+
+use super::{cursor, frame, text_from_bob};
+use crate::store::files::TransferKind;
+use crate::store::revisions::Revision;
+use crate::store::{Store, Transaction};
+use crate::{Message, Result};
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Edit,
+    Delete,
+    Accept,
+    Reject,
+    DeleteLocally,
+    DeleteOnOtherDevice,
+}
+
+#[test]
+fn only_a_final_deletion_destroys_a_file() {
+    use Step::{Accept, Delete, DeleteLocally, DeleteOnOtherDevice, Edit, Reject};
+    let cases: [(&[Step], bool); 9] = [
+        (&[Edit, Accept], true),
+        (&[Edit, Reject], true),
+        (&[Delete, Reject], true),
+        (&[Edit, Delete, Accept, Reject], true),
+        (&[Edit, Delete, Reject, Reject], true),
+        (&[Delete, Accept], false),
+        (&[Edit, Delete, Reject, Accept], false),
+        (&[Delete, DeleteLocally, Reject], false),
+        (&[Delete, DeleteOnOtherDevice, Reject], false),
+    ];
+    for (steps, is_kept) in cases {
+        for is_downloaded in [true, false] {
+            let case = format!("{steps:?}, downloaded: {is_downloaded}");
+            Store::signed_in(":memory:", 1).run(|tx| {
+                let message = receive_own_photo(tx, is_downloaded)?;
+                steps
+                    .iter()
+                    .try_for_each(|step| apply(tx, &message, *step))?;
+                let stored = tx.message("bob", message.sort_key)?.unwrap_or_default();
+                assert_eq!(tx.stored_size(&message)? > 0, is_kept, "{case}");
+                assert_eq!(stored.file(), message.file().filter(|_| is_kept), "{case}");
+                let expected = if is_kept && !is_downloaded {
+                    TransferKind::Download
+                } else {
+                    TransferKind::Release
+                };
+                let transfer = tx.transfer("bob", message.sort_key)?.unwrap();
+                assert!(transfer.kind == expected, "{case}");
+                Ok(())
+            });
+        }
+    }
+}
+
+/// Stores a photo from another of Ann's devices, with all or half of its content.
+fn receive_own_photo(tx: &Transaction<'_>, is_downloaded: bool) -> Result<Message> {
+    let file = v1::File {
+        id: "a".repeat(32),
+        r#type: "image/png".into(),
+        size: if is_downloaded { 4 } else { 8 },
+        ..v1::File::default()
+    };
+    let envelope = v1::Envelope {
+        from: "ann".into(),
+        device: 2,
+        to: "bob".into(),
+        kind: Kind::File.into(),
+        body: file.encode_to_vec().into(),
+        ..text_from_bob(1, "")
+    };
+    tx.apply_entries(&frame([(1, envelope)]))?;
+    let message = tx.messages_from("bob", 0, 1)?.remove(0);
+    tx.append_to_file(&message, 0, b"lake")?;
+    if is_downloaded {
+        tx.complete_file(message.clone())?;
+    }
+    tx.reload(&message)
+}
+
+fn apply(tx: &Transaction<'_>, message: &Message, step: Step) -> Result<()> {
+    let first_row = || tx.sendable_rows("bob", 1, |_| false).unwrap().remove(0);
+    match step {
+        Step::Edit => tx.enqueue_revision(message, Relation::Edit, "caption".into()),
+        Step::Delete => tx.enqueue_revision(message, Relation::Deletion, String::new()),
+        Step::Accept => {
+            let response = v1::SendResponse {
+                to: "bob".into(),
+                status: Status::Accepted.into(),
+                message_ref: cursor(2),
+                ..v1::SendResponse::default()
+            };
+            tx.apply_response(first_row().sort_key, &response)
+        }
+        Step::Reject => tx.reject(first_row(), Code::Forbidden),
+        Step::DeleteLocally => tx.delete_locally(&tx.reload(message)?),
+        Step::DeleteOnOtherDevice => {
+            let deletion = Revision {
+                relation: Relation::Deletion,
+                by: "ann",
+                text: "",
+            };
+            tx.apply_revision(tx.reload(message)?, &deletion)
+        }
+    }
+}
