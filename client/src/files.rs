@@ -8,26 +8,22 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
 use ring::digest::{Context, SHA256};
 use roost_api::v1::{Code, File};
 use tokio::fs::OpenOptions;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
-use tokio::time::timeout;
-use tonic::body::Body;
-use tonic::codegen::http::request::Builder;
-use tonic::codegen::http::{Method, Response, header};
+use tonic::codegen::http::{Request, header};
 
 use crate::accounts::AccountClient;
 use crate::display_names::sanitize_display_name;
 use crate::error::{Error, ServerError};
-use crate::media_connection::{AttemptError, retryable};
+use crate::media_connection::{MediaConnection, retryable};
 use crate::thumbnail;
 
 /// Maximum number of bytes uploaded per request.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Read timeout. If no data arrives for this long, the download resumes on another server.
-const READ_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of bytes downloaded per request.
+const DOWNLOAD_CHUNK_BYTES: usize = 4 << 20;
 /// Maximum number of consecutive retries without progress.
 const FAILURES_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(700);
@@ -87,47 +83,31 @@ impl AccountClient {
             ("sha256", &hex_digest),
         ];
         let metadata = metadata.map(|(name, value)| format!("{name} {}", STANDARD.encode(value)));
-        let create = |request: Builder| {
-            let request = request.method(Method::POST).uri("/media");
-            let request = request.header("upload-length", size);
-            request.header("upload-metadata", metadata.join(","))
-        };
         let mut source = tokio::fs::File::open(path).await.map_err(to_read_error)?;
         let (mut url_path, mut offset) = (String::new(), 0);
-        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
+        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
         while url_path.is_empty() || offset < size {
             let attempt = async {
-                let mut channel = self.rpc.open_channel(&mut servers).await?;
                 if url_path.is_empty() {
-                    let create_response = self
-                        .rpc
-                        .send_request(&mut channel, create, Bytes::new())
-                        .await?;
-                    let location = create_response.headers().get(header::LOCATION);
+                    let create = Request::post("/media")
+                        .header("upload-length", size)
+                        .header("upload-metadata", metadata.join(","));
+                    let headers = media.request(create).await?;
+                    let location = headers.get(header::LOCATION);
                     let location = location.and_then(|url_path| url_path.to_str().ok());
                     url_path = location
                         .ok_or_else(|| retryable("missing Location header in the response"))?
                         .to_owned();
                 }
-                let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
-                let response = self
-                    .rpc
-                    .send_request(&mut channel, head, Bytes::new())
-                    .await?;
-                let previous_offset = std::mem::replace(&mut offset, parse_offset(&response)?);
-                if offset > previous_offset {
+                let stored = media.query_offset(&url_path).await?;
+                if stored > std::mem::replace(&mut offset, stored) {
                     retries.reset();
+                    progress(offset, size);
                 }
                 while offset < size {
                     let chunk = read_chunk(&mut source, offset, size).await;
-                    let chunk = chunk.map_err(|error| AttemptError::Fatal(to_read_error(error)))?;
-                    let patch = |request: Builder| {
-                        let request = request.method(Method::PATCH).uri(&url_path);
-                        let request = request.header("upload-offset", offset);
-                        request.header(header::CONTENT_TYPE, "application/offset+octet-stream")
-                    };
-                    let response = self.rpc.send_request(&mut channel, patch, chunk).await?;
-                    offset = parse_offset(&response)?;
+                    let chunk = chunk.map_err(to_read_error)?;
+                    offset = media.upload_chunk(&url_path, offset, chunk).await?;
                     retries.reset();
                     progress(offset, size);
                 }
@@ -142,7 +122,8 @@ impl AccountClient {
 
     /// Downloads the file attached to a message from `from` into `directory`, which must exist, and
     /// then [releases](Self::release) it. Returns the path of the new file, whose name is a
-    /// sanitized form of the name in the message.
+    /// sanitized form of the name in the message. An interrupted download leaves a hidden file in
+    /// `directory`, from which the next call resumes.
     ///
     /// `progress` is called with the number of bytes received and the total size in bytes.
     ///
@@ -159,16 +140,24 @@ impl AccountClient {
         from: &str,
         file: &File,
         directory: &Path,
-        progress: impl FnMut(u64, u64),
+        mut progress: impl FnMut(u64, u64),
     ) -> Result<PathBuf, Error> {
         validate_id(file)?;
         let partial_path = directory.join(format!(".{}.part", safe_file_name(&file.id)));
-        if let Err(error) = self.download_to(&partial_path, from, file, progress).await {
-            // Ignore the result: if the partial file does not exist, the directory is not writable,
-            // which `error` already reports.
+        let is_resumed = tokio::fs::try_exists(&partial_path).await.unwrap_or(false);
+        let mut result = self
+            .download_to(&partial_path, from, file, &mut progress)
+            .await;
+        if is_resumed && has_code(&result, Code::Invalid) {
+            // A crash may have damaged the partial file.
             let _ = tokio::fs::remove_file(&partial_path).await;
-            return Err(error);
+            result = self.download_to(&partial_path, from, file, progress).await;
         }
+        if has_code(&result, Code::Invalid) || has_code(&result, Code::NotFound) {
+            // The download's error is the one to report.
+            let _ = tokio::fs::remove_file(&partial_path).await;
+        }
+        result?;
         let path = unique_path(directory, &safe_file_name(&file.name)).await;
         let rename_result = tokio::fs::rename(&partial_path, &path).await;
         rename_result.map_err(|error| write_error(&path, &error))?;
@@ -200,26 +189,19 @@ impl AccountClient {
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
         validate_id(file)?;
         let url_path = format!("/media/{from}/{}/release", file.id);
-        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
+        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
         loop {
-            let attempt = async {
-                let mut channel = self.rpc.open_channel(&mut servers).await?;
-                let post = |request: Builder| request.method(Method::POST).uri(&url_path);
-                self.rpc
-                    .send_request(&mut channel, post, Bytes::new())
-                    .await
-                    .map(drop)
-            };
-            match attempt.await {
-                // `NotFound` means that the file is already deleted.
-                Ok(())
-                | Err(AttemptError::Fatal(Error::Rejected(ServerError {
-                    code: Code::NotFound,
-                    ..
-                }))) => return Ok(()),
-                result => retries.handle_result(result).await?,
+            let result = media.request(Request::post(&url_path)).await.map(drop);
+            // `NotFound` means that the file is already deleted.
+            if result.is_ok() || has_code(&result, Code::NotFound) {
+                return Ok(());
             }
+            retries.handle_result(result).await?;
         }
+    }
+
+    fn media_connection(&self) -> MediaConnection {
+        MediaConnection::new(self.rpc.clone(), 0)
     }
 
     async fn download_to(
@@ -233,52 +215,32 @@ impl AccountClient {
         let mut target = OpenOptions::new()
             .write(true)
             .create(true)
-            .truncate(true)
+            .truncate(false)
             .open(partial_path)
             .await
             .map_err(to_write_error)?;
         let url_path = format!("/media/{from}/{}", file.id);
-        let (mut received, mut digest) = (0, Context::new(&SHA256));
-        let (mut retries, mut servers) = (RetryState::default(), self.rpc.servers());
+        let mut received = target
+            .seek(SeekFrom::End(0))
+            .await
+            .map_err(to_write_error)?;
+        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
         while received < file.size {
-            let attempt = async {
-                let mut channel = self.rpc.open_channel(&mut servers).await?;
-                let get = |request: Builder| {
-                    let request = request.method(Method::GET).uri(&url_path);
-                    request.header(header::RANGE, format!("bytes={received}-"))
-                };
-                let mut body = self
-                    .rpc
-                    .send_request(&mut channel, get, Bytes::new())
-                    .await?
-                    .into_body();
-                while received < file.size {
-                    let frame = timeout(READ_TIMEOUT, body.frame()).await;
-                    let frame = frame.map_err(|_| retryable("the download stalled"))?;
-                    let frame = frame.ok_or_else(|| retryable("the response ended prematurely"))?;
-                    let frame =
-                        frame.map_err(|error| AttemptError::Retryable(error.to_string()))?;
-                    let Ok(bytes) = frame.into_data() else {
-                        continue;
-                    };
-                    target
-                        .write_all(&bytes)
-                        .await
-                        .map_err(|error| AttemptError::Fatal(to_write_error(error)))?;
-                    digest.update(&bytes);
+            let chunk = media.download_chunk(&url_path, received, file.size, DOWNLOAD_CHUNK_BYTES);
+            match chunk.await {
+                Ok(bytes) => {
+                    target.write_all(&bytes).await.map_err(to_write_error)?;
+                    target.flush().await.map_err(to_write_error)?;
                     received += bytes.len() as u64;
                     retries.reset();
                     progress(received, file.size);
                 }
-                Ok(())
-            };
-            let result = attempt.await;
-            retries.handle_result(result).await?;
+                Err(error) => retries.handle_result(Err(error)).await?,
+            }
         }
-        // Errors from the last write surface only on flush.
-        target.flush().await.map_err(to_write_error)?;
         target.sync_all().await.map_err(to_write_error)?;
-        if digest.finish().as_ref() != file.digest {
+        let (_, digest) = hash_file(partial_path).await.map_err(to_write_error)?;
+        if digest != file.digest {
             let reason = "the downloaded file does not match the digest in the message";
             return Err(ServerError::new(Code::Invalid, reason).into());
         }
@@ -299,19 +261,15 @@ impl RetryState {
 
     /// Sleeps after a retryable failure. Returns an error if the failure is fatal or the retries
     /// are exhausted.
-    async fn handle_result(&mut self, result: Result<(), AttemptError>) -> Result<(), Error> {
+    async fn handle_result(&mut self, result: Result<(), Error>) -> Result<(), Error> {
         match result {
-            Ok(()) => Ok(()),
-            Err(AttemptError::Fatal(error)) => Err(error),
-            Err(AttemptError::Retryable(reason)) if self.failures == FAILURES_MAX => {
-                Err(Error::Unreachable(reason))
-            }
-            Err(AttemptError::Retryable(reason)) => {
+            Err(Error::Unreachable(reason)) if self.failures < FAILURES_MAX => {
                 tracing::debug!(reason, "retrying file transfer");
                 self.failures += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
                 Ok(())
             }
+            result => result,
         }
     }
 }
@@ -330,10 +288,8 @@ fn write_error(path: &Path, error: &std::io::Error) -> Error {
     Error::Invalid(format!("failed to write {}: {error}", path.display()))
 }
 
-fn parse_offset(response: &Response<Body>) -> Result<u64, AttemptError> {
-    let offset = response.headers().get("upload-offset");
-    let offset = offset.and_then(|offset| offset.to_str().ok()?.parse().ok());
-    offset.ok_or_else(|| retryable("missing or invalid Upload-Offset header in the response"))
+fn has_code(result: &Result<(), Error>, code: Code) -> bool {
+    matches!(result, Err(Error::Rejected(rejection)) if rejection.code == code)
 }
 
 /// Reads the next chunk of an upload.

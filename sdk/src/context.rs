@@ -1,9 +1,10 @@
 //! The state that the public handle and the workers share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_api::v1::{EphemeralEvent, Epoch};
@@ -14,6 +15,7 @@ use tokio::sync::{Notify, broadcast, watch};
 
 use crate::crypto::Key;
 use crate::database::Database;
+use crate::history::transfer::PartialPart;
 use crate::store::Store;
 use crate::store::device::Identity;
 use crate::{ConnectionState, Error, Event, Options, Result};
@@ -51,6 +53,8 @@ pub(crate) struct Context {
     pub(crate) is_present: watch::Sender<bool>,
     /// The contacts' online devices.
     pub(crate) online_devices: Mutex<BTreeSet<(String, u32)>>,
+    /// Partly moved history parts by transfer id. They outlive the workers, but not the process.
+    pub(crate) partial_parts: tokio::sync::Mutex<HashMap<String, PartialPart>>,
 }
 
 /// The app's instructions to the workers. Every change restarts them.
@@ -67,6 +71,8 @@ pub(crate) struct Login {
     pub(crate) me: Identity,
     /// Selects the server for file transfers, and increases when that server fails.
     pub(crate) media_attempt: Arc<AtomicUsize>,
+    /// The uptime at which the last chunk of a file was transferred.
+    pub(crate) transferred_at: Arc<Mutex<Option<Duration>>>,
     pub(crate) database: Database,
     pub(crate) rpc: RpcClient,
 }
@@ -128,6 +134,7 @@ impl Context {
             ephemeral: broadcast::Sender::new(EPHEMERAL_EVENTS_MAX),
             is_present: watch::Sender::default(),
             online_devices: Mutex::default(),
+            partial_parts: tokio::sync::Mutex::default(),
         })
     }
 
@@ -144,6 +151,7 @@ impl Context {
             .expect("Base64 is valid in a header");
         Ok(Login {
             media_attempt: Arc::default(),
+            transferred_at: Arc::default(),
             database: self.database.fenced(me.clone()),
             me,
             rpc,

@@ -99,11 +99,12 @@ impl Roost {
             .send_if_modified(|control| std::mem::take(&mut control.is_paused));
     }
 
-    /// Connects even while paused, receives the waiting messages and sends the outbox. Call it for
-    /// a push notification or from a background job.
+    /// Connects even while paused, receives the waiting messages, sends the outbox and finishes the
+    /// queued downloads. Call it for a push notification or from a background job.
     ///
     /// Returns false if `timeout_ms` elapses or `pause` is called first, or if another process has
     /// the session. That process then stores the messages, unless it was frozen without `pause`.
+    /// With `is_background`, it also returns false if downloads are left for the app.
     ///
     /// # Errors
     /// `Server` if the server has ended the session, for example with `REGISTERED_ELSEWHERE`.
@@ -242,12 +243,13 @@ async fn catch_up(context: &Context) -> Result<bool> {
             | ConnectionState::Online
             | ConnectionState::Offline { .. } => {}
         }
-        // A second process does not upload files, so it may be unable to empty the outbox.
-        if is_caught_up
-            && (context.is_background
-                || context.database.transact(|tx| tx.pending_count()).await? == 0)
-        {
-            return Ok(true);
+        if is_caught_up {
+            let work = |tx: &Transaction<'_>| Ok((tx.pending_count()?, tx.has_downloads()?));
+            let (pending_count, has_downloads) = context.database.transact(work).await?;
+            // A second process does not transfer files, so it may be unable to empty the outbox.
+            if context.is_background || pending_count == 0 && !has_downloads {
+                return Ok(!has_downloads);
+            }
         }
         changes.changed().await.map_err(Error::internal)?;
     }

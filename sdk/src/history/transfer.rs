@@ -41,6 +41,16 @@ pub(crate) struct TransferRow {
     pub(super) importer: Importer,
 }
 
+/// A part that is being uploaded or downloaded.
+#[derive(Default)]
+pub(crate) struct PartialPart {
+    pub(crate) file_id: String,
+    /// The whole part on the sender, and the bytes that have arrived on the receiver.
+    pub(crate) sealed: Vec<u8>,
+    /// The sender's position and progress at the end of the part.
+    pub(crate) end: (Exporter, f64),
+}
+
 /// Asks the user's other devices for their chats, replacing any earlier request.
 pub(crate) fn request(tx: &Transaction<'_>, link_secret: Option<Key>) -> Result<()> {
     TransferRow::all(tx)?

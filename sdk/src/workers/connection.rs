@@ -22,7 +22,8 @@ const IDLE_PING_INTERVAL: Duration = Duration::from_secs(29);
 /// Time without a response to a request before a ping.
 const BUSY_PING_INTERVAL: Duration = Duration::from_secs(3);
 const PONG_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout after a session has timed out. On a slow network, a pong waits behind the entries.
+/// The timeout after a session has timed out, or a pong was late during a file transfer. On a slow
+/// network, a pong waits behind the entries and files.
 const SLOW_PONG_TIMEOUT: Duration = Duration::from_secs(40);
 const TIMED_OUT: &str = "the server does not respond";
 /// A session that lasts this long counts as a success.
@@ -242,6 +243,13 @@ impl Driver<'_> {
             (self.received_at, self.ping_at, self.is_ping_pending) =
                 (now, now + IDLE_PING_INTERVAL, false);
         } else if now >= self.ping_at {
+            let transferred_at = *self.login.transferred_at.lock();
+            let is_link_busy = transferred_at.is_some_and(|time| now < time + 2 * PONG_TIMEOUT);
+            if self.is_ping_pending && is_link_busy && self.pong_timeout < SLOW_PONG_TIMEOUT {
+                self.ping_at = now + SLOW_PONG_TIMEOUT.saturating_sub(self.pong_timeout);
+                self.pong_timeout = SLOW_PONG_TIMEOUT;
+                return None;
+            }
             if std::mem::replace(&mut self.is_ping_pending, true) {
                 return Some(Failure::Lost(TIMED_OUT.to_owned()));
             }

@@ -30,10 +30,17 @@ struct Attempt<'a> {
     transfer: Transfer,
 }
 
+/// A transfer whose last attempt has failed.
+struct Retry {
+    media: Media,
+    backoff: Backoff,
+    due_at: Instant,
+}
+
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let mut written = login.database.notifier.written.subscribe();
     let (mut attempts, mut active) = (FuturesUnordered::new(), HashSet::new());
-    let mut retries: HashMap<(String, i64), (Backoff, Instant)> = HashMap::new();
+    let mut retries: HashMap<(String, i64), Retry> = HashMap::new();
     loop {
         if active.is_empty() {
             context.wait_until_online().await;
@@ -45,32 +52,38 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
             .await;
         let now = Instant::now();
         let list_retry = ready.is_err().then_some(now + LIST_RETRY_DELAY);
-        for transfer in ready.into_iter().flatten() {
-            let key = (transfer.chat.clone(), transfer.sort_key);
-            let is_due = retries.get(&key).is_none_or(|(_, time)| *time <= now);
+        let key_of = |transfer: &Transfer| (transfer.chat.clone(), transfer.sort_key);
+        let mut ready = ready.unwrap_or_default();
+        // Transfers that keep failing must not take the slots of the others.
+        ready.sort_by_cached_key(|transfer| {
+            retries.get(&key_of(transfer)).map(|retry| retry.due_at)
+        });
+        for transfer in ready {
+            let key = key_of(&transfer);
+            let is_due = retries.get(&key).is_none_or(|retry| retry.due_at <= now);
             if is_due && active.len() < CONCURRENT_TRANSFERS_MAX && active.insert(key.clone()) {
+                let (media, backoff) = match retries.remove(&key) {
+                    Some(retry) => (retry.media, retry.backoff),
+                    None => (Media::new(login, &transfer.owner), BACKOFF),
+                };
                 let attempt = Attempt {
                     login,
-                    media: Media::new(login, &transfer.owner),
+                    media,
                     transfer,
                 };
-                attempts.push(async move { (key, attempt.run().await) });
+                attempts.push(async move { (key, attempt.run(backoff).await) });
             }
         }
         let retry_at = retries
             .values()
-            .map(|(_, time)| *time)
+            .map(|retry| retry.due_at)
             .filter(|time| *time > now)
             .chain(list_retry)
             .min();
         tokio::select! {
-            Some((key, result)) = attempts.next() => {
+            Some((key, retry)) = attempts.next() => {
                 active.remove(&key);
-                let (mut backoff, _) = retries.remove(&key).unwrap_or((BACKOFF, now));
-                if result.is_err() {
-                    let time = Instant::now() + backoff.next_delay();
-                    retries.insert(key, (backoff, time));
-                }
+                retries.extend(retry.map(|retry| (key, retry)));
             }
             _ = written.changed() => {}
             () = sleep_until(retry_at.unwrap_or(now)), if retry_at.is_some() => {}
@@ -79,8 +92,21 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
 }
 
 impl Attempt<'_> {
+    async fn run(mut self, mut backoff: Backoff) -> Option<Retry> {
+        self.execute().await.err()?;
+        if self.media.take_progress() {
+            backoff.reset();
+        }
+        let due_at = Instant::now() + backoff.next_delay();
+        Some(Retry {
+            media: self.media,
+            backoff,
+            due_at,
+        })
+    }
+
     /// Fails if the transfer must be retried.
-    async fn run(mut self) -> Result<()> {
+    async fn execute(&mut self) -> Result<()> {
         let kind = self.transfer.kind;
         let result = match kind {
             TransferKind::Upload => self.upload().await,

@@ -9,7 +9,7 @@ use super::BACKOFF;
 use super::media::{Media, permanent_code};
 use crate::context::{Context, Login};
 use crate::crypto::Key;
-use crate::history::transfer::{PENDING_PARTS_MAX, TransferRow};
+use crate::history::transfer::{PENDING_PARTS_MAX, PartialPart, TransferRow};
 use crate::history::{PART_BYTES_MAX, seal_part};
 use crate::store::Transaction;
 use crate::store::files::CHUNK_BYTES;
@@ -17,28 +17,37 @@ use crate::{Error, HistoryState, Result};
 
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let (mut written, mut backoff) = (login.database.notifier.written.subscribe(), BACKOFF);
+    let mut media = Media::new(login, &login.me.user);
     loop {
         context.wait_until_online().await;
-        if move_parts(login).await.is_ok() {
+        if move_parts(context, login, &mut media).await.is_ok() {
             backoff.reset();
+            // This closes the idle connection.
+            media = Media::new(login, &login.me.user);
             // Moving a part is itself a write.
             drop(written.changed().await);
         } else {
+            if media.take_progress() {
+                backoff.reset();
+            }
             sleep(backoff.next_delay()).await;
         }
     }
 }
 
 /// Moves at most one part of each transfer.
-async fn move_parts(login: &Login) -> Result<()> {
-    for row in login.database.transact(TransferRow::all).await? {
-        let (HistoryState::Transferring, Some(key)) = (row.view.state, row.key) else {
-            continue;
-        };
+async fn move_parts(context: &Context, login: &Login, media: &mut Media) -> Result<()> {
+    let mut rows = login.database.transact(TransferRow::all).await?;
+    rows.retain(|row| row.view.state == HistoryState::Transferring);
+    let mut parts = context.partial_parts.lock().await;
+    parts.retain(|id, _| rows.iter().any(|row| row.view.id == *id));
+    for row in rows {
+        let Some(key) = row.key else { continue };
+        let part = parts.entry(row.view.id.clone()).or_default();
         let has_room = !row.exporter.is_done && row.pending_parts.len() < PENDING_PARTS_MAX;
         let result = match (row.view.is_sender, row.pending_parts.front()) {
-            (true, _) if has_room => send_part(login, &row, key).await,
-            (false, Some((file_id, _))) => receive_part(login, &row, file_id).await,
+            (true, _) if has_room => send_part(login, media, &row, key, part).await,
+            (false, Some((file_id, _))) => receive_part(login, media, &row, file_id, part).await,
             _ => continue,
         };
         let Err(error) = result else { continue };
@@ -56,14 +65,19 @@ async fn move_parts(login: &Login) -> Result<()> {
     Ok(())
 }
 
-async fn send_part(login: &Login, row: &TransferRow, key: Key) -> Result<()> {
+/// Exports the next part and creates its upload. Returns `None` if it is no longer needed.
+async fn start_part(
+    login: &Login,
+    media: &mut Media,
+    row: &TransferRow,
+    key: Key,
+) -> Result<Option<PartialPart>> {
     let (mut exporter, index) = (row.exporter.clone(), row.next_index());
     let export = login.database.transact(move |tx| {
         let part = exporter.next_part(tx)?;
         Ok((seal_part(&key, index, &part), part.progress, exporter))
     });
     let (sealed, progress, exporter) = export.await?;
-    let mut media = Media::new(login, &login.me.user);
     let id = media
         .create(
             sealed.len() as i64,
@@ -78,15 +92,44 @@ async fn send_part(login: &Login, row: &TransferRow, key: Key) -> Result<()> {
         row.save(tx)
     });
     if !is_needed.await? {
-        return media.delete(&id).await;
+        return media.delete(&id).await.map(|()| None);
     }
+    Ok(Some(PartialPart {
+        file_id: id,
+        sealed,
+        end: (exporter, progress),
+    }))
+}
+
+async fn send_part(
+    login: &Login,
+    media: &mut Media,
+    row: &TransferRow,
+    key: Key,
+    part: &mut PartialPart,
+) -> Result<()> {
     let mut offset = 0;
-    while let Some(chunk) = sealed
+    if row.upload_id.as_ref() == Some(&part.file_id) {
+        offset = media.offset(&part.file_id).await.inspect_err(|error| {
+            if error.final_code() == Some(Code::NotFound) {
+                // The retry starts over.
+                *part = PartialPart::default();
+            }
+        })?;
+    } else if let Some(started) = start_part(login, media, row, key).await? {
+        *part = started;
+    } else {
+        return Ok(());
+    }
+    let id = part.file_id.clone();
+    while let Some(chunk) = part
+        .sealed
         .get(offset as usize..)
         .and_then(|rest| rest.chunks(CHUNK_BYTES).next())
     {
         offset = media.upload(&id, offset, chunk.to_vec()).await?;
     }
+    let (exporter, progress) = std::mem::take(part).end;
     change(login, row, move |tx, row| {
         if row.upload_id != Some(id) {
             return Err(Error::invalid("another process has replaced the upload"));
@@ -97,15 +140,24 @@ async fn send_part(login: &Login, row: &TransferRow, key: Key) -> Result<()> {
     .map(drop)
 }
 
-async fn receive_part(login: &Login, row: &TransferRow, id: &str) -> Result<()> {
-    let (mut media, mut sealed) = (Media::new(login, &login.me.user), Vec::new());
-    let size = media.offset(id).await?;
+async fn receive_part(
+    login: &Login,
+    media: &mut Media,
+    row: &TransferRow,
+    id: &str,
+    part: &mut PartialPart,
+) -> Result<()> {
+    if part.file_id != id {
+        (part.file_id, part.sealed) = (id.to_owned(), Vec::new());
+    }
+    let (size, sealed) = (media.size(id).await?, &mut part.sealed);
     if size > PART_BYTES_MAX as i64 {
         return Err(Error::server(Code::TooLarge, "the part is too large"));
     }
     while (sealed.len() as i64) < size {
         sealed.extend_from_slice(&media.download(id, sealed.len() as i64, size).await?);
     }
+    let sealed = std::mem::take(sealed);
     change(login, row, |tx, row| row.store_part(tx, sealed))
         .await
         .map(drop)

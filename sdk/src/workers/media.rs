@@ -2,27 +2,29 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
+use parking_lot::Mutex;
 use roost_api::v1::Code;
-use roost_client::wire::MediaConnection;
-use tonic::codegen::http::request::Builder;
-use tonic::codegen::http::{Request, Response, StatusCode};
+use roost_client::wire::{MediaConnection, uptime};
+use tonic::codegen::http::Request;
 
 use crate::body::is_file_id;
 use crate::context::Login;
 use crate::store::files::CHUNK_BYTES;
 use crate::text::is_address;
-use crate::{Error, Result};
+use crate::{Error, Result, clamp};
 
-/// A client for the files of one owner.
+/// A client for the files of one owner. Reuse it for retries, because it adapts to the link.
 pub(super) struct Media {
     connection: MediaConnection,
     owner: String,
     attempt: usize,
     current_attempt: Arc<AtomicUsize>,
+    transferred_at: Arc<Mutex<Option<Duration>>>,
+    has_progressed: bool,
 }
 
 impl Media {
@@ -33,6 +35,8 @@ impl Media {
             attempt,
             current_attempt: Arc::clone(&login.media_attempt),
             owner: owner.to_owned(),
+            transferred_at: Arc::clone(&login.transferred_at),
+            has_progressed: false,
         }
     }
 
@@ -45,8 +49,11 @@ impl Media {
         let request = Request::post("/media")
             .header("upload-length", size)
             .header("upload-metadata", fields.join(","));
-        let response = self.send(request, Vec::new()).await?;
-        Ok(header(&response, "location")?
+        let result = self.connection.request(request).await;
+        let headers = self.check(result)?;
+        let location = headers.get("location").and_then(|path| path.to_str().ok());
+        Ok(location
+            .ok_or_else(malformed)?
             .rsplit('/')
             .next()
             .unwrap_or_default()
@@ -55,68 +62,74 @@ impl Media {
 
     /// Returns the number of bytes that the server has of one of the user's own files.
     pub(super) async fn offset(&mut self, id: &str) -> Result<i64> {
-        upload_offset(&self.send(Request::head(self.path(id)?), Vec::new()).await?)
+        let result = self.connection.query_offset(&self.path(id)?).await;
+        self.check(result).map(clamp)
     }
 
-    /// Uploads a chunk and returns the next offset, which is greater than `offset`.
-    pub(super) async fn upload(&mut self, id: &str, offset: i64, chunk: Vec<u8>) -> Result<i64> {
-        let request = Request::patch(self.path(id)?)
-            .header("content-type", "application/offset+octet-stream")
-            .header("upload-offset", offset);
-        let next = upload_offset(&self.send(request, chunk).await?)?;
-        if next > offset {
-            Ok(next)
-        } else {
-            Err(malformed())
+    /// Returns the size of a complete file.
+    pub(super) async fn size(&mut self, id: &str) -> Result<i64> {
+        match self.offset(id).await {
+            // A response to HEAD has no body, so only a GET shows whether a proxy sent it.
+            Err(error) if error.final_code().is_some() => {
+                self.download(id, 0, 1).await.and(Err(malformed()))
+            }
+            result => result,
         }
+    }
+
+    /// Uploads a prefix of `chunk` and returns the next offset, which is greater than `offset`.
+    pub(super) async fn upload(&mut self, id: &str, offset: i64, chunk: Vec<u8>) -> Result<i64> {
+        let (path, offset) = (self.path(id)?, offset as u64);
+        let result = self
+            .connection
+            .upload_chunk(&path, offset, chunk.into())
+            .await;
+        let next = self.check(result)?;
+        self.record_progress();
+        Ok(clamp(next))
     }
 
     /// Downloads the chunk at `offset`, which is never empty.
-    pub(super) async fn download(&mut self, id: &str, offset: i64, size: i64) -> Result<Bytes> {
-        let range = format!(
-            "bytes={offset}-{}",
-            size.min(offset + CHUNK_BYTES as i64) - 1
-        );
-        let response = self
-            .send(
-                Request::get(self.path(id)?).header("range", range),
-                Vec::new(),
-            )
-            .await?;
-        // A proxy may ignore the range or return its own page.
-        let is_whole = offset == 0 && response.body().len() as i64 == size;
-        if response.body().is_empty()
-            || response.status() != StatusCode::PARTIAL_CONTENT && !is_whole
-        {
-            return Err(malformed());
-        }
-        Ok(response.into_body())
+    pub(super) async fn download(&mut self, id: &str, offset: i64, size: i64) -> Result<Vec<u8>> {
+        let result = self
+            .connection
+            .download_chunk(&self.path(id)?, offset as u64, size as u64, CHUNK_BYTES)
+            .await;
+        self.check(result).inspect(|_| self.record_progress())
     }
 
     pub(super) async fn release(&mut self, id: &str) -> Result<()> {
-        self.send(Request::post(self.path(id)? + "/release"), Vec::new())
-            .await
-            .map(drop)
+        let request = Request::post(self.path(id)? + "/release");
+        let result = self.connection.request(request).await;
+        self.check(result).map(drop)
     }
 
     pub(super) async fn delete(&mut self, id: &str) -> Result<()> {
-        self.send(Request::delete(self.path(id)?), Vec::new())
-            .await
-            .map(drop)
+        let request = Request::delete(self.path(id)?);
+        let result = self.connection.request(request).await;
+        self.check(result).map(drop)
     }
 
-    async fn send(&mut self, request: Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
-        let result = self
-            .connection
-            .request(request, body.into(), CHUNK_BYTES)
-            .await;
+    /// Returns whether a chunk has been transferred since the last call.
+    pub(super) fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_progressed)
+    }
+
+    fn record_progress(&mut self) {
+        self.has_progressed = true;
+        *self.transferred_at.lock() = Some(uptime());
+    }
+
+    /// Makes new transfers avoid a server that has failed.
+    fn check<T>(&mut self, result: std::result::Result<T, roost_client::Error>) -> Result<T> {
         if result
             .as_ref()
             .is_err_and(roost_client::Error::is_retryable)
         {
+            self.attempt += 1;
             // Concurrent failures of one server count once.
             self.current_attempt
-                .fetch_max(self.attempt + 1, Ordering::Relaxed);
+                .fetch_max(self.attempt, Ordering::Relaxed);
         }
         Ok(result?)
     }
@@ -130,26 +143,16 @@ impl Media {
 }
 
 /// Returns the code of an error after which a transfer must be given up. An upload that the server
-/// has lost starts over, and a removed device may sign in again.
+/// has lost starts over, a removed device may sign in again, and a suspension may be lifted.
 pub(super) fn permanent_code(error: &Error, is_upload: bool) -> Option<Code> {
+    let temporary = if is_upload {
+        Code::NotFound
+    } else {
+        Code::Forbidden
+    };
     error
         .final_code()
-        .filter(|code| !(error.is_device_removed() || is_upload && *code == Code::NotFound))
-}
-
-fn upload_offset(response: &Response<Bytes>) -> Result<i64> {
-    header(response, "upload-offset")?
-        .parse()
-        .map(crate::clamp)
-        .map_err(|_| malformed())
-}
-
-fn header<'a>(response: &'a Response<Bytes>, name: &str) -> Result<&'a str> {
-    response
-        .headers()
-        .get(name)
-        .and_then(|value| value.to_str().ok())
-        .ok_or_else(malformed)
+        .filter(|code| !error.is_device_removed() && *code != temporary)
 }
 
 fn malformed() -> Error {

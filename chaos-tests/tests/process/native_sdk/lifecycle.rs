@@ -67,7 +67,8 @@ async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()
     fixture.cluster.finish().await
 }
 
-/// A frame that takes seconds to arrive must not be mistaken for an empty queue.
+/// A frame that takes seconds to arrive must not be mistaken for an empty queue, and a download
+/// must be finished or reported.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn sync_waits_for_a_slow_network() -> Result<()> {
@@ -89,12 +90,25 @@ async fn sync_waits_for_a_slow_network() -> Result<()> {
         }
     });
     let extension = Roost::open(Options {
-        servers,
+        servers: servers.clone(),
         is_background: true,
         ..fixture.options(BOB)
     })
     .await?;
     ensure!(extension.sync(60_000).await? && messages(&extension, ANN).await?.len() == 1);
+
+    fixture.send_file(&ann, 60_000).await?;
+    ensure!(ann.sync(60_000).await? && extension.sync(60_000).await?);
+    let message = find(&extension, ANN, "file", |_| true).await?;
+    extension.download(message.clone()).await?;
+    ensure!(!extension.sync(60_000).await?);
+    let app = Roost::open(Options {
+        servers,
+        ..fixture.options(BOB)
+    })
+    .await?;
+    app.pause().await?;
+    ensure!(app.sync(60_000).await? && app.get_file(message).await?.is_some());
     fixture.cluster.finish().await
 }
 
