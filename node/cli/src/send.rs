@@ -75,8 +75,10 @@ pub(crate) struct Args {
     /// The status to wait for.
     #[arg(long, value_enum, default_value_t = Until::Accepted)]
     until: Until,
-    /// Give up if no message gets a response for this long.
+    /// Give up if no message gets a response, or an upload makes no progress, for this long. With
+    /// `--file`, the default is 30s.
     #[arg(long, value_parser = parse_duration, default_value = "10s")]
+    #[arg(default_value_if("file", clap::builder::ArgPredicate::IsPresent, "30s"))]
     timeout: Duration,
     /// Print one JSON object per message: id, to, status, seq, code, retryable.
     #[arg(long)]
@@ -264,12 +266,22 @@ fn single_message(body: Vec<u8>) -> mpsc::Receiver<std::io::Result<Line>> {
 async fn upload(args: &Args, server: &ServerArgs, path: &Path) -> Result<Vec<u8>, Failure> {
     let account = server.account_client(&args.sender)?;
     let progress = Progress::new("uploaded");
-    let file = account.upload(path, args.to.as_str(), |done, total| {
-        progress.update(done, total)
+    let last_response_at = Mutex::new(Instant::now());
+    let idle_timeout = IdleTimeout {
+        read_at: Instant::now(),
+        last_response_at: &last_response_at,
+        timeout: args.timeout,
+    };
+    let upload = account.upload(path, args.to.as_str(), |done, total| {
+        *last_response_at.lock() = Instant::now();
+        progress.update(done, total);
     });
+    let Some(file) = idle_timeout.wait(upload).await else {
+        return Err(Failure::timed_out("the upload made no progress", None));
+    };
     let file = File {
         caption: args.text.clone().unwrap_or_default(),
-        ..file.await?
+        ..file?
     };
     Ok(file.encode_to_vec())
 }
