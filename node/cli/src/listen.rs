@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::FutureExt as _;
@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::connection_args::{Identity, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
 use crate::message_output;
+use crate::saved_files::SavedFiles;
 use crate::signals::ShutdownSignal;
 
 /// Maximum number of entries to print before flushing and acknowledging.
@@ -54,7 +55,7 @@ pub(crate) struct Args {
     #[arg(long)]
     no_ack: bool,
     /// Save attached files to this directory. A message is acknowledged only after its file is
-    /// saved.
+    /// saved or, if it is unavailable, recorded there for the next run to retry.
     #[arg(long, value_name = "DIR", conflicts_with = "no_ack")]
     save: Option<PathBuf>,
     /// Mark printed messages as read.
@@ -84,8 +85,12 @@ struct PrintState {
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let deadline = args.timeout.map(|timeout| Instant::now() + timeout);
     let mut stop = ShutdownSignal::listen()?;
+    let mut saved_files = tokio::select! {
+        result = resume_saving(&args, server) => result?,
+        () = stop.wait() => return Ok(Exit::Done),
+    };
+    let deadline = args.timeout.map(|timeout| Instant::now() + timeout);
     let mut attach = AttachOptions::default();
     if args.no_ack {
         attach.window_entries = PEEK_ENTRIES_MAX;
@@ -112,9 +117,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             Some(incoming) = entries.next() => {
                 print_batch(&args, &mut entries, incoming, &mut print_state)?;
                 let files = std::mem::take(&mut print_state.files);
-                if let Some(directory) = &args.save {
+                if let Some(saved_files) = &mut saved_files {
                     tokio::select! {
-                        save_result = save_files(&args, server, directory, files) => save_result?,
+                        save_result = saved_files.save(files) => save_result?,
                         // The messages are not acknowledged, so they will be redelivered.
                         () = stop.wait() => return Ok(Exit::Done),
                     }
@@ -159,6 +164,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     drop(read_marks);
     let connection_state = client.connection_state();
     client.close().await;
+    saved_files.map_or(Ok(()), SavedFiles::finish)?;
     finish(
         &args,
         timed_out,
@@ -184,36 +190,14 @@ async fn report_outages(client: &Client) -> Infallible {
     }
 }
 
-/// Downloads the files. A file that no longer exists is reported and skipped.
-async fn save_files(
-    args: &Args,
-    server: &ServerArgs,
-    directory: &Path,
-    files: Vec<(String, File)>,
-) -> Result<(), Failure> {
-    for (from, file) in files {
-        std::fs::create_dir_all(directory).map_err(|error| {
-            Failure::usage(format!("failed to create {}: {error}", directory.display()))
-        })?;
-        let account = server.account_client(&args.receiver)?;
-        let progress = message_output::Progress::new("downloaded");
-        let download = account.download(&from, &file, directory, |done, total| {
-            progress.update(done, total)
-        });
-        match download.await {
-            Ok(path) => eprintln!(
-                "saved {}",
-                message_output::sanitize(&path.to_string_lossy())
-            ),
-            // Skip the file, because a retry would fail the same way.
-            Err(Error::Rejected(rejection)) if !rejection.retryable => {
-                let name = message_output::sanitize(&file.name);
-                eprintln!("failed to save {name}: {rejection}");
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
+async fn resume_saving(args: &Args, server: &ServerArgs) -> Result<Option<SavedFiles>, Failure> {
+    let Some(directory) = &args.save else {
+        return Ok(None);
+    };
+    let account = server.account_client(&args.receiver)?;
+    let mut saved_files = SavedFiles::open(account, &args.receiver.user, directory)?;
+    saved_files.retry_pending().await?;
+    Ok(Some(saved_files))
 }
 
 fn finish(

@@ -26,6 +26,7 @@ mod node_admin;
 mod probe;
 mod register;
 mod registration_lock;
+mod saved_files;
 mod send;
 mod service_account;
 mod shard;
