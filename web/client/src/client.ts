@@ -608,11 +608,12 @@ export class Roost {
    *
    * @throws Error if the device is not signed in.
    */
-  async download({ chat, sortKey, content }: Message): Promise<void> {
-    if (content.type === 'file' && content.file.id)
-      await this.#updateAndSend(chat, async (tx) =>
-        enqueueDownload(tx, chat, sortKey, content.file),
-      )
+  async download({ chat, sortKey }: Message): Promise<void> {
+    await this.#updateAndSend(chat, async (tx) => {
+      const { content } = (await tx.get('messages', [chat, sortKey])) ?? {}
+      if (content?.type === 'file' && content.file.id && !content.file.isDownloaded)
+        enqueueDownload(tx, chat, sortKey, content.file)
+    })
   }
 
   /**

@@ -101,6 +101,10 @@ export class Connection {
     })
   }
 
+  handleTransferProgress(): void {
+    this.#session.handleTransferProgress(Date.now())
+  }
+
   /** Sends a frame if the connection is open, and drops it otherwise. */
   sendBestEffort(effect: (session: Session) => Effect): void {
     if (this.#state === 'open') this.#runEffects([effect(this.#session)])

@@ -8,6 +8,8 @@
 
 import type { Account, Store, Transfer, WriteTransaction } from './core/store.js'
 import {
+  readPartialFile,
+  recordDownloadChunk,
   recordDownloadDone,
   recordTransferFailed,
   recordUploadDone,
@@ -32,6 +34,8 @@ export interface FileTransfersOptions {
   write: <Result>(fn: (tx: WriteTransaction) => Promise<Result>) => Promise<Result>
   /** Called when an upload ends, because a message in this chat may now be ready to send. */
   onReady: (chat: string) => void
+  /** Called whenever the server responds. */
+  onProgress?: () => void
 }
 
 /** Runs the pending transfers in the store. Only the leader tab has an instance. */
@@ -48,7 +52,12 @@ export class FileTransfers {
 
   constructor(options: FileTransfersOptions) {
     this.#options = options
-    this.#media = new MediaClient(options.account, options.nodes, options.stopSignal)
+    this.#media = new MediaClient(
+      options.account,
+      options.nodes,
+      options.stopSignal,
+      options.onProgress,
+    )
     options.stopSignal.addEventListener('abort', () => clearTimeout(this.#timer))
   }
 
@@ -59,15 +68,17 @@ export class FileTransfers {
     if (resetBackoff) for (const backoff of this.#backoffs.values()) backoff.retryAtMs = 0
     const transfers = await store.read((tx) => tx.scan('transfers'))
     if (stopSignal.aborted) return
-    const seenQueues = new Set<string>()
-    let nextRetryAtMs = Infinity
+    const queues = new Map<string, { transfer: Transfer; retryAtMs: number }>()
     for (const transfer of transfers) {
-      const queueKey =
-        transfer.type === 'upload' ? transfer.chat : `${transfer.chat} ${transfer.sortKey}`
-      const retryAtMs = this.#backoffs.get(queueKey)?.retryAtMs ?? 0
-      const isNextInQueue = !seenQueues.has(queueKey) && !this.#activeQueues.has(queueKey)
-      seenQueues.add(queueKey)
-      if (!isNextInQueue || this.#activeQueues.size >= CONCURRENT_TRANSFERS_MAX) continue
+      const queueKey = toQueueKey(transfer)
+      if (!queues.has(queueKey) && !this.#activeQueues.has(queueKey))
+        queues.set(queueKey, { transfer, retryAtMs: this.#backoffs.get(queueKey)?.retryAtMs ?? 0 })
+    }
+    // Transfers that keep failing must not take the slots of the others.
+    const sorted = [...queues].sort(([, a], [, b]) => a.retryAtMs - b.retryAtMs)
+    let nextRetryAtMs = Infinity
+    for (const [queueKey, { transfer, retryAtMs }] of sorted) {
+      if (this.#activeQueues.size >= CONCURRENT_TRANSFERS_MAX) break
       if (retryAtMs <= Date.now()) void this.#run(queueKey, transfer)
       else nextRetryAtMs = Math.min(nextRetryAtMs, retryAtMs)
     }
@@ -118,7 +129,11 @@ export class FileTransfers {
         if (!isPermanent(error, type)) throw error
       },
     )
-    await write(async (tx) => tx.delete('transfers', [chat, sortKey]))
+    await write(async (tx) => {
+      const current = await tx.get('transfers', [chat, sortKey])
+      if (current?.type === type && current.id === transfer.id)
+        tx.delete('transfers', [chat, sortKey])
+    })
   }
 
   async #upload(transfer: Transfer): Promise<void> {
@@ -139,13 +154,14 @@ export class FileTransfers {
       id = uploadId
       offset = 0
     }
+    const address = { ...transfer, id }
     while (offset < content.size) {
       if (!(await this.#isStillNeeded(transfer))) return
       this.#reportProgress(transfer, offset / content.size)
-      offset = await this.#media.uploadChunk({ ...transfer, id }, content, offset)
+      offset = await this.#media.uploadChunk(address, content, offset)
+      this.#backoffs.delete(toQueueKey(transfer))
     }
-    const uploadId = id
-    await write((tx) => recordUploadDone(tx, transfer, uploadId, digest))
+    await write((tx) => recordUploadDone(tx, transfer, address.id, digest))
   }
 
   async #download(transfer: Transfer): Promise<void> {
@@ -153,15 +169,20 @@ export class FileTransfers {
     const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.sortKey]))
     if (message?.content.type !== 'file') return
     const { sizeBytes, digest } = message.content.file
-    const chunks: Blob[] = []
-    for (let offset = 0; offset < sizeBytes; ) {
+    const chunks = await store.read((tx) => readPartialFile(tx, transfer))
+    let offset = chunks.reduce((sum, { length }) => sum + length, 0)
+    while (offset < sizeBytes) {
       if (!(await this.#isStillNeeded(transfer))) return
       this.#reportProgress(transfer, offset / sizeBytes)
       const chunk = await this.#media.downloadChunk(transfer, offset, sizeBytes)
-      chunks.push(chunk)
-      offset += chunk.size
+      const bytes = new Uint8Array(await chunk.arrayBuffer())
+      if (offset + bytes.length < sizeBytes)
+        await write((tx) => recordDownloadChunk(tx, transfer, offset, bytes))
+      chunks.push(bytes)
+      offset += bytes.length
+      this.#backoffs.delete(toQueueKey(transfer))
     }
-    const content = new Uint8Array(await new Blob(chunks).arrayBuffer())
+    const content = new Uint8Array(await new Blob(chunks as BlobPart[]).arrayBuffer())
     // Treat a file that does not match the digest in its message as missing.
     if (digest?.length && !bytesEqual(digest, await sha256(content)))
       throw new TransferError(Code.NOT_FOUND)
@@ -178,6 +199,9 @@ export class FileTransfers {
     this.#options.broadcast({ type: 'progress', chat, sortKey, fraction })
   }
 }
+
+const toQueueKey = ({ type, chat, sortKey }: Transfer): string =>
+  type === 'upload' ? chat : `${chat} ${sortKey}`
 
 const toHex = (bytes: Uint8Array): string =>
   [...bytes].map((byte) => byte.toString(16).padStart(2, '0')).join('')

@@ -101,15 +101,17 @@ export class Reconnector {
     this.#nodes = [...options.nodes]
     // A service worker uses the lowest epoch, so that its session never displaces another.
     if (options.isBackground) this.#epoch = create(EpochSchema)
+    const onProgress = () => this.#connection?.handleTransferProgress()
     this.#transfers = new FileTransfers({
       ...options,
+      onProgress,
       write: (fn) => this.#write(fn),
       onReady: (chat) => this.flushChat(chat),
     })
     const { account, nodes, broadcast, stopSignal } = options
     this.#history = new HistoryRunner(
       { account, broadcast, store: this.#fencedStore },
-      new MediaClient(account, nodes, stopSignal),
+      new MediaClient(account, nodes, stopSignal, onProgress),
       stopSignal,
     )
     stopSignal.addEventListener('abort', () => {

@@ -1,9 +1,10 @@
 import assert from 'node:assert/strict'
-import { beforeEach, test } from 'node:test'
+import { beforeEach, mock, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import { applyEntries } from '../src/core/inbox.js'
-import { enqueueMessage } from '../src/core/outbox.js'
+import { applyRevision, deleteMessage } from '../src/core/messages.js'
+import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
 import { listSendable } from '../src/core/resend_after_restore.js'
 import type { Account, Message, Store } from '../src/core/store.js'
 import { deleteFile } from '../src/core/transfer_state.js'
@@ -14,13 +15,22 @@ import {
   EnvelopeSchema,
   FileSchema,
   Kind,
+  Relation,
+  SendResponseSchema,
+  Status,
 } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
+import { MediaClient } from '../src/media_client.js'
 import { png } from './image_fixtures.js'
 
 const [ANN, BOB, CAROL] = ['+4915100000001', '+4915100000002', '+4915100000003']
 const account: Account = { user: ANN, device: 1, key: new Uint8Array(32), deviceName: 'browser' }
-const PHOTO = png(4_000, 3_000, 1_200_000)
+/** Takes three chunks on a fast link. */
+const PHOTO = png(4_000, 3_000, 1_000_000)
+
+/** The clock with which chunks are measured. Unless a test advances it, the link is fast. */
+let nowMs = 0
+mock.method(performance, 'now', () => nowMs)
 
 /** A fault to inject into a request. */
 type Fault = 'none' | 'no connection' | 'no response' | 'proxy: 404' | 'proxy: 200' | Code
@@ -141,7 +151,7 @@ const cases: {
   {
     name: 'a chunk arrives but its response is lost',
     faults: { PATCH: ['no response'] },
-    requests: 5,
+    requests: 6,
   },
   {
     name: 'the last response is lost',
@@ -282,3 +292,123 @@ test('other files are downloaded only on demand', async () => {
   await runLeader()
   assert.deepEqual(server.requests, [])
 })
+
+for (const fault of ['no connection', Code.UNAVAILABLE, Code.SUSPENDED] as const) {
+  test(`a new tab resumes a download after the fault ${fault}`, async () => {
+    server.files.set('lake', { size: PHOTO.length, bytes: PHOTO, to: BOB })
+    server.faults = { GET: ['none', fault] }
+    await receive('lake', PHOTO.length)
+    await runLeader(async () => server.requests.length >= 2)
+    // A download that starts over would get this damaged byte.
+    server.files.set('lake', { size: PHOTO.length, bytes: PHOTO.with(100, 77), to: BOB })
+    await runLeader()
+    const [file] = await store.read((tx) => tx.scan('files'))
+    assert.ok(Buffer.from(file?.bytes ?? []).equals(PHOTO))
+    assert.deepEqual(await store.read((tx) => tx.scan('fileChunks')), [])
+  })
+}
+
+/** Rates in bytes per second, given the bytes that the link has carried. */
+const links: Record<string, (bytes: number) => number> = {
+  'is slow': () => 4_000,
+  'is very slow': () => 800,
+  'slows down': (bytes) => (bytes < 50_000 ? 1_000_000 : 4_000),
+  'freezes repeatedly': (bytes) => (bytes % (200 << 10) === 0 ? 1 : 100_000),
+}
+
+for (const [name, rate] of Object.entries(links)) {
+  test(`transfers finish without starting over on a link that ${name}`, async (context) => {
+    context.mock.timers.enable({ apis: ['setTimeout'] })
+    let linkBytes = 0
+    async function* throttle(content: Blob, { signal }: RequestInit) {
+      const bytes = new Uint8Array(await content.arrayBuffer())
+      for (let offset = 0; offset < bytes.length; offset += 1024) {
+        await new Promise(setImmediate)
+        linkBytes += 1024
+        const delayMs = Math.ceil(1_024_000 / rate(linkBytes))
+        nowMs += delayMs
+        context.mock.timers.tick(delayMs)
+        signal?.throwIfAborted()
+        yield bytes.subarray(offset, offset + 1024)
+      }
+    }
+    globalThis.fetch = (async (url: string, init: RequestInit) => {
+      const arrived: BlobPart[] = []
+      try {
+        if (init.body)
+          for await (const packet of throttle(init.body as Blob, init)) arrived.push(packet)
+      } catch {
+        // The server keeps what has arrived.
+      }
+      const response = await server.fetch(url, { ...init, body: new Blob(arrived) })
+      init.signal?.throwIfAborted()
+      return new Response(throttle(await response.blob(), init) as unknown as BodyInit, response)
+    }) as typeof fetch
+    const media = new MediaClient(account, ['http://one'], new AbortController().signal)
+    const id = await media.createUpload(PHOTO.length, {})
+    const content = new Blob([PHOTO as BlobPart])
+    const attempt = async () => {
+      const file = { owner: ANN, id }
+      let offset = (await media.queryOffset(file)) ?? 0
+      while (offset < content.size) {
+        const startedAtMs = nowMs
+        offset = await media.uploadChunk(file, content, offset)
+        assert.ok(nowMs - startedAtMs < 60_000)
+      }
+      return media.downloadAll({ ...file }, Infinity)
+    }
+    let copy: Uint8Array | undefined
+    for (let attempts = 0; !copy && attempts < 20; attempts++)
+      copy = await attempt().catch((error) => void assert.equal(error.name, 'AbortError'))
+    assert.ok(Buffer.from(copy ?? []).equals(PHOTO))
+    assert.ok(linkBytes < 2.2 * PHOTO.length)
+  })
+}
+
+type Step = 'edit' | 'deletion' | 'accept' | 'reject' | 'local deletion' | 'remote deletion'
+
+const revisionCases: [steps: Step[], isKept: boolean][] = [
+  [['edit', 'accept'], true],
+  [['edit', 'reject'], true],
+  [['deletion', 'reject'], true],
+  [['edit', 'deletion', 'accept', 'reject'], true],
+  [['deletion', 'deletion', 'reject', 'reject'], true],
+  [['deletion', 'accept'], false],
+  [['deletion', 'deletion', 'reject', 'accept'], false],
+  [['deletion', 'local deletion', 'reject'], false],
+  [['deletion', 'remote deletion', 'reject'], false],
+]
+
+function applyStep(target: Message, step: Step): Promise<void> {
+  return store.write(async (tx) => {
+    if (step === 'edit' || step === 'deletion')
+      return enqueueMessage(tx, account, BOB, { type: step, text: 'a', target }, `${nextId++}`, 0)
+    if (step === 'local deletion') return deleteMessage(tx, BOB, target.sortKey)
+    if (step === 'remote deletion')
+      return applyRevision(tx, BOB, target.sortKey, {
+        relation: Relation.DELETION,
+        by: ANN,
+        text: '',
+      })
+    const [row = assert.fail('the outbox is empty')] = await tx.scan('outbox')
+    const status = step === 'accept' ? Status.ACCEPTED : Status.REJECTED
+    return applySendResponse(tx, row, create(SendResponseSchema, { status }), 0)
+  })
+}
+
+for (const [steps, isKept] of revisionCases) {
+  for (const isDownloaded of [true, false]) {
+    test(`only a final deletion destroys a file: ${steps}, ${isDownloaded}`, async () => {
+      server.files.set('lake', { size: 33, bytes: png(1, 1), to: BOB })
+      await receive('lake', 33)
+      if (isDownloaded) await runLeader()
+      const target = (await message()) ?? assert.fail('no message')
+      for (const step of steps) await applyStep(target, step)
+      await runLeader()
+      const { content } = (await message()) ?? {}
+      assert.equal(content?.type === 'file' && content.file.isDownloaded, isKept)
+      assert.equal((await store.read((tx) => tx.scan('files'))).length, Number(isKept))
+      assert.deepEqual(server.released, ['lake'])
+    })
+  }
+}

@@ -46,6 +46,7 @@ async function setUp() {
   const files: Uint8Array[] = []
   const media: PartStorage = {
     createUpload: async () => `${files.length}`,
+    queryOffset: async ({ id }) => files[Number(id)]?.length,
     uploadChunk: async (_, content) => {
       files.push(new Uint8Array(await content.arrayBuffer()))
       return content.size
@@ -91,8 +92,19 @@ async function setUp() {
     return [await sender.transfer(), await receiver.transfer()] as const
   }
   await deliver(entry(1n).envelope, [sender])
-  return { sender, receiver, files, deliver, relay, transfer }
+  return { sender, receiver, files, media, deliver, relay, transfer }
 }
+
+test('an interrupted part is resumed instead of uploaded again', async (context) => {
+  const { receiver, files, media, relay, transfer } = await setUp()
+  const { uploadChunk } = media
+  const loseResponse: typeof uploadChunk = (...chunk) =>
+    uploadChunk(...chunk).then(() => Promise.reject(new TypeError('connection reset')))
+  context.mock.method(media, 'uploadChunk', loseResponse, { times: 1 })
+  await assert.rejects(transfer('qr'), TypeError)
+  await relay()
+  assert.deepEqual([await receiver.texts(), files.length], [['1'], 1])
+})
 
 test('with a typed code, each device waits for its own confirmation of the digits', async () => {
   const { sender, receiver, files, relay, transfer } = await setUp()

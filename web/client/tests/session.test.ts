@@ -116,3 +116,12 @@ test('an idle connection is pinged once, and closed if the pong does not arrive'
   assert.deepEqual(session.handleTimer(NOW + 29_999), [])
   assert.deepEqual(session.handleTimer(NOW + 30_000), [{ type: 'ended' }])
 })
+
+test('a pong may be late while a file transfer makes progress, but not forever', () => {
+  const session = openSession()
+  session.ping(NOW)
+  session.handleTransferProgress(NOW + 5_000)
+  assert.deepEqual(session.handleTimer(NOW + 10_000), [])
+  session.handleTransferProgress(NOW + 39_000)
+  assert.deepEqual(session.handleTimer(NOW + 40_000), [{ type: 'ended' }])
+})

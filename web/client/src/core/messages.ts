@@ -16,7 +16,7 @@ import {
   type Revision,
   type WriteTransaction,
 } from './store.js'
-import { deleteFile } from './transfer_state.js'
+import { deleteFile, stopTransfer } from './transfer_state.js'
 
 const PAGE_SIZE = 100
 /** Number of messages that one transaction deletes when a chat is cleared. */
@@ -179,16 +179,24 @@ export async function handleRevision(
   tx.put('messageRefs', row)
 }
 
-/** Applies a revision to a stored message, if its sender is allowed to make it. */
+/**
+ * Applies a revision to a stored message, if its sender is allowed to make it. A deletion that
+ * `isPending` keeps the file, because the server may still reject it.
+ */
 export async function applyRevision(
   tx: WriteTransaction,
   chat: string,
   sortKey: number,
   { relation, by, text }: Revision,
+  { isPending = false } = {},
 ): Promise<void> {
   const message = await tx.get('messages', [chat, sortKey])
-  if (!message || message.content.type === 'deleted') return
+  if (!message) return
   const { content, author } = message
+  // In a group, the server checks that the sender is the author or an admin.
+  const isDeletion = relation === Relation.DELETION && (by === author || isGroup(chat))
+  if (isDeletion) await (isPending ? stopTransfer(tx, chat, sortKey) : deleteFile(tx, message))
+  if (content.type === 'deleted') return
   if (relation === Relation.REACTION && isEmoji(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
     tx.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
@@ -198,9 +206,7 @@ export async function applyRevision(
       content: content.type === 'file' ? { ...content, text } : { type: 'text', text },
       isEdited: true,
     })
-  } else if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
-    // In a group, the server has already checked that the sender is the author or an admin.
-    await deleteFile(tx, message)
+  } else if (isDeletion) {
     const isBySelf = by === (await getMetadata(tx, 'account'))?.user
     tx.put('messages', {
       ...message,

@@ -24,6 +24,7 @@ import {
   updateProfile,
   type WriteTransaction,
 } from './store.js'
+import { deleteFile, maybeAutoDownload } from './transfer_state.js'
 
 /** An outgoing text, reaction, edit or deletion. An empty `emoji` removes the reaction. */
 export type Draft =
@@ -184,6 +185,10 @@ export async function applySendResponse(
   tx.delete('outbox', [to, sortKey])
   if (response.status === Status.REJECTED)
     return handleRejection(tx, row, response.error?.code ?? Code.INTERNAL)
+  if (row.original && row.relatesTo?.relation === Relation.DELETION) {
+    const target = await tx.get('messages', [to, row.original.sortKey])
+    if (target?.content.type === 'deleted') await deleteFile(tx, row.original)
+  }
   const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
   const lastRemoval =
     messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
@@ -248,7 +253,8 @@ async function enqueueRevision(
   const text = draft.type === 'reaction' ? draft.emoji : draft.type === 'edit' ? draft.text : ''
   const original = await tx.get('messages', [key.to, target.sortKey])
   const relatesTo = referenceTo(RELATIONS[draft.type], original ?? target)
-  await applyRevision(tx, key.to, target.sortKey, { relation: relatesTo.relation, by: user, text })
+  const revision = { relation: relatesTo.relation, by: user, text }
+  await applyRevision(tx, key.to, target.sortKey, revision, { isPending: true })
   tx.put('outbox', { ...key, relatesTo, original, ...encodeBody({ type: 'text', text }) })
 }
 
@@ -277,6 +283,8 @@ async function handleRejection(
     if (row.relatesTo?.relation === relation) return
   }
   tx.put('messages', undo(message, original, relation, me))
+  const chat = await tx.get('chats', to)
+  if (chat && relation === Relation.DELETION) await maybeAutoDownload(tx, chat, original)
 }
 
 /** Returns `message` without one of this user's revisions, given its state before that revision. */
@@ -287,11 +295,7 @@ function undo(
   me: string,
 ): Message {
   const { content, isEdited, reply, reactions } = original
-  if (relation === Relation.DELETION) {
-    // The optimistic deletion removed the local file.
-    if (content.type === 'file') content.file.isDownloaded = false
-    return { ...message, content, reply, reactions }
-  }
+  if (relation === Relation.DELETION) return { ...message, content, reply, reactions }
   const current = message.content
   if (current.type === 'deleted') return message
   if (relation === Relation.EDIT) {

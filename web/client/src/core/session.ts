@@ -107,6 +107,8 @@ const WINDOW_BYTES = 128n * 1024n
 const IDLE_PING_MS = 20_000
 /** The connection is considered dead if a ping gets no response within this time. */
 const PONG_TIMEOUT_MS = 10_000
+/** The timeout during a file transfer, behind which a pong may wait. */
+const BUSY_PONG_TIMEOUT_MS = 40_000
 /** Initial and maximum backoff before rejected messages are retried. */
 const BACKOFF_MS = { first: 250, max: 30_000 }
 
@@ -154,6 +156,7 @@ export class Session {
   #inFlightCount = 0
   #lastReceivedAtMs: number
   #pingedAtMs?: number
+  #transferredAtMs = 0
 
   /** `random` must return 63 random bits. */
   constructor(params: SessionParams, random: () => bigint, nowMs: number) {
@@ -285,7 +288,7 @@ export class Session {
 
   /** Handles expired timeouts and backoffs. Call it at the time that `nextTimerAtMs` returns. */
   handleTimer(nowMs: number): Effect[] {
-    if (this.#pingedAtMs !== undefined && nowMs >= this.#pingedAtMs + PONG_TIMEOUT_MS) {
+    if (this.#pingedAtMs !== undefined && nowMs >= this.#pongDeadlineMs(this.#pingedAtMs)) {
       return [{ type: 'ended' }]
     }
     const effects = this.#flush(nowMs)
@@ -299,11 +302,21 @@ export class Session {
     const keepAliveAtMs =
       this.#pingedAtMs === undefined
         ? this.#lastReceivedAtMs + IDLE_PING_MS
-        : this.#pingedAtMs + PONG_TIMEOUT_MS
+        : this.#pongDeadlineMs(this.#pingedAtMs)
     const queuesInBackoff = [...this.#queues.values()].filter(
       (queue) => queue.unsent.length > 0 && !queue.isPaused && queue.resumesAtMs > 0,
     )
     return Math.min(keepAliveAtMs, ...queuesInBackoff.map((queue) => queue.resumesAtMs))
+  }
+
+  /** Records that a file transfer is using the link. */
+  handleTransferProgress(nowMs: number): void {
+    this.#transferredAtMs = nowMs
+  }
+
+  #pongDeadlineMs(pingedAtMs: number): number {
+    const isLinkBusy = this.#transferredAtMs > pingedAtMs
+    return pingedAtMs + (isLinkBusy ? BUSY_PONG_TIMEOUT_MS : PONG_TIMEOUT_MS)
   }
 
   #handleWelcome(welcome: Welcome, nowMs: number): Effect[] {

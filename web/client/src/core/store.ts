@@ -148,7 +148,7 @@ export interface FileContent {
   bytes: Uint8Array
 }
 
-/** A piece of a file that is being imported from an archive. */
+/** A piece of a file that is being downloaded, or imported from an archive. */
 export interface FileChunk extends FileContent {
   offset: number
 }

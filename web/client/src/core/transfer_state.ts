@@ -5,6 +5,7 @@
  * is complete. Later messages in the chat wait for it, so that both sides see the same order.
  */
 
+import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, isImage, mediaKind } from './body.js'
 import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
 import type {
@@ -13,6 +14,7 @@ import type {
   FileChunk,
   FileInfo,
   Message,
+  ReadTransaction,
   Transfer,
   WriteTransaction,
 } from './store.js'
@@ -116,6 +118,36 @@ export async function recordUploadDone(
   tx.delete('transfers', [chat, sortKey])
 }
 
+/** Returns the contiguous start of a file that has partly arrived. */
+export async function readPartialFile(
+  tx: ReadTransaction,
+  { chat, sortKey }: Transfer,
+): Promise<Uint8Array[]> {
+  const range = { first: [chat, sortKey], last: [chat, sortKey, Infinity] }
+  const pieces: Uint8Array[] = []
+  let end = 0
+  // Downloaded and imported chunks may overlap.
+  for (const { offset, bytes } of await tx.scan('fileChunks', range)) {
+    if (offset > end) break
+    pieces.push(bytes.subarray(end - offset))
+    end = Math.max(end, offset + bytes.length)
+  }
+  return pieces
+}
+
+/** Stores a chunk from which an interrupted download resumes. */
+export async function recordDownloadChunk(
+  tx: WriteTransaction,
+  transfer: Transfer,
+  offset: number,
+  bytes: Uint8Array,
+): Promise<void> {
+  const { chat, sortKey } = transfer
+  const imported = await tx.get('fileChunks', [chat, sortKey, offset])
+  if (bytes.length > (imported?.bytes.length ?? 0) && (await messageForTransfer(tx, transfer)))
+    tx.put('fileChunks', { chat, sortKey, offset, bytes })
+}
+
 /** Stores a downloaded file, and queues a request that lets the server release its copy. */
 export async function recordDownloadDone(
   tx: WriteTransaction,
@@ -124,6 +156,7 @@ export async function recordDownloadDone(
 ): Promise<void> {
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
+  await takeFileChunks(tx, message.chat, message.sortKey)
   storeFile(tx, message, bytes)
   tx.put('transfers', { ...transfer, type: 'release' })
 }
@@ -141,7 +174,7 @@ export function storeFile(tx: WriteTransaction, message: Message, bytes: Uint8Ar
   tx.put('messages', { ...message, content: { ...message.content, file } })
 }
 
-/** Deletes and returns the chunks of a partly imported file, in order. */
+/** Deletes and returns the chunks of an incomplete file, in order. */
 export async function takeFileChunks(
   tx: WriteTransaction,
   chat: string,
@@ -167,6 +200,7 @@ export async function recordTransferFailed(
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
   tx.delete('transfers', [transfer.chat, transfer.sortKey])
+  await takeFileChunks(tx, message.chat, message.sortKey)
   // If a file cannot be uploaded again after a restore, its message is still resent, although the
   // file may be missing from the server.
   if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.sortKey])))
@@ -186,16 +220,40 @@ export async function deleteFile(
   tx: WriteTransaction,
   { chat, sortKey, content }: Message,
 ): Promise<void> {
+  if (content.type === 'deleted') return finalizeDeletion(tx, chat, sortKey)
   if (content.type !== 'file') return
-  const transfer = await tx.get('transfers', [chat, sortKey])
   const { id, owner, isDownloaded, isExpired } = content.file
   await takeFileChunks(tx, chat, sortKey)
   tx.delete('files', [chat, sortKey])
-  tx.delete('transfers', [chat, sortKey])
+  await stopTransfer(tx, chat, sortKey)
+  if (id && !isDownloaded && !isExpired)
+    tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
+}
+
+/** Stops the upload or download of a message's file, and keeps the stored content. */
+export async function stopTransfer(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+): Promise<void> {
+  const transfer = await tx.get('transfers', [chat, sortKey])
   if (transfer?.type === 'upload' && transfer.id)
     tx.put('transfers', { ...transfer, type: 'cancel' })
-  else if (transfer?.type === 'release' || (id && !isDownloaded && !isExpired)) {
-    tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
+  else if (transfer?.type === 'upload' || transfer?.type === 'download')
+    tx.delete('transfers', [chat, sortKey])
+}
+
+/** Deletes the file and the text that a pending deletion of a message keeps for a rollback. */
+async function finalizeDeletion(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+): Promise<void> {
+  const rows = await tx.scan('outbox', { first: [chat], last: [chat, Infinity] })
+  for (const { original, ...row } of rows) {
+    if (original?.sortKey !== sortKey || row.relatesTo?.relation !== Relation.DELETION) continue
+    tx.put('outbox', row)
+    await deleteFile(tx, original)
   }
 }
 

@@ -16,7 +16,20 @@ import {
 } from './transfer_store.js'
 
 /** The server's file storage. */
-export type PartStorage = Pick<MediaClient, 'createUpload' | 'uploadChunk' | 'downloadAll'>
+export type PartStorage = Pick<
+  MediaClient,
+  'createUpload' | 'queryOffset' | 'uploadChunk' | 'downloadAll'
+>
+
+interface Upload {
+  fileId: string
+  content: Blob
+  progress: number
+  next: HistoryTransferRow['exportPosition']
+}
+
+/** The part that is being uploaded. A retry needs the same ciphertext to resume. */
+const uploads = new WeakMap<HistoryContext, Upload>()
 
 /**
  * Handles one signal or moves one part. Returns false if there is nothing to do.
@@ -42,6 +55,7 @@ export async function step(context: HistoryContext, media: PartStorage): Promise
       return true
     }
   }
+  uploads.delete(context)
   return false
 }
 
@@ -69,17 +83,29 @@ async function sendPart(
 ): Promise<void> {
   const { user } = context.account
   const index = row.storedParts + row.pendingParts.length
-  const { bytes, progress, next } = await exportPart(context.store, user, position)
-  const content = new Blob([await sealPart(key, index, bytes)])
-  const fileId = await media.createUpload(content.size, { filetype: 'application/octet-stream' })
-  const isNeeded = await changeTransfer(context, row, async (transfer) => {
-    await transfer.deletePart(transfer.row.uploadId)
-    await transfer.set({ uploadId: fileId })
-  })
-  if (!isNeeded)
-    return commit(context, (tx) => new TransferTransaction(tx, user, row).deletePart(fileId))
-  for (let offset = 0; offset < content.size; )
-    offset = await media.uploadChunk({ owner: user, id: fileId }, content, offset)
+  let upload = uploads.get(context)
+  let offset =
+    upload && upload.fileId === row.uploadId
+      ? await media.queryOffset({ owner: user, id: upload.fileId })
+      : undefined
+  if (!upload || offset === undefined) {
+    const { bytes, progress, next } = await exportPart(context.store, user, position)
+    const content = new Blob([await sealPart(key, index, bytes)])
+    const fileId = await media.createUpload(content.size, { filetype: 'application/octet-stream' })
+    const isNeeded = await changeTransfer(context, row, async (transfer) => {
+      await transfer.deletePart(transfer.row.uploadId)
+      await transfer.set({ uploadId: fileId })
+    })
+    if (!isNeeded)
+      return commit(context, (tx) => new TransferTransaction(tx, user, row).deletePart(fileId))
+    upload = { fileId, content, progress, next }
+    uploads.set(context, upload)
+    offset = 0
+  }
+  const { fileId, content, progress, next } = upload
+  const address = { owner: user, id: fileId }
+  while (offset < content.size) offset = await media.uploadChunk(address, content, offset)
+  uploads.delete(context)
   await changeTransfer(context, row, async (transfer) => {
     const pendingParts = [...row.pendingParts, { fileId, progress }]
     await transfer.set({ pendingParts, exportPosition: next, uploadId: undefined })
