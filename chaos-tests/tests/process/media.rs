@@ -649,16 +649,16 @@ impl Bucket {
         Ok(())
     }
 
-    /// Writes a file that no row references, as if its deletion had failed.
-    async fn put_orphan(&self, cluster_id: &str) -> Result<()> {
+    /// Writes the object of a file.
+    async fn put(&self, cluster_id: &str, id: &str, content: &[u8]) -> Result<()> {
         let put = format!(
-            "PUT /{}/roost/{cluster_id}/0/{:032x} HTTP/1.1\r\n\
+            "PUT /{}/roost/{cluster_id}/{}/{id} HTTP/1.1\r\n\
              Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request",
             Self::NAME,
-            1
+            u8::from_str_radix(&id[2..4], 16)?
         );
-        let (status, ..) = http_request(&self.address, None, &put, b"orphan").await?;
-        ensure!(status == 200, "failed to write the orphan: status {status}");
+        let (status, ..) = http_request(&self.address, None, &put, content).await?;
+        ensure!(status == 200, "failed to write an object: status {status}");
         Ok(())
     }
 
@@ -751,8 +751,69 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     poll_until(STEP_TIMEOUT, "the bucket to be empty", &is_empty).await?;
 
     let cluster_id = cluster.admin()?.status().await?.cluster_id;
-    bucket.put_orphan(&cluster_id).await?;
+    bucket
+        .put(&cluster_id, &format!("{:032x}", 1), b"orphan")
+        .await?;
     poll_until(STEP_TIMEOUT, "the orphan to be deleted", &is_empty).await?;
+    cluster.finish().await
+}
+
+/// A file stays on the disks while one node has the wrong bucket. Once it has moved, a damaged
+/// object is never served, and counts as lost until it is intact again.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let settings = "[storage]\npurge_deadline_ms = 12000\n[media]\nbucket = 's3://pictures/roost'";
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(1).toml(settings), |it| it)?;
+    bucket.configure(&mut cluster);
+    cluster.local.node_mut(3).overrides_mut().toml =
+        "[media]\nbucket = 's3://pictures/typo'".into();
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let (ann, admin) = (cluster.add_device(ANN, "phone").await?, cluster.admin()?);
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
+    let path = cluster.directory().join("note.txt");
+    fs::write(&path, "intact")?;
+    let file = accounts.login(&ann)?.upload(&path, BOB, |_, _| ()).await?;
+    let status = admin.status().await?;
+    ensure!(
+        status
+            .warnings
+            .iter()
+            .any(|warning| warning.contains("pictures/typo"))
+    );
+    poll_until(STEP_TIMEOUT, "tiering to be refused", async || {
+        Ok(cluster
+            .log(3)?
+            .contains("media.bucket differs")
+            .then_some(()))
+    })
+    .await?;
+
+    cluster.local.node_mut(3).overrides_mut().toml.clear();
+    cluster.kill(3).await?;
+    cluster.restart(3).await?;
+    poll_until(STEP_TIMEOUT, "the file to move", async || {
+        Ok((count_copies(&cluster, &[1, 2, 3])? == 0).then_some(()))
+    })
+    .await?;
+    let get = format!("GET /media/{ANN}/{} HTTP/1.1", file.id);
+    for (content, expected, lost) in [("broken", 503, 1), ("intact", 200, 0), ("", 503, 1)] {
+        bucket
+            .put(&status.cluster_id, &file.id, content.as_bytes())
+            .await?;
+        ensure!(
+            web_request(&cluster, Some(&ann), &get, b"").await?.0 == expected,
+            "{content}"
+        );
+        poll_until(
+            STEP_TIMEOUT,
+            "the count of lost files to change",
+            async || Ok((admin.status().await?.lost_files == lost).then_some(())),
+        )
+        .await?;
+    }
     cluster.finish().await
 }
 

@@ -280,6 +280,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
         let status = poll_status(admin).await?;
         let Some(node) = status.nodes.iter().find(|node| node.id == id) else {
             if status.missing_file_copies == 0 {
+                warn_about_files(name, state, &status);
                 break;
             }
             report_and_wait(&mut last_progress, problems_of_other_nodes(status, &id)).await;
@@ -290,6 +291,7 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
             return Err(Failure::new(Exit::Rejected, reason));
         }
         if state == NodeState::Lost && !node.blocked_reason.is_empty() {
+            warn_about_files(name, state, &status);
             let blocked_reason = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
@@ -315,4 +317,15 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
         "{name} has left the cluster; {next_step}"
     )?;
     Ok(Exit::Done)
+}
+
+/// Warns that a lost node's disk may have the last copy of some files.
+fn warn_about_files(name: &str, state: NodeState, status: &StatusResponse) {
+    let (missing, lost) = (status.missing_file_copies, status.lost_files);
+    if state == NodeState::Lost && missing + lost > 0 {
+        eprintln!(
+            "warning: keep the disk of {name} if you can, because it may have the only copy of some \
+             user files (lost: {lost}, missing copies: {missing}); see RoostFilesLost in the runbook"
+        );
+    }
 }

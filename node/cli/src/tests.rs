@@ -539,6 +539,9 @@ fn formats_status_as_json() {
         "target_shards": 0,
         "active_level": 1,
         "backup_ms": 2_000,
+        "healthy": true,
+        "problems": [],
+        "files": { "missing_copies": 0, "lost": 0 },
         "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],
     });
     assert_eq!(crate::status::to_json(&status), expected);

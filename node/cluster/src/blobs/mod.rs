@@ -40,6 +40,9 @@ pub const DIGEST_BYTES: usize = 32;
 /// Length of the digest and the size at the end of a complete file.
 const TRAILER_BYTES: usize = DIGEST_BYTES + 8;
 
+/// Name suffixes of complete, partial and corrupt copies. Other files are ignored.
+const SUFFIXES: [&str; 3] = ["", ".part", ".bad"];
+
 /// Number of hex digits in an id.
 const ID_DIGITS: usize = 32;
 
@@ -406,7 +409,9 @@ impl Blobs {
         for partition in partitions.iter().filter(|name| name.parse::<u32>().is_ok()) {
             let directory = self.directory.join(partition);
             for name in self.volume.list(&directory)? {
-                let id = name.split('.').next().and_then(BlobId::parse);
+                let id = SUFFIXES
+                    .iter()
+                    .find_map(|suffix| BlobId::parse(name.strip_suffix(suffix)?));
                 // The file may be deleted concurrently.
                 let metadata = if_exists(self.volume.metadata(&directory.join(name)))?;
                 entries.extend(id.zip(metadata).map(|(id, (_, age))| BlobEntry { id, age }));
@@ -421,7 +426,7 @@ impl Blobs {
     /// Fails on a disk error.
     pub fn delete(&self, id: BlobId) -> io::Result<()> {
         let _claim = self.claim(id)?;
-        for suffix in ["", ".part", ".bad"] {
+        for suffix in SUFFIXES {
             if_exists(self.volume.remove(&self.path(id, suffix)))?;
         }
         Ok(())
@@ -505,6 +510,7 @@ mod tests {
         assert!(blobs.read(id, 2).unwrap().is_empty());
         let entries = blobs.list().unwrap();
         assert_eq!((entries.len(), entries[0].id), (1, id));
+        std::fs::write(blobs.path(id, ".bak"), "").unwrap();
         blobs.delete(id).unwrap();
         assert_eq!(blobs.list().unwrap(), []);
     }

@@ -136,6 +136,17 @@ impl Placement {
         live_nodes.map(|(_, node)| node.feature_level_max)
     }
 
+    /// Whether `media.bucket` is the same on all nodes that are not lost.
+    #[must_use]
+    pub fn agrees_on_bucket(&self) -> bool {
+        let live_nodes = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
+        live_nodes
+            .map(|(_, node)| &node.bucket)
+            .collect::<BTreeSet<_>>()
+            .len()
+            <= 1
+    }
+
     /// Returns a node's state, or `None` if it is not in the cluster.
     #[must_use]
     pub fn node_state(&self, node: NodeId) -> Option<NodeState> {

@@ -44,7 +44,7 @@ impl Media {
             || file.row.is_complete
                 && (file.row.reader == ANY_READER
                     || self
-                        .recipients(caller, owner, &file)
+                        .recipients(caller, &file)
                         .await?
                         .contains(&self.hash(user)));
         let may_read = may_read && !self.is_discarded_history(caller, actor, &file).await?;
@@ -85,10 +85,7 @@ impl Media {
             // sees both releases.
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
-        match self
-            .is_released(&actor.caller(), owner.user.as_str(), &file)
-            .await
-        {
+        match self.is_released(&actor.caller(), &file).await {
             Ok(true) if self.context().config.queue.history_ms > 0 => {
                 let keep = change_media::Step::KeepAsHistory(true);
                 self.propose_change(&owner, id, keep).await
@@ -106,7 +103,7 @@ impl Media {
         }
     }
 
-    async fn is_released(&self, caller: &Caller, owner: &str, file: &File) -> Result<bool, Error> {
+    async fn is_released(&self, caller: &Caller, file: &File) -> Result<bool, Error> {
         let mut releases: BTreeMap<&str, BTreeSet<u32>> = BTreeMap::new();
         for release in &file.row.released_by {
             releases
@@ -115,7 +112,7 @@ impl Media {
                 .insert(release.device);
         }
         let users: BTreeSet<u64> = releases.keys().map(|user| self.hash(user)).collect();
-        let recipients = self.recipients(caller, owner, file).await?;
+        let recipients = self.recipients(caller, file).await?;
         // A file without recipients may be about to be sent.
         if recipients.is_empty() || !recipients.iter().all(|user| users.contains(user)) {
             return Ok(false);
@@ -135,12 +132,7 @@ impl Media {
     }
 
     /// Returns the [hashes](Self::hash) of the users that the file's reader stands for.
-    async fn recipients(
-        &self,
-        caller: &Caller,
-        owner: &str,
-        file: &File,
-    ) -> Result<Vec<u64>, Error> {
+    async fn recipients(&self, caller: &Caller, file: &File) -> Result<Vec<u64>, Error> {
         let Ok(reader) = UserId::parse(&file.row.reader) else {
             return Ok(Vec::new());
         };
@@ -149,7 +141,7 @@ impl Media {
         }
         let request = shard_request::Request::ReadFileRecipients(ReadFileRecipients {
             group: reader.to_string(),
-            owner: owner.to_owned(),
+            owner: file.owner.to_string(),
             id: file.id.to_string(),
         });
         match self

@@ -3,7 +3,7 @@
 //! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
 //! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,6 +215,15 @@ impl Bucket {
         None
     }
 
+    /// Whether a file's object exists and has `size` bytes. Returns `None` if the bucket fails.
+    pub(super) async fn has(&self, id: BlobId, size: u64) -> Option<bool> {
+        match timeout(BLOCK_TIMEOUT, self.store.head(&self.path(id))).await {
+            Ok(Ok(object)) => Some(object.size == size),
+            Ok(Err(Error::NotFound { .. })) => Some(false),
+            Ok(Err(_)) | Err(_) => None,
+        }
+    }
+
     /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
     pub fn write(&self, id: BlobId) -> Writer {
         let store = Arc::clone(&self.store);
@@ -234,21 +243,22 @@ impl Bucket {
         }
     }
 
-    /// Lists the files of one of `shards` shards.
+    /// Lists the files of one of `shards` shards, with their sizes in bytes.
     pub(super) async fn list(
         &self,
         shard: ShardId,
         shards: u32,
-    ) -> Result<BTreeSet<BlobId>, Error> {
+    ) -> Result<BTreeMap<BlobId, u64>, Error> {
         // A shard has several partitions or, in a large cluster, shares one with other shards.
         let coarse_shard = |hash: u32| ShardId::of_hash(hash.into(), shards.min(PARTITIONS));
         let partitions = (0..PARTITIONS).filter(|it| coarse_shard(*it) == coarse_shard(shard.0));
-        let mut ids = BTreeSet::new();
+        let mut ids = BTreeMap::new();
         for partition in partitions {
             let mut objects = self.store.list(Some(&self.partition_prefix(partition)));
             while let Some(object) = objects.try_next().await? {
                 let id = object.location.filename().and_then(BlobId::parse);
-                ids.extend(id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard));
+                let id = id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard);
+                ids.extend(id.map(|id| (id, object.size)));
             }
         }
         Ok(ids)

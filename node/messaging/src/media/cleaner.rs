@@ -152,12 +152,23 @@ async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -
         return ids;
     };
     let (mut ids, mut after): (BTreeSet<_>, _) = (ids.into_iter().collect(), None);
+    // A bucket that fails is not asked again.
+    let mut bucket = media.bucket.as_ref();
     while let Ok(page) = next_page(replica, &mut after) {
         if page.is_empty() {
             break;
         }
-        for (_, id, _) in page.iter().filter(|(.., row)| !row.is_in_bucket) {
-            if let Some(id) = BlobId::parse(id) {
+        for (_, id, row) in page {
+            let Some(id) = BlobId::parse(&id).filter(|id| ids.contains(id)) else {
+                continue;
+            };
+            // The leader may have used another endpoint, so look for the object from this node.
+            let has_object = match bucket.filter(|_| row.is_in_bucket) {
+                Some(bucket) => bucket.has(id, row.size).await,
+                None => Some(false),
+            };
+            bucket = bucket.filter(|_| has_object.is_some());
+            if has_object != Some(true) {
                 ids.remove(&id);
             }
         }

@@ -60,6 +60,7 @@ pub struct Media {
 #[derive(Clone, Debug)]
 pub struct File {
     id: BlobId,
+    owner: UserId,
     /// The file's metadata row in the owner's shard.
     pub row: storage::Media,
     /// The nodes with a member of the owner's shard, according to its leader.
@@ -336,6 +337,7 @@ impl Media {
         let (nodes, voters) = (parse(&response.members), parse(&response.voters));
         Ok(response.media.map(|row| File {
             id: blob,
+            owner,
             row,
             nodes,
             voters,
@@ -365,7 +367,7 @@ impl Media {
         // The file may have moved since its row was read, so try the other tier too.
         for in_bucket in [file.row.is_in_bucket, !file.row.is_in_bucket] {
             let block = match &self.bucket {
-                Some(bucket) if in_bucket => bucket.read_block(file.id, number).await,
+                Some(bucket) if in_bucket => tiering::read_block(self, bucket, file, number).await,
                 None if in_bucket => None,
                 _ => self.read_from_nodes(file.id, &file.row, number).await,
             };

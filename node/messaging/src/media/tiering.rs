@@ -1,21 +1,28 @@
 //! Moves complete files from the nodes' disks to the cluster's bucket, and deletes objects that are
 //! not referenced by any row. The shard's leader does both. While the bucket is unavailable, files
 //! stay on a majority of disks and clients are unaffected.
+//!
+//! A file whose object is missing or damaged counts as not moved. It is then repaired from any
+//! remaining copy, or reported as lost until the object is intact again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use ring::digest::{Context, SHA256};
+use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
 use roost_cluster::replica::Replica;
 use roost_cluster::router::files::pass_interval;
 use roost_proto::storage::{self, ChangeMedia, change_media, command};
-use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
 use super::bucket::Bucket;
-use super::{Media, cleaner};
+use super::{File, Media, cleaner};
+use crate::limiter::Caller;
 
 /// Maximum number of files that are moved to the bucket concurrently.
 const CONCURRENT_MOVES_MAX: usize = 4;
@@ -47,94 +54,159 @@ async fn run_rounds(media: &Media, bucket: &Bucket) {
 /// Runs one tiering round. Stops at the first failure, because further requests to the bucket would
 /// probably fail too.
 async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
+    ensure!(
+        media.router.placement().agrees_on_bucket(),
+        "media.bucket differs between nodes"
+    );
     for replica in media.router.replicas.all() {
         if !replica.is_serving() {
             continue;
         }
-        move_files(media, bucket, &replica).await?;
+        let mut objects = None;
         if should_sweep {
-            delete_orphan_objects(media, bucket, &replica).await?;
+            let listing = bucket
+                .list(replica.shard(), media.router.placement().shards)
+                .await;
+            objects = Some(listing.context("failed to list objects")?);
         }
+        update_files(media, bucket, &replica, objects.as_ref()).await?;
+        delete_orphan_objects(
+            bucket,
+            &replica,
+            objects.unwrap_or_default().into_keys().collect(),
+        )
+        .await;
     }
     Ok(())
 }
 
-/// Moves the complete files of the shard that this replica leads to the bucket.
-async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+/// Moves the complete files of the shard that this replica leads to the bucket. Given the sizes of
+/// the shard's `objects`, also records those that have disappeared or reappeared.
+async fn update_files(
+    media: &Media,
+    bucket: &Bucket,
+    replica: &Replica,
+    objects: Option<&BTreeMap<BlobId, u64>>,
+) -> Result<()> {
     let mut after = None;
     loop {
         let page = cleaner::next_page(replica, &mut after)?;
         if page.is_empty() {
             return Ok(());
         }
-        move_page(media, bucket, replica, page).await?;
+        let updates = page.into_iter().map(|(owner, id, row)| async move {
+            let Some(id) = BlobId::parse(&id).filter(|_| row.is_complete) else {
+                return Ok(());
+            };
+            let is_listed = objects.map(|objects| objects.get(&id) == Some(&row.size));
+            let checksums = match (row.is_in_bucket, row.is_lost, is_listed) {
+                (false, false, _) => copy_to_bucket(media, bucket, id, &row).await?,
+                (false, true, Some(true)) => verify_object(bucket, id, &row).await,
+                // Look again, because the object may be newer than the listing.
+                (true, _, Some(false)) if bucket.has(id, row.size).await == Some(false) => {
+                    Some(Vec::new())
+                }
+                _ => None,
+            };
+            if let Some(checksums) = checksums {
+                record_object(media, &owner, id, checksums).await;
+            }
+            anyhow::Ok(())
+        });
+        stream::iter(updates)
+            .buffer_unordered(CONCURRENT_MOVES_MAX)
+            .try_collect::<()>()
+            .await?;
+        tokio::task::yield_now().await;
     }
 }
 
-async fn move_page(
-    media: &Media,
-    bucket: &Bucket,
-    replica: &Replica,
-    page: MediaPage,
-) -> Result<()> {
-    let pending = page.into_iter();
-    let pending =
-        pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket && !row.is_lost);
-    let moves = pending.map(|(owner, id, row)| async move {
-        let Some(blob) = BlobId::parse(&id) else {
-            return Ok(());
-        };
-        if !copy_to_bucket(media, bucket, blob, &row).await? {
-            return Ok(());
-        }
-        let change = command::Command::ChangeMedia(ChangeMedia {
-            user: owner,
-            by_device: 0,
-            id,
-            step: Some(change_media::Step::MarkInBucket(true)),
-        });
-        if let Err(error) = replica.propose(change).await {
-            tracing::debug!(
-                %error,
-                "failed to record that a media file was moved to the bucket; will retry later"
-            );
-        }
-        anyhow::Ok(())
+/// Records an object's block checksums or, if there are none, that it is missing or damaged.
+async fn record_object(media: &Media, owner: &str, id: BlobId, checksums: Vec<u8>) {
+    if checksums.is_empty() {
+        tracing::warn!("a media file in the bucket is missing or damaged");
+    }
+    let change = command::Command::ChangeMedia(ChangeMedia {
+        user: owner.to_owned(),
+        by_device: 0,
+        id: id.to_string(),
+        step: Some(change_media::Step::MarkInBucket(checksums.into())),
     });
-    stream::iter(moves)
-        .buffer_unordered(CONCURRENT_MOVES_MAX)
-        .try_collect()
-        .await
+    let shard = ShardId::of_str(owner, media.router.placement().shards);
+    if let Err(error) = media.limiter.propose(Caller::Trusted, shard, change).await {
+        tracing::debug!(
+            reason = error.message,
+            "failed to record the state of an object"
+        );
+    }
 }
 
-/// Copies a file to the bucket. Returns false if none of the nodes that have the file responds.
+/// Reads a block from the bucket. Returns `None` if it is unavailable or damaged.
+pub(super) async fn read_block(
+    media: &Media,
+    bucket: &Bucket,
+    file: &File,
+    number: u64,
+) -> Option<Bytes> {
+    let block = bucket.read_block(file.id, number).await?;
+    // A row has no checksums if it was read before the file moved.
+    let expected = file
+        .row
+        .block_checksums
+        .chunks(size_of::<u32>())
+        .nth(number as usize);
+    if expected.is_none_or(|expected| expected == checksum(&block)) {
+        return Some(block);
+    }
+    if file.row.is_in_bucket {
+        record_object(media, file.owner.as_str(), file.id, Vec::new()).await;
+    }
+    None
+}
+
+fn checksum(block: &[u8]) -> [u8; 4] {
+    crc32c::crc32c(block).to_le_bytes()
+}
+
+/// Copies a file to the bucket, and returns its block checksums. Returns `None` if none of the
+/// nodes that have the file responds.
 async fn copy_to_bucket(
     media: &Media,
     bucket: &Bucket,
     id: BlobId,
     row: &storage::Media,
-) -> Result<bool> {
-    let mut writer = bucket.write(id);
+) -> Result<Option<Vec<u8>>> {
+    let (mut writer, mut checksums) = (bucket.write(id), Vec::new());
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
         let Some(block) = media.read_from_nodes(id, row, number).await else {
-            return Ok(false);
+            return Ok(None);
         };
+        checksums.extend(checksum(&block));
         writer.put(block).await.context("failed to upload a file")?;
     }
     writer
         .finish()
         .await
         .context("failed to complete an upload")?;
-    Ok(true)
+    Ok(Some(checksums))
+}
+
+/// Returns an object's block checksums if it can be read and has the row's SHA-256.
+async fn verify_object(bucket: &Bucket, id: BlobId, row: &storage::Media) -> Option<Vec<u8>> {
+    let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
+    for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
+        let block = bucket.read_block(id, number).await?;
+        digest.update(&block);
+        checksums.extend(checksum(&block));
+    }
+    (digest.finish().as_ref() == row.digest).then_some(checksums)
 }
 
 /// Deletes a shard's objects whose rows no longer exist.
-async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+async fn delete_orphan_objects(bucket: &Bucket, replica: &Replica, objects: BTreeSet<BlobId>) {
     let shard = replica.shard();
-    let objects = bucket.list(shard, media.router.placement().shards).await;
-    let objects = objects.context("failed to list objects")?;
     if objects.is_empty() {
-        return Ok(());
+        return;
     }
     match replica.find_orphan_media(objects).await {
         Ok(orphans) => {
@@ -147,5 +219,4 @@ async fn delete_orphan_objects(media: &Media, bucket: &Bucket, replica: &Replica
             tracing::warn!(%shard, %error, "deferring the cleanup of the shard's objects");
         }
     }
-    Ok(())
 }

@@ -300,6 +300,7 @@ fn node_record(config: &Config, id: String) -> NodeRecord {
         client_address: config.advertised_client(),
         web_url: config.advertised_web(),
         zone: config.cluster.zone.clone(),
+        bucket: config.media.bucket.trim_end_matches('/').to_owned(),
         ..NodeRecord::default()
     })
 }

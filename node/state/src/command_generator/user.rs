@@ -403,7 +403,7 @@ impl Generator<'_> {
                 Step::Delete(_) => Step::Delete(true),
                 Step::Share(_) => Step::Share(self.user_or_group()),
                 Step::Release(_) => Step::Release(self.device_name()),
-                Step::MarkInBucket(_) => Step::MarkInBucket(true),
+                Step::MarkInBucket(_) => Step::MarkInBucket(self.optional_hash()),
                 Step::KeepAsHistory(_) => Step::KeepAsHistory(true),
                 Step::SetLost(_) => Step::SetLost(self.flag()),
             }),
@@ -427,6 +427,7 @@ impl Generator<'_> {
             released_by: Vec::new(),
             is_in_bucket: false,
             is_lost: false,
+            block_checksums: Bytes::new(),
             messages: Vec::new(),
             has_unlisted_messages: false,
         }

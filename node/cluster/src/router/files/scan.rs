@@ -100,6 +100,13 @@ impl<'r> Scanner<'r> {
             rows: page.len() as u64,
             ..Findings::default()
         };
+        let context = &self.router.context;
+        if context.config.media.bucket.is_empty() && page.iter().any(|(.., row)| row.is_in_bucket) {
+            let warning = "some user files are in a bucket, but media.bucket is not set";
+            context
+                .health
+                .set_warning("bucket", Some(warning.to_owned()));
+        }
         let (present, mut missing) = self.partition_by_presence(page).await?;
         self.set_lost(shard, &present, false).await;
         self.retain_required(shard, &mut missing).await;

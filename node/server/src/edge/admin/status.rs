@@ -68,6 +68,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .flatten()
             .flat_map(|status| status.warnings)
             .chain(split_advice)
+            .chain(bucket_warning(&placement))
             .chain(zone_warnings(&placement))
             .collect(),
         moves_paused: placement.moves_paused,
@@ -133,6 +134,20 @@ fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<Strin
         _ => return None,
     };
     Some(format!("{reason}; add shards with `roost shard double`"))
+}
+
+fn bucket_warning(placement: &Placement) -> Option<String> {
+    (!placement.agrees_on_bucket()).then(|| {
+        let nodes = placement.nodes().values();
+        let settings: Vec<_> = nodes
+            .map(|node| format!("{} has {:?}", node.name, node.bucket))
+            .collect();
+        format!(
+            "media.bucket differs between nodes, so new files stay on the disks and some downloads \
+             may fail: {}",
+            settings.join(", ")
+        )
+    })
 }
 
 /// Returns a warning for each zone whose failure would leave a shard without a quorum.

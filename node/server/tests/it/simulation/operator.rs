@@ -108,22 +108,31 @@ impl Operator<'_> {
         self.scenario
             .recorder
             .record_fault(format!("only the disk of node {survivor} survives"));
+        let mut lost_nodes = Vec::new();
         for node in (0..NODES).filter(|node| *node != survivor) {
+            lost_nodes.push(cluster.node_id(node));
             cluster.crash(node, 0);
             cluster.wipe(node);
         }
-        for node in 0..NODES {
-            cluster.power_on(node).await;
-        }
+        cluster.power_on(survivor).await;
         let router = self.router(survivor);
         let shards: Vec<_> = router.placement().all_shards().collect();
         for &shard in shards.iter().rev() {
-            let recover = async || match router.replicas.recover(shard, Vec::new()).await {
+            let recover = async || match router.replicas.recover(shard, lost_nodes.clone()).await {
                 Ok(Some(_)) => Vec::new(),
                 other => vec![format!("shard {shard}: {other:?}")],
             };
             self.wait_for("a recovery", recover).await;
             self.scenario.count_event("recovered shard");
+        }
+        let unrecorded = async || {
+            let count = router.placement().recoveries.len();
+            Vec::from_iter((count < shards.len()).then(|| format!("only {count}")))
+        };
+        self.wait_for("the records of all recoveries", unrecorded)
+            .await;
+        for node in 0..NODES {
+            cluster.power_on(node).await;
         }
         join_all(
             shards
@@ -138,9 +147,7 @@ impl Operator<'_> {
         let add_replica = async || {
             let placement = router.placement();
             match self.scenario.cluster.plan_move(shard, 0) {
-                None if placement.recoveries.iter().any(|it| it.shard == shard.0) => {
-                    return Vec::new();
-                }
+                None => return Vec::new(),
                 Some(start) if placement.move_of(shard).is_none() => {
                     let command = command::Command::StartMove(StartMove { from: 0, ..start });
                     // A failed command is proposed again.
@@ -148,7 +155,7 @@ impl Operator<'_> {
                         .propose(ShardId::META, command, REQUEST_TIMEOUT)
                         .await;
                 }
-                Some(_) | None => {}
+                Some(_) => {}
             }
             vec![format!("shard {shard} has {:?}", placement.replicas(shard))]
         };

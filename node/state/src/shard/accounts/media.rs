@@ -115,15 +115,17 @@ pub(crate) fn change(
             stored_media.released_by.push(device.clone());
             ctx.txn.put_row(&key, &stored_media);
         }
-        (Some(Change::MarkInBucket(_)), Some(stored_media)) if stored_media.is_complete => {
-            let media = Media {
-                is_in_bucket: true,
-                ..stored_media
-            };
+        (Some(Change::MarkInBucket(checksums)), Some(mut media)) if media.is_complete => {
+            media.is_in_bucket = !checksums.is_empty();
+            if media.is_in_bucket {
+                (media.block_checksums, media.is_lost) = (checksums.clone(), false);
+            } else {
+                ctx.effects.completed_files.push((user.clone(), id.clone()));
+            }
             ctx.txn.put_row(&key, &media);
         }
         (Some(Change::SetLost(is_lost)), Some(mut media)) if media.is_complete => {
-            media.is_lost = *is_lost;
+            media.is_lost = *is_lost && !media.is_in_bucket;
             ctx.txn.put_row(&key, &media);
         }
         (Some(Change::Delete(_)), Some(stored_media)) => {

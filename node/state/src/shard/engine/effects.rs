@@ -41,7 +41,8 @@ pub struct Effects {
     /// Whether the state after this batch must be checked for consistency with the other replicas.
     /// Every replica acts on this.
     pub checks_consistency: bool,
-    /// The owner and id of each upload that has completed. Every replica acts on this.
+    /// The owner and id of each upload that has completed, or that the bucket no longer has.
+    /// Every replica acts on this.
     pub completed_files: Vec<(String, String)>,
     /// The child that the shard must split into before the next batch. Every replica acts on this.
     pub split: Option<ShardId>,
