@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::status::problems;
+use crate::status::{fault_tolerance_caution, problems};
 
 /// Interval between status polls while a node is leaving.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,8 +92,13 @@ async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
     let id = admin.set_node_state(name, NodeState::Drained).await?;
     let mut last_progress = String::new();
     loop {
-        let problems = problems_of_other_nodes(poll_status(admin).await?, &id);
+        let status = poll_status(admin).await?;
+        let caution = fault_tolerance_caution(&status);
+        let problems = problems_of_other_nodes(status, &id);
         if problems.is_empty() {
+            if let Some(caution) = caution {
+                eprintln!("warning: {caution}");
+            }
             writeln!(std::io::stdout(), "{name} is drained")?;
             return Ok(Exit::Done);
         }

@@ -203,7 +203,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         let files = format_count(status.lost_files, "user file");
         text += &format!("{files} lost; see RoostFilesLost in the runbook\n");
     }
-    text + &format_health(&status.nodes) + "\n"
+    text + &format_health(status) + "\n"
 }
 
 /// Describes each of these nodes that is not healthy.
@@ -214,10 +214,20 @@ pub(crate) fn problems(nodes: &[Node]) -> Vec<String> {
         .collect()
 }
 
-fn format_health(nodes: &[Node]) -> String {
-    match &problems(nodes)[..] {
-        [] => "healthy".to_owned(),
-        problems => format!("DEGRADED: {}", problems.join("; ")),
+/// Returns a caution if some shard has too few replicas to keep its majority without one of them.
+pub(crate) fn fault_tolerance_caution(status: &StatusResponse) -> Option<&'static str> {
+    let is_fragile = status.shards.iter().any(|shard| shard.replicas.len() < 3);
+    is_fragile.then_some("with fewer than three replicas, no node or disk can be spared")
+}
+
+fn format_health(status: &StatusResponse) -> String {
+    match (
+        &problems(&status.nodes)[..],
+        fault_tolerance_caution(status),
+    ) {
+        ([], Some(caution)) => format!("healthy, but {caution}"),
+        ([], None) => "healthy".to_owned(),
+        (problems, _) => format!("DEGRADED: {}", problems.join("; ")),
     }
 }
 

@@ -237,7 +237,7 @@ impl Replica {
         let state = self.group.state().current();
         let voters = state.voters.iter().filter_map(|id| state.members.get(id));
         Ok(MediaLookupResponse {
-            media,
+            media: media.map(Box::new),
             ids: Vec::new(),
             members: state.members.values().map(ToString::to_string).collect(),
             voters: voters.map(ToString::to_string).collect(),

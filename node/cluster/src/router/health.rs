@@ -60,20 +60,32 @@ pub async fn query_nodes(
     placement: &Placement,
     timeout: Duration,
 ) -> NodeStatuses {
-    let calls = placement.nodes().keys().map(|node| async {
-        let request = Request {
-            request: Some(request::Request::Status(StatusRequest {})),
-        };
-        let response = router
-            .peers
-            .call(*node, Lane::Control, timeout, request)
-            .await;
-        match response.map(|response| response.response) {
-            Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
-            _ => (*node, None),
-        }
-    });
+    let calls = placement
+        .nodes()
+        .keys()
+        .map(|node| async { (*node, query_node(router, *node, timeout).await) });
     join_all(calls).await.into_iter().collect()
+}
+
+/// Queries the status of one node. Returns `None` unless it responds within `timeout`.
+pub async fn query_node(
+    router: &Router,
+    node: NodeId,
+    timeout: Duration,
+) -> Option<StatusResponse> {
+    let request = Request {
+        request: Some(request::Request::Status(StatusRequest {})),
+    };
+    match router
+        .peers
+        .call(node, Lane::Control, timeout, request)
+        .await
+        .ok()?
+        .response?
+    {
+        response::Response::Status(status) => Some(status),
+        _ => None,
+    }
 }
 
 /// Returns the reason, if any, why a node with this status is not healthy.

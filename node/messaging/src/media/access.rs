@@ -9,7 +9,7 @@ use roost_base::ids::UserId;
 use roost_proto::peer::{
     AccountState, ReadAccount, ReadFileRecipients, shard_request, shard_response,
 };
-use roost_proto::storage::{DeviceRef, change_media};
+use roost_proto::storage::{DeviceRef, FileRecipients, change_media};
 use roost_proto::v1::Error;
 use roost_state::shard::{ANY_READER, recipient_hash};
 
@@ -40,13 +40,8 @@ impl Media {
             .await?
             .ok_or_else(file_not_found)?;
         let user = actor.user.as_str();
-        let may_read = user == owner
-            || file.row.is_complete
-                && (file.row.reader == ANY_READER
-                    || self
-                        .recipients(caller, &file)
-                        .await?
-                        .contains(&self.hash(user)));
+        let may_read =
+            user == owner || file.row.is_complete && self.is_recipient(caller, user, &file).await?;
         let may_read = may_read && !self.is_discarded_history(caller, actor, &file).await?;
         may_read.then_some(file).ok_or_else(file_not_found)
     }
@@ -112,9 +107,9 @@ impl Media {
                 .insert(release.device);
         }
         let users: BTreeSet<u64> = releases.keys().map(|user| self.hash(user)).collect();
-        let recipients = self.recipients(caller, file).await?;
+        let recipients = self.recipients(caller, file).await?.incarnations;
         // A file without recipients may be about to be sent.
-        if recipients.is_empty() || !recipients.iter().all(|user| users.contains(user)) {
+        if recipients.is_empty() || !recipients.keys().all(|user| users.contains(user)) {
             return Ok(false);
         }
         // This includes the owner, whose upload counts as a release.
@@ -131,13 +126,30 @@ impl Media {
         Ok(true)
     }
 
-    /// Returns the [hashes](Self::hash) of the users that the file's reader stands for.
-    async fn recipients(&self, caller: &Caller, file: &File) -> Result<Vec<u64>, Error> {
+    /// Whether the file is meant for the user's account, as opposed to an erased one with its id.
+    async fn is_recipient(&self, caller: &Caller, user: &str, file: &File) -> Result<bool, Error> {
+        let recipients = self.recipients(caller, file).await?;
+        let Some(&incarnation) = recipients.incarnations.get(&self.hash(user)) else {
+            return Ok(file.row.reader == ANY_READER);
+        };
+        let account = self.read_account(caller, user).await?;
+        Ok(match incarnation {
+            0 => !(1..account.predecessor_erased_ms).contains(&recipients.sent_ms),
+            _ => incarnation == account.incarnation,
+        })
+    }
+
+    /// Returns the users that the file's reader stands for.
+    async fn recipients(&self, caller: &Caller, file: &File) -> Result<FileRecipients, Error> {
         let Ok(reader) = UserId::parse(&file.row.reader) else {
-            return Ok(Vec::new());
+            return Ok(FileRecipients::default());
         };
         if !UserId::is_group(reader.as_str()) {
-            return Ok(vec![self.hash(reader.as_str())]);
+            let incarnations = [(self.hash(reader.as_str()), file.row.reader_incarnation)].into();
+            return Ok(FileRecipients {
+                incarnations,
+                sent_ms: 0,
+            });
         }
         let request = shard_request::Request::ReadFileRecipients(ReadFileRecipients {
             group: reader.to_string(),
@@ -149,7 +161,7 @@ impl Media {
             .query(caller, self.router.shard_of(&reader), request)
             .await?
         {
-            shard_response::Response::FileRecipients(recipients) => Ok(recipients.user_hashes),
+            shard_response::Response::FileRecipients(recipients) => Ok(recipients),
             _ => Err(unexpected_response()),
         }
     }

@@ -338,7 +338,7 @@ impl Media {
         Ok(response.media.map(|row| File {
             id: blob,
             owner,
-            row,
+            row: *row,
             nodes,
             voters,
         }))

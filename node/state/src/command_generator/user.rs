@@ -427,6 +427,7 @@ impl Generator<'_> {
             released_by: Vec::new(),
             is_in_bucket: false,
             is_lost: false,
+            reader_incarnation: 0,
             block_checksums: Bytes::new(),
             messages: Vec::new(),
             has_unlisted_messages: false,

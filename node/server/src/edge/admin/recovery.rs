@@ -8,7 +8,7 @@ use roost_base::ids::{NodeId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::peer::Lane;
-use roost_cluster::router::{Router, client_errors};
+use roost_cluster::router::{Router, client_errors, health};
 use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse};
 use roost_proto::peer::{RecoverRequest, RecoverResponse, Request, request, response};
 use roost_proto::storage::{NodeState, SetNodeState, command};
@@ -72,6 +72,9 @@ pub(super) async fn recover(
     };
     if request.dry_run {
         response.loss = describe_loss(&replica, &response.node);
+        if !replica.is_leader && shard != ShardId::META {
+            response.loss += &describe_file_loss(router, node, shard).await;
+        }
     }
     if request.dry_run || replica.in_progress {
         return Ok(response);
@@ -159,6 +162,22 @@ fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
         "loses everything accepted after {end}, which is where the log of the replica on {node} \
          ends"
     )
+}
+
+/// Returns a clause about the earlier files that the chosen replica lacks, if there may be any.
+async fn describe_file_loss(router: &Router, node: NodeId, shard: ShardId) -> String {
+    let status = health::query_node(router, node, STATUS_TIMEOUT).await;
+    let mut replicas = status.into_iter().flat_map(|status| status.replicas);
+    let report = replicas
+        .find(|replica| replica.shard == shard.0)
+        .and_then(|it| it.files);
+    match report.map(|report| report.missing) {
+        Some(0) => String::new(),
+        Some(count) => {
+            format!("; also loses up to {count} earlier user files that it has not copied")
+        }
+        None => "; also loses any earlier user files that it has not copied".to_owned(),
+    }
 }
 
 async fn start_recovery(

@@ -18,7 +18,7 @@ use roost_cluster::blobs::BLOCK_BYTES;
 use roost_messaging::accounts::Identity;
 use roost_messaging::media::{Media, NewFile};
 use roost_proto::storage::change_group::Action;
-use roost_proto::storage::{ChangeGroup, GroupEdit, command};
+use roost_proto::storage::{AddDevice, ChangeGroup, GroupEdit, RemoveAccount, command, outcome};
 use roost_proto::v1::{
     Cursor, Error, File, Hello, Kind, Reference, Relation, Send, client_frame, server_frame,
 };
@@ -210,15 +210,23 @@ impl<'a> FileWorkload<'a> {
             requester: USERS[0].to_owned(),
             action: Some(action),
         });
-        let change = self.retry(async |node| {
+        self.propose(GROUP, command).await;
+    }
+
+    /// Proposes a command for a user or group until it succeeds.
+    async fn propose(&self, subject: &str, command: command::Command) {
+        let result = self.retry(async |node| {
             let router = self.scenario.cluster.router(node)?;
-            let shard = ShardId::of_str(GROUP, router.placement().shards);
-            router
+            let shard = ShardId::of_str(subject, router.placement().shards);
+            let response = router
                 .propose(shard, command.clone(), ATTEMPT_TIMEOUT)
                 .await
-                .ok()
+                .ok()?;
+            response
+                .outcome
+                .filter(|it| !matches!(it, outcome::Outcome::Rejected(_)))
         });
-        change.await.expect("the group changes");
+        result.await.expect("the command succeeds");
     }
 
     /// Lets most of a file's recipients download and release it.
@@ -242,10 +250,36 @@ impl<'a> FileWorkload<'a> {
         }
     }
 
-    /// Lets every user try to download every file.
+    /// Lets every user try to download every file. Then erases the guest, and lets a new account
+    /// with the same id try.
     pub(super) async fn download_all(&self) {
         let indexes = 0..self.uploads.borrow().len();
-        join_all(indexes.flat_map(|index| USERS.map(|user| self.download(index, user)))).await;
+        join_all(
+            indexes
+                .clone()
+                .flat_map(|index| USERS.map(|user| self.download(index, user))),
+        )
+        .await;
+
+        let (guest, name) = (USERS[3], "successor".to_owned());
+        let remove = RemoveAccount {
+            user: guest.to_owned(),
+            ..RemoveAccount::default()
+        };
+        self.propose(guest, command::Command::RemoveAccount(remove))
+            .await;
+        let add = AddDevice {
+            user: guest.to_owned(),
+            name,
+            ..AddDevice::default()
+        };
+        self.propose(guest, command::Command::AddDevice(add)).await;
+        for upload in &mut *self.uploads.borrow_mut() {
+            upload.expected.recipients.remove(guest);
+        }
+        // A recovery may have lost the record of whom a file was sent to.
+        let indexes = indexes.filter(|index| !self.uploads.borrow()[*index].expected.may_be_gone);
+        join_all(indexes.map(|index| self.download(index, guest))).await;
     }
 
     async fn download(&self, index: usize, user: &str) {

@@ -29,6 +29,7 @@ pub(crate) fn erase(
     }
     let tombstone = FormerAccount {
         incarnation: user.incarnation,
+        erased_ms: ctx.client_now(),
         next_device: user.next_device,
         next_revision: user.next_revision,
         tokens_revoked_ms: if UserId::is_app_user(user_id) {
@@ -77,12 +78,12 @@ pub(crate) fn clear_tombstone(
     if user.incarnation == 1 {
         return Ok(());
     }
-    let tombstone = load_tombstone(ctx, user_id)?.unwrap_or_default();
-    if tombstone.lookup_budget_refilled_ms > ctx.now() || tombstone.tokens_revoked_ms > 0 {
+    if let Some(tombstone) = load_tombstone(ctx, user_id)? {
         let key = Key::AccountSettings(ctx.prefix(), user_id);
         let account = AccountSettings {
             lookup_budget_refilled_ms: tombstone.lookup_budget_refilled_ms,
             tokens_revoked_ms: tombstone.tokens_revoked_ms,
+            predecessor_erased_ms: tombstone.erased_ms,
             ..ctx.txn.row(&key)?.unwrap_or_default()
         };
         ctx.txn.put_row(&key, &account);

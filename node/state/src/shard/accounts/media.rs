@@ -205,6 +205,7 @@ pub(crate) fn record_sent(
     if media.reader != envelope.to || envelope.relates_to.as_ref().is_some_and(|it| it.redacts()) {
         return Ok(());
     }
+    media.reader_incarnation = envelope.message_ref.unwrap_or_default().incarnation;
     if media.messages.len() < MESSAGES_MAX {
         let conversation = message_index::own_scope(ctx.secret, envelope);
         let seq = envelope.message_ref.unwrap_or_default().seq;

@@ -46,19 +46,20 @@ pub(crate) fn record(
     let key = Key::FileRecipients(ctx.prefix(), file);
     let stored: Option<FileRecipients> = ctx.txn.row(&key)?;
     let is_new = stored.is_none();
-    let mut user_hashes = stored.unwrap_or_default().user_hashes;
-    user_hashes.extend(
-        recipients
-            .iter()
-            .map(|to| recipient_hash(ctx.secret, &to.user)),
-    );
-    user_hashes.sort_unstable();
-    user_hashes.dedup();
-    if user_hashes.len() > RECIPIENTS_MAX {
+    let mut row = FileRecipients {
+        sent_ms: ctx.client_now(),
+        ..stored.unwrap_or_default()
+    };
+    for member in recipients {
+        let incarnation = member.joined_at.unwrap_or_default().incarnation;
+        row.incarnations
+            .insert(recipient_hash(ctx.secret, &member.user), incarnation);
+    }
+    if row.incarnations.len() > RECIPIENTS_MAX {
         let reason = "the file has been sent to too many members; upload it again";
         return Ok(Err(rejection(Code::TooLarge, reason)));
     }
-    ctx.txn.put_row(&key, &FileRecipients { user_hashes });
+    ctx.txn.put_row(&key, &row);
     if is_new {
         let life_ms = ctx
             .limits

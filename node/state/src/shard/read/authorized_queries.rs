@@ -57,6 +57,7 @@ pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
         incarnation: row.incarnation,
         service: account.service,
         history_first_device: account.history_first_device,
+        predecessor_erased_ms: account.predecessor_erased_ms,
         devices: row.devices,
         has_registration_lock: !account.lock_hash.is_empty(),
         blocked: reader.blocked(user.as_str())?,
@@ -180,11 +181,10 @@ pub fn file_recipients(
     };
     let members = reader.group(group.as_str())?.1.into_iter();
     let members = members.filter(|(_, member)| member.added_at_seq <= gap.last);
-    let hashes: BTreeSet<_> = members
-        .map(|(_, member)| recipient_hash(secret, &member.user))
-        .collect();
+    let incarnations = members.map(|(_, member)| (recipient_hash(secret, &member.user), 0));
     Ok(FileRecipients {
-        user_hashes: hashes.into_iter().collect(),
+        incarnations: incarnations.collect(),
+        sent_ms: 0,
     })
 }
 

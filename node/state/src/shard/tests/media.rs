@@ -327,7 +327,9 @@ fn recipients_of_a_group_file_are_recorded_until_it_has_expired() {
         };
         authorized_queries::file_recipients(&shard.reader(), &secret, &query)
             .unwrap()
-            .user_hashes
+            .incarnations
+            .into_keys()
+            .collect::<Vec<_>>()
     };
     assert!(recipients(&shard, "bob").is_empty());
     shard.now_ms += shard.limits.media_ttl_ms;
