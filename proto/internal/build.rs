@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".roost.peer.v1.FileReport")
+        .btree_map(".roost.peer.v1.MediaLookupResponse")
         .btree_map(".roost.storage.v1.FileRecipients")
         .extern_path(".roost.v1", "::roost_api::v1")
         .extern_path(".roost.accounts.v1", "::roost_api::accounts")

@@ -817,6 +817,44 @@ async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
     cluster.finish().await
 }
 
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn node_with_an_outdated_disk_spares_newer_objects() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let settings = "[storage]\npurge_deadline_ms = 12000\n[media]\nbucket = 's3://pictures/roost'";
+    let mut cluster = TestCluster::prepare(Setup::nodes(1).shards(1).toml(settings), |it| it)?;
+    bucket.configure(&mut cluster);
+    cluster.restart(1).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    cluster.kill(1).await?;
+    let (disk, snapshot) = (
+        cluster.local.node(1).data_dir(),
+        cluster.directory().join("snapshot"),
+    );
+    ensure!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([&disk, &snapshot])
+            .status()?
+            .success()
+    );
+    cluster.restart(1).await?;
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
+    let photo = std::path::Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg");
+    accounts.login(&ann)?.upload(&photo, BOB, |_, _| ()).await?;
+    let has_moved = async || Ok((bucket.file_count().await? == 1).then_some(()));
+    poll_until(STEP_TIMEOUT, "the file to move", has_moved).await?;
+
+    cluster.kill(1).await?;
+    fs::remove_dir_all(&disk)?;
+    fs::rename(snapshot, disk)?;
+    cluster.restart(1).await?;
+    let has_swept = async || Ok(cluster.log(1)?.contains("an object is newer").then_some(()));
+    poll_until(STEP_TIMEOUT, "a sweep", has_swept).await?;
+    ensure!(bucket.file_count().await? == 1);
+    cluster.tear_down().await
+}
+
 /// After a SIM swap, the files in the history are readable only by the other user.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]

@@ -329,8 +329,9 @@ fn warn_about_files(name: &str, state: NodeState, status: &StatusResponse) {
     let (missing, lost) = (status.missing_file_copies, status.lost_files);
     if state == NodeState::Lost && missing + lost > 0 {
         eprintln!(
-            "warning: keep the disk of {name} if you can, because it may have the only copy of some \
-             user files (lost: {lost}, missing copies: {missing}); see RoostFilesLost in the runbook"
+            "warning: keep the disk of {name} if you can, because it may have the only copy of \
+             some user files (lost: {lost}, missing copies: {missing}); see RoostFilesLost in the \
+             runbook"
         );
     }
 }

@@ -313,7 +313,7 @@ impl Blobs {
         Ok(end.max(old_stat.bytes))
     }
 
-    /// Creates a file's directory durably. The lock keeps other files in it from being sealed first.
+    /// Creates a file's directory durably. The lock keeps other files from being sealed first.
     fn create_partition(&self, id: BlobId) -> io::Result<()> {
         let _guard = self.sync_lock.lock();
         self.volume.create_dir(&self.partition_path(id))?;

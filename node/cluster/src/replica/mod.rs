@@ -65,8 +65,8 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId, user_hash};
 use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, EphemeralResponse, MediaLookupResponse, NoAccount,
-    ShardResponse, shard_request, shard_response,
+    AttachRequest, AttachResponse, EphemeralResponse, NoAccount, ShardResponse, shard_request,
+    shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command, outcome};
 use roost_proto::v1::{self, Code};
@@ -347,10 +347,7 @@ impl Replica {
                 shard_response::Response::MediaLookupResponse(self.read_media(&request).await?)
             }
             shard_request::Request::FindRequiredMedia(request) => {
-                shard_response::Response::MediaLookupResponse(MediaLookupResponse {
-                    ids: self.find_media(request).await?,
-                    ..MediaLookupResponse::default()
-                })
+                shard_response::Response::MediaLookupResponse(self.find_media(request).await?)
             }
             shard_request::Request::CheckQuorum(request) => {
                 shard_response::Response::CheckQuorumResponse(

@@ -238,9 +238,9 @@ impl Replica {
         let voters = state.voters.iter().filter_map(|id| state.members.get(id));
         Ok(MediaLookupResponse {
             media: media.map(Box::new),
-            ids: Vec::new(),
             members: state.members.values().map(ToString::to_string).collect(),
             voters: voters.map(ToString::to_string).collect(),
+            ..MediaLookupResponse::default()
         })
     }
 
@@ -248,27 +248,42 @@ impl Replica {
     pub(super) async fn find_media(
         &self,
         request: FindRequiredMedia,
-    ) -> Result<Vec<String>, Error> {
-        let mut found_ids = Vec::new();
+    ) -> Result<MediaLookupResponse, Error> {
+        let mut found = MediaLookupResponse::default();
         if !request.owners.is_empty() {
             let look_up = |rows: &Reader<'_>| {
                 for (user, id) in request.owners.into_iter().zip(request.ids) {
                     let file = ReadMedia { user, id };
                     let row = authorized_queries::media(rows, &file)?;
-                    found_ids.extend(row.is_some_and(|row| !row.is_in_bucket).then_some(file.id));
+                    found
+                        .ids
+                        .extend(row.is_some_and(|row| !row.is_in_bucket).then_some(file.id));
                 }
-                Ok(found_ids)
+                Ok(found)
             };
             return self.read(look_up).await;
         }
         let requested_ids: HashSet<String> = request.ids.into_iter().collect();
         self.scan_media(|id, row| {
-            if !row.is_in_bucket && requested_ids.contains(&id) {
-                found_ids.push(id);
+            if !requested_ids.contains(&id) {
+                return;
+            }
+            if row.is_in_bucket {
+                let (size, digest) = (row.size, row.digest);
+                found.in_bucket.insert(
+                    id,
+                    Media {
+                        size,
+                        digest,
+                        ..Media::default()
+                    },
+                );
+            } else {
+                found.ids.push(id);
             }
         })
         .await?;
-        Ok(found_ids)
+        Ok(found)
     }
 
     /// Returns the subset of the given files that belong to this shard but have no row. A file's

@@ -3,6 +3,7 @@
 //! one bucket. A running cluster also periodically rewrites the empty object `CLUSTER/heartbeat`,
 //! so that `roost bucket delete` can refuse to delete the files of a live cluster.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt as _, parse_url_opts};
+use object_store::{
+    Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _, parse_url_opts,
+};
 use reqwest::Url;
 use roost_base::config;
 use roost_base::ids::ShardId;
@@ -41,6 +44,9 @@ const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(10);
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
 const HEARTBEAT_OBJECT: &str = "heartbeat";
+
+/// The object metadata that holds `AppliedState.upload_counter`.
+const UPLOAD_COUNTER: Attribute = Attribute::Metadata(Cow::Borrowed("upload-counter"));
 
 /// One cluster's usage of a bucket.
 #[derive(Debug, Default)]
@@ -224,11 +230,30 @@ impl Bucket {
         }
     }
 
-    /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
-    pub fn write(&self, id: BlobId) -> Writer {
+    /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns. Only a
+    /// shard that has reached `upload_counter` may delete it as an orphan.
+    pub fn write(&self, id: BlobId, upload_counter: u64) -> Writer {
         let store = Arc::clone(&self.store);
         let writer = BufWriter::with_capacity(store, self.path(id), PART_BYTES);
-        Writer(writer.with_max_concurrency(PARTS_MAX))
+        let attributes = Attributes::from_iter([(UPLOAD_COUNTER, upload_counter.to_string())]);
+        Writer(
+            writer
+                .with_max_concurrency(PARTS_MAX)
+                .with_attributes(attributes),
+        )
+    }
+
+    /// Returns the counter that an object was written with, or `None` if it cannot be read.
+    pub(super) async fn upload_counter(&self, id: BlobId) -> Option<u64> {
+        let (path, options) = (self.path(id), GetOptions::default().with_head(true));
+        let object = timeout(BLOCK_TIMEOUT, self.store.get_opts(&path, options))
+            .await
+            .ok()?
+            .ok()?;
+        object
+            .attributes
+            .get(&UPLOAD_COUNTER)
+            .map_or(Some(0), |value| value.parse().ok())
     }
 
     /// Deletes a file if it exists.

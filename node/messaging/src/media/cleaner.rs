@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::ShardId;
 use roost_cluster::blobs::{BlobId, Blobs};
@@ -17,12 +18,12 @@ use roost_cluster::context::Placement;
 use roost_cluster::replica;
 use roost_cluster::replica::{Replica, reader};
 use roost_cluster::router::files::{copies, pass_interval};
-use roost_proto::peer::{FindRequiredMedia, shard_request, shard_response};
-use roost_proto::storage::NodeState;
+use roost_proto::peer::{FindRequiredMedia, MediaLookupResponse, shard_request, shard_response};
+use roost_proto::storage::{self, NodeState};
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Media;
+use super::{Media, tiering};
 use crate::limiter::Caller;
 
 /// After a round, the cleaner sleeps for this multiple of the round's duration, which limits the
@@ -48,6 +49,8 @@ pub(super) fn purge_deadline(media: &Media) -> Duration {
 
 /// Maximum number of files in one query to a shard's leader.
 const QUERY_FILES_MAX: usize = 16_384;
+/// Maximum number of objects that are read back from the bucket concurrently.
+const CONCURRENT_CHECKS_MAX: usize = 32;
 /// Maximum number of files that a node is asked to look for at a time.
 const SEARCH_FILES_MAX: usize = 1_024;
 
@@ -96,6 +99,7 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
             candidates.entry(shard).or_default().push(blob.id);
         }
     }
+    let mut moved_files = Vec::new();
     for (shard, ids) in candidates {
         let ids = if hosts_shard(shard) {
             locally_unreferenced(media, shard, ids).await
@@ -103,24 +107,46 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
             ids
         };
         for ids in ids.chunks(QUERY_FILES_MAX) {
-            let Some(referenced_ids) = query_referenced(media, shard, ids).await else {
+            let Some(response) = query_referenced(media, shard, ids).await else {
                 tracing::warn!(
                     %shard,
                     "shard is not responding or has split; deferring the cleanup of its files"
                 );
                 break;
             };
-            let (referenced, unreferenced): (Vec<_>, Vec<_>) =
-                ids.iter().partition(|id| referenced_ids.contains(id));
-            for id in unreferenced {
-                delete(media, id).await;
+            let (required, mut referenced) = (BTreeSet::from_iter(response.ids), Vec::new());
+            for &id in ids {
+                match response.in_bucket.get(&id.to_string()) {
+                    Some(row) => moved_files.push((id, row.clone())),
+                    None if required.contains(&id.to_string()) => referenced.push(id),
+                    None => delete(media, id).await,
+                }
             }
             for ids in referenced.chunks(SEARCH_FILES_MAX) {
                 delete_handed_over(media, shard, ids).await;
             }
         }
     }
+    delete_moved(media, moved_files).await;
     blobs.run(Blobs::refresh_has_files).await
+}
+
+/// Deletes the copies of the files that this node can read back intact from the bucket. The leader
+/// may have used another endpoint, or an object may have been changed since.
+async fn delete_moved(media: &Media, files: Vec<(BlobId, storage::Media)>) {
+    let Some(bucket) = &media.bucket else {
+        return;
+    };
+    // A slow bucket must not delay the next round's deletions. That round continues the work.
+    let deadline = Instant::now() + grace_period(media);
+    let files = files.into_iter().take_while(|_| Instant::now() < deadline);
+    let deletions =
+        stream::iter(files).for_each_concurrent(CONCURRENT_CHECKS_MAX, |(id, row)| async move {
+            if tiering::verify_object(bucket, id, &row).await.is_some() {
+                delete(media, id).await;
+            }
+        });
+    deletions.await;
 }
 
 fn hosts_shard(media: &Media, shard: ShardId) -> bool {
@@ -152,23 +178,12 @@ async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -
         return ids;
     };
     let (mut ids, mut after): (BTreeSet<_>, _) = (ids.into_iter().collect(), None);
-    // A bucket that fails is not asked again.
-    let mut bucket = media.bucket.as_ref();
     while let Ok(page) = next_page(replica, &mut after) {
         if page.is_empty() {
             break;
         }
-        for (_, id, row) in page {
-            let Some(id) = BlobId::parse(&id).filter(|id| ids.contains(id)) else {
-                continue;
-            };
-            // The leader may have used another endpoint, so look for the object from this node.
-            let has_object = match bucket.filter(|_| row.is_in_bucket) {
-                Some(bucket) => bucket.has(id, row.size).await,
-                None => Some(false),
-            };
-            bucket = bucket.filter(|_| has_object.is_some());
-            if has_object != Some(true) {
+        for (_, id, _) in page.iter().filter(|(.., row)| !row.is_in_bucket) {
+            if let Some(id) = BlobId::parse(id) {
                 ids.remove(&id);
             }
         }
@@ -192,16 +207,13 @@ async fn query_referenced(
     media: &Media,
     shard: ShardId,
     ids: &[BlobId],
-) -> Option<BTreeSet<BlobId>> {
+) -> Option<MediaLookupResponse> {
     let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia {
         ids: ids.iter().map(ToString::to_string).collect(),
         owners: Vec::new(),
     });
     match media.limiter.query(&Caller::Trusted, shard, request).await {
-        Ok(shard_response::Response::MediaLookupResponse(response)) => {
-            let ids = response.ids.iter().filter_map(|id| BlobId::parse(id));
-            Some(ids.collect())
-        }
+        Ok(shard_response::Response::MediaLookupResponse(response)) => Some(response),
         _ => None,
     }
 }

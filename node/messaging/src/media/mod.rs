@@ -3,8 +3,8 @@
 //! A file's metadata row is stored in its owner's shard, and its content is stored on the nodes
 //! that host that shard's replicas ([`roost_cluster::blobs`]). A file counts as stored once a
 //! majority of those nodes have synced all of it; only then is its row marked *complete*.
-//! [`roost_cluster::router::files`] creates the remaining copies, and [`cleaner`] deletes those that
-//! are no longer needed. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
+//! [`roost_cluster::router::files`] creates the remaining copies, and [`cleaner`] deletes
+//! obsolete ones. If the cluster has a [`bucket`], [`tiering`] moves complete files there.
 
 mod access;
 mod bucket;

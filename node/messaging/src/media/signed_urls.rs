@@ -102,8 +102,8 @@ impl Media {
     /// Verifies a signed URL. Returns its file, and an identity that acts for its holder.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the URL was not issued for this purpose, or its holder is suspended, erased or
-    /// may not read the file; `UNAVAILABLE` if a shard does not respond.
+    /// `NOT_FOUND` if the URL was not issued for this purpose, or its holder is suspended, erased
+    /// or may not read the file; `UNAVAILABLE` if a shard does not respond.
     pub async fn resolve_signed_url(
         &self,
         purpose: Purpose,

@@ -15,12 +15,12 @@ use ring::digest::{Context, SHA256};
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
-use roost_cluster::replica::Replica;
+use roost_cluster::replica::{Replica, reader};
 use roost_cluster::router::files::pass_interval;
 use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use tokio::time::{Instant, sleep};
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, Writer};
 use super::{File, Media, cleaner};
 use crate::limiter::Caller;
 
@@ -75,7 +75,7 @@ async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result
             &replica,
             objects.unwrap_or_default().into_keys().collect(),
         )
-        .await;
+        .await?;
     }
     Ok(())
 }
@@ -94,13 +94,16 @@ async fn update_files(
         if page.is_empty() {
             return Ok(());
         }
+        let counter = upload_counter(replica)?;
         let updates = page.into_iter().map(|(owner, id, row)| async move {
             let Some(id) = BlobId::parse(&id).filter(|_| row.is_complete) else {
                 return Ok(());
             };
             let is_listed = objects.map(|objects| objects.get(&id) == Some(&row.size));
             let checksums = match (row.is_in_bucket, row.is_lost, is_listed) {
-                (false, false, _) => copy_to_bucket(media, bucket, id, &row).await?,
+                (false, false, _) => {
+                    copy_to_bucket(media, bucket.write(id, counter), id, &row).await?
+                }
                 (false, true, Some(true)) => verify_object(bucket, id, &row).await,
                 // Look again, because the object may be newer than the listing.
                 (true, _, Some(false)) if bucket.has(id, row.size).await == Some(false) => {
@@ -172,11 +175,11 @@ fn checksum(block: &[u8]) -> [u8; 4] {
 /// nodes that have the file responds.
 async fn copy_to_bucket(
     media: &Media,
-    bucket: &Bucket,
+    mut writer: Writer,
     id: BlobId,
     row: &storage::Media,
 ) -> Result<Option<Vec<u8>>> {
-    let (mut writer, mut checksums) = (bucket.write(id), Vec::new());
+    let mut checksums = Vec::new();
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
         let Some(block) = media.read_from_nodes(id, row, number).await else {
             return Ok(None);
@@ -192,7 +195,11 @@ async fn copy_to_bucket(
 }
 
 /// Returns an object's block checksums if it can be read and has the row's SHA-256.
-async fn verify_object(bucket: &Bucket, id: BlobId, row: &storage::Media) -> Option<Vec<u8>> {
+pub(super) async fn verify_object(
+    bucket: &Bucket,
+    id: BlobId,
+    row: &storage::Media,
+) -> Option<Vec<u8>> {
     let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
         let block = bucket.read_block(id, number).await?;
@@ -202,16 +209,33 @@ async fn verify_object(bucket: &Bucket, id: BlobId, row: &storage::Media) -> Opt
     (digest.finish().as_ref() == row.digest).then_some(checksums)
 }
 
-/// Deletes a shard's objects whose rows no longer exist.
-async fn delete_orphan_objects(bucket: &Bucket, replica: &Replica, objects: BTreeSet<BlobId>) {
-    let shard = replica.shard();
+fn upload_counter(replica: &Replica) -> Result<u64> {
+    let applied = reader(&replica.view()).applied();
+    Ok(applied
+        .map_err(|error| replica.handle_read_error(error))?
+        .upload_counter)
+}
+
+/// Deletes a shard's objects whose rows no longer exist. Spares those of uploads that the shard has
+/// never seen, because its nodes may have been started from outdated disks.
+async fn delete_orphan_objects(
+    bucket: &Bucket,
+    replica: &Replica,
+    objects: BTreeSet<BlobId>,
+) -> Result<()> {
+    let (shard, own_counter) = (replica.shard(), upload_counter(replica)?);
     if objects.is_empty() {
-        return;
+        return Ok(());
     }
     match replica.find_orphan_media(objects).await {
         Ok(orphans) => {
             for id in orphans {
-                bucket.delete(id).await;
+                match bucket.upload_counter(id).await {
+                    Some(counter) if counter <= own_counter => bucket.delete(id).await,
+                    Some(_) => tracing::warn!(%shard, "an object is newer than the shard's data"),
+                    // The next sweep tries again.
+                    None => {}
+                }
             }
         }
         // This is not a failure of the bucket, so the round continues with the other shards.
@@ -219,4 +243,5 @@ async fn delete_orphan_objects(bucket: &Bucket, replica: &Replica, objects: BTre
             tracing::warn!(%shard, %error, "deferring the cleanup of the shard's objects");
         }
     }
+    Ok(())
 }

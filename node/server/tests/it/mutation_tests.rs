@@ -120,6 +120,7 @@ fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
         Failpoint::AnyClock => 75,
         Failpoint::CommitAlone => 4,
+        Failpoint::StaleReads => 65,
         Failpoint::OutboxNotCopied => 5,
         _ => *SEEDS.start(),
     }

@@ -2,8 +2,8 @@
 //!
 //! Each node looks after its own disk. The `inventory` tracks which files it lacks, by running a
 //! `scan` of each replica's rows. `repair` fetches those files, and `scrub` finds corrupt copies.
-//! None of this delays Raft. Instead, [`health`](super::health) includes the inventory, and a former
-//! host keeps its copy until all current hosts have theirs.
+//! None of this delays Raft. Instead, [`health`](super::health) includes the inventory, and a
+//! former host keeps its copy until all current hosts have theirs.
 
 pub mod copies;
 mod inventory;

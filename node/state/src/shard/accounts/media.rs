@@ -90,6 +90,7 @@ pub(crate) fn change(
             };
             ctx.txn.put_row(&key, &media);
             ctx.effects.completed_files.push((user.clone(), id.clone()));
+            ctx.applied.upload_counter += 1;
             let mut account = settings::load(ctx, user)?;
             track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);

@@ -31,7 +31,7 @@ pub(crate) fn file_hash(secret: &ClusterSecret, group: &str, sender: &str, id: &
     secret.user_hash(&format!("{group}/{sender}/{id}"))
 }
 
-/// Adds a message's recipients to the record of its file, if it has one. A rejection writes nothing.
+/// Adds a message's recipients to the record of its file, if any. A rejection writes nothing.
 pub(crate) fn record(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
