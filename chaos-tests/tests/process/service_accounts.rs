@@ -567,12 +567,12 @@ async fn expensive_group_does_not_block_other_chats() -> Result<()> {
         call.respond("200 OK", &response.to_string()).await;
     }
     while receive(&ann).await?.0 != "Hello" {}
-    ensure!(
-        cluster
-            .metric(1, "roost_webhook_rejected_replies_total")
-            .await?
-            == Some(1.0)
-    );
+    // The two chats are served concurrently.
+    poll_until(STEP_TIMEOUT, "one reply to be rejected", async || {
+        let count = cluster.metric(1, "roost_webhook_rejected_replies_total");
+        Ok((count.await? == Some(1.0)).then_some(()))
+    })
+    .await?;
     cluster.finish().await
 }
 

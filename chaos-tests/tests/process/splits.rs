@@ -165,7 +165,7 @@ async fn files_after_cleanup(overrides: Overrides) -> Result<usize> {
         "0"
     };
     name.replace_range(20..=20, digit);
-    let orphan = file.with_file_name(name);
+    let orphan = file.with_file_name(name + ".part");
     fs::write(&orphan, b"orphan")?;
     with_timeout(STEP_TIMEOUT, "the cleaner to delete the orphan", async {
         while orphan.exists() {
