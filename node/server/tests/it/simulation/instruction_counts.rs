@@ -2,11 +2,13 @@
 //! path from a client of one node to a client of another, and receipts travel back. No faults are
 //! injected.
 
+use roost_cluster::router::health;
 use roost_proto::v1::client_frame::Frame as ToServer;
 use roost_proto::v1::server_frame::Frame as FromServer;
 use roost_proto::v1::{Ack, Attach, Cursor, Hello, Kind, ReceiptAck, Send, Status};
 
 use super::client::{self, Account, ClientConnection};
+use super::cluster::NODES;
 use super::scenario_driver::Scenario;
 use super::{plan, run};
 use crate::instruction_counts::count_instructions;
@@ -23,6 +25,10 @@ fn end_to_end_delivery() {
     let (from, to) = (&scenario.accounts[5], &scenario.accounts[4]);
     let (mut sender, now_ms) = runtime.block_on(connect(&scenario, 0, from));
     let (mut receiver, _) = runtime.block_on(connect(&scenario, 1, to));
+    // Finish each node's first check of its files, which makes followers apply their logs early.
+    for router in (0..NODES).filter_map(|node| scenario.cluster.router(node)) {
+        runtime.block_on(health::local_status(&router));
+    }
     count_instructions(|| {
         runtime.block_on(async {
             tokio::join!(
