@@ -37,7 +37,7 @@ pub(super) struct RequiredFile {
 /// The position of a file in the repair order: files with fewer copies come first.
 pub(super) type Priority = (usize, BlobId);
 
-/// What this node lacks of some of a shard's files.
+/// The result of checking some of a shard's files.
 #[derive(Default)]
 pub(super) struct Findings {
     /// Number of rows that were examined.
@@ -191,14 +191,14 @@ impl<'r> Scanner<'r> {
             .filter(|node| !placement.has_left(**node));
         let (hosts, others): (Vec<NodeId>, _) =
             nodes.partition(|node| placement.hosts(shard).any(|host| host == **node));
-        self.ask(hosts, files).await;
+        self.find_holders(hosts, files).await;
         if files.iter().any(|file| file.holders.len() < 2) {
-            self.ask(others, files).await;
+            self.find_holders(others, files).await;
         }
         self.silent_nodes.iter().copied().collect()
     }
 
-    async fn ask(&mut self, mut nodes: Vec<NodeId>, files: &mut [RequiredFile]) {
+    async fn find_holders(&mut self, mut nodes: Vec<NodeId>, files: &mut [RequiredFile]) {
         nodes.retain(|node| !self.silent_nodes.contains(node));
         let query = |file: &RequiredFile| FileDigest {
             id: file.id.to_string(),

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time for which a new disk cannot store files. It stands in for a long repair.
 const REPAIR_DELAY_MAX_MS: usize = 10_000;
 
-/// What happens to the cluster after the last random fault.
+/// The steps that follow the last random fault.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Procedure {
     /// Every disk is replaced, each as soon as the cluster is healthy.

@@ -40,7 +40,7 @@ pub(crate) struct Plan {
     pub(crate) fault_bias: FaultBias,
     /// Whether the four shards split into 16 during the run.
     pub(crate) splits: bool,
-    /// What the operator does between the last fault and the last downloads, or `None` for a run
+    /// The procedure between the last fault and the last downloads, or `None` for a run
     /// without files.
     pub(crate) files: Option<Procedure>,
     /// Virtual time after which clients give up, in seconds. A passing run takes only a fraction of
