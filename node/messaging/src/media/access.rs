@@ -6,16 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::ids::UserId;
+use roost_cluster::router::client_errors;
 use roost_proto::peer::{
     AccountState, ReadAccount, ReadFileRecipients, shard_request, shard_response,
 };
 use roost_proto::storage::{DeviceRef, FileRecipients, change_media};
-use roost_proto::v1::Error;
+use roost_proto::v1::{Code, Error};
 use roost_state::shard::{ANY_READER, recipient_hash};
 
 use super::{File, Media, file_not_found, unexpected_response};
 use crate::accounts::Identity;
 use crate::limiter::Caller;
+
+/// Backoff for the reader of a file that may be about to be recorded as sent, in milliseconds.
+const UNSENT_RETRY_MS: u64 = 1_000;
 
 impl Media {
     /// Finds a file that this user may read.
@@ -133,10 +137,18 @@ impl Media {
             return Ok(file.row.reader == ANY_READER);
         };
         let account = self.read_account(caller, user).await?;
-        Ok(match incarnation {
-            0 => !(1..account.predecessor_erased_ms).contains(&recipients.sent_ms),
-            _ => incarnation == account.incarnation,
-        })
+        let is_for_predecessor = (1..account.predecessor_erased_ms).contains(&recipients.sent_ms);
+        match incarnation {
+            // The owner's shard learns of a direct message only after the recipient has it, so a
+            // final rejection could cost this account a file that it has just been sent.
+            0 if is_for_predecessor && file.row.reader == user => Err(client_errors::retryable(
+                Code::Unavailable,
+                "the file has not been sent to this account",
+                UNSENT_RETRY_MS,
+            )),
+            0 => Ok(!is_for_predecessor),
+            _ => Ok(incarnation == account.incarnation),
+        }
     }
 
     /// Returns the users that the file's reader stands for.
@@ -148,7 +160,7 @@ impl Media {
             let incarnations = [(self.hash(reader.as_str()), file.row.reader_incarnation)].into();
             return Ok(FileRecipients {
                 incarnations,
-                sent_ms: 0,
+                sent_ms: file.row.shared_ms,
             });
         }
         let request = shard_request::Request::ReadFileRecipients(ReadFileRecipients {

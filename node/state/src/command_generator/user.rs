@@ -424,13 +424,7 @@ impl Generator<'_> {
             is_complete: false,
             expires_ms: 0,
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS]),
-            released_by: Vec::new(),
-            is_in_bucket: false,
-            is_lost: false,
-            reader_incarnation: 0,
-            block_checksums: Bytes::new(),
-            messages: Vec::new(),
-            has_unlisted_messages: false,
+            ..Media::default()
         }
     }
 }

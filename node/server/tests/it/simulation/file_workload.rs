@@ -25,6 +25,7 @@ use roost_proto::v1::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{self, Account};
+use super::cluster::CLOCK_ERROR_MAX_MS;
 use super::run::Finding;
 use super::scenario_driver::Scenario;
 
@@ -262,6 +263,9 @@ impl<'a> FileWorkload<'a> {
         .await;
 
         let (guest, name) = (USERS[3], "successor".to_owned());
+        let unsent = self.upload(USERS[0], guest, b"draft").await;
+        let unsent = unsent.expect("the upload completes");
+        sleep(Duration::from_millis(CLOCK_ERROR_MAX_MS)).await;
         let remove = RemoveAccount {
             user: guest.to_owned(),
             ..RemoveAccount::default()
@@ -280,6 +284,27 @@ impl<'a> FileWorkload<'a> {
         // A recovery may have lost the record of whom a file was sent to.
         let indexes = indexes.filter(|index| !self.uploads.borrow()[*index].expected.may_be_gone);
         join_all(indexes.map(|index| self.download(index, guest))).await;
+        self.check_unsent_file(&unsent).await;
+    }
+
+    /// Checks that a file that was uploaded for the erased guest becomes readable by the new guest
+    /// when it is sent, and not earlier.
+    async fn check_unsent_file(&self, id: &str) {
+        let (owner, guest) = (USERS[0], USERS[3]);
+        let before = self.call(guest, async |media, actor| {
+            Ok(media.find(&actor, owner, id).await.is_ok())
+        });
+        let before = before.await == Some(true);
+        self.send(owner, file_message(guest, id)).await;
+        let after = self.call(guest, async |media, actor| {
+            media.find(&actor, owner, id).await
+        });
+        let after = after.await.is_some();
+        if before || !after {
+            self.scenario.report_violation(format!(
+                "an erased account's file was readable before it was sent: {before}; after: {after}"
+            ));
+        }
     }
 
     async fn download(&self, index: usize, user: &str) {

@@ -70,6 +70,7 @@ pub(crate) fn change(
             let media = Media {
                 is_complete: false,
                 is_history: false,
+                shared_ms: ctx.client_now(),
                 expires_ms: ctx.now().saturating_add(UPLOAD_MAX_MS),
                 released_by: vec![DeviceRef {
                     user: user.clone(),
@@ -105,6 +106,7 @@ pub(crate) fn change(
             }
             let media = Media {
                 reader: reader.clone(),
+                shared_ms: ctx.client_now(),
                 ..stored_media
             };
             ctx.txn.put_row(&key, &media);
