@@ -441,6 +441,9 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
             "--backup 000002"
         };
         ensure!(output.stderr.contains(hint), "{}", output.stderr);
+        let admin = cluster.admin()?;
+        let is_confirmed = async || Ok((admin.status().await?.lost_files == 2).then_some(()));
+        poll_until(STEP_TIMEOUT, "the loss to be confirmed", is_confirmed).await?;
     }
     target.tear_down().await?;
     cluster.finish().await

@@ -35,6 +35,8 @@ struct Cluster {
     has_bucket: bool,
     /// Whether each file is readable, by id. A file's content is its id.
     files: BTreeMap<String, bool>,
+    /// Whether the unreadable files are known to be lost, as opposed to being in an outage.
+    has_confirmed_losses: bool,
     /// Time that it takes to find that a file is unreadable.
     failure_delay: Duration,
     /// Number of requests after which the job is aborted.
@@ -42,6 +44,10 @@ struct Cluster {
 }
 
 impl Cluster {
+    fn is_lost(&self, id: &str) -> bool {
+        self.has_confirmed_losses && !self.files[id]
+    }
+
     fn count_request(&self) -> Result<()> {
         ensure!(self.requests_left.get() > 0, "aborted");
         self.requests_left.update(|count| count - 1);
@@ -71,7 +77,8 @@ impl Source for Cluster {
             id: id.clone(),
             size: id.len() as u64,
             digest: Bytes::copy_from_slice(digest(&SHA256, id.as_bytes()).as_ref()),
-            is_in_bucket: self.has_bucket,
+            is_in_bucket: self.has_bucket && !self.is_lost(id),
+            is_lost: self.is_lost(id),
             ..ManifestFile::default()
         });
         files
@@ -170,7 +177,8 @@ impl World {
         let mut required = referenced.clone();
         let mut older = self.backups.iter();
         if let Some((_, last)) = older.rfind(|(it, _)| undamaged.contains(&manifest_object(it))) {
-            required = &required - &(&absent & &last.absent);
+            let absent_twice = &absent & &last.absent;
+            required.retain(|id| !(absent_twice.contains(id) && self.cluster.is_lost(id)));
         }
         assert_eq!(is_intact, required.is_disjoint(&absent), "result of {name}");
         required.insert(manifest_object(&name));
@@ -236,6 +244,7 @@ impl World {
             daily: random.random_range(0..3),
             weekly: random.random_range(0..2),
         };
+        self.cluster.has_confirmed_losses = random.random();
         let files = &mut self.cluster.files;
         match random.random_range(0..14) {
             0..3 => _ = files.insert(format!("{:032x}", random.random::<u128>()), random.random()),
@@ -272,6 +281,7 @@ async fn intact_backups_and_referenced_files_survive_any_sequence() {
         }
         world.check_verification().await;
         // Whatever was lost, one retry is enough to resume backups and retention.
+        world.cluster.has_confirmed_losses = true;
         let keep_one = Retention {
             last: 1,
             ..Retention::default()
@@ -284,15 +294,16 @@ async fn intact_backups_and_referenced_files_survive_any_sequence() {
 #[tokio::test(start_paused = true)]
 async fn lost_files_in_a_bucket_never_hide_a_readable_one() {
     // Reads fail either immediately or with a timeout, which makes a backup skip files.
-    for (delay_s, expected_failures) in [(0, 1), (5, 2)] {
+    for delay_s in [0, 5] {
         let mut world = World::new(true);
         world.cluster.failure_delay = Duration::from_secs(delay_s);
         world.cluster.files = (0..=200)
             .map(|it| (format!("{it:032x}"), it == 200))
             .collect();
-        for _ in 0..expected_failures {
+        for _ in 0..3 {
             assert!(!world.write(u32::MAX).await.unwrap().is_intact);
         }
+        world.cluster.has_confirmed_losses = true;
         assert!(world.write(u32::MAX).await.unwrap().is_intact);
         assert_eq!(world.repository.list(FILES).await.unwrap().len(), 1);
     }

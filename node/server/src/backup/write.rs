@@ -325,7 +325,7 @@ impl<S: Source> Writer<'_, S> {
             }
             let last_status = absent_files.get(file.id.as_str()).copied();
             if file.is_in_bucket && bucket_failure_time.get() >= BUCKET_FAILURE_TIME_MAX {
-                file.set_status(last_status.unwrap_or(FileStatus::Missing));
+                file.set_status(FileStatus::Missing);
                 return Ok(());
             }
             let is_likely_lost = last_status.is_some() || missing_count.get() >= MISSING_MAX;
@@ -333,7 +333,7 @@ impl<S: Source> Writer<'_, S> {
             let started_at = Instant::now();
             let result = self.with_retries(attempts, || self.copy_file(file)).await;
             let status = match classify(result)? {
-                FileStatus::Missing if last_status.is_some() => FileStatus::Lost,
+                FileStatus::Missing if file.is_lost && last_status.is_some() => FileStatus::Lost,
                 status => status,
             };
             match status {
@@ -483,6 +483,7 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ManifestFile>) ->
                 // Copy the digest, because the row shares its buffer with the entire chunk.
                 digest: Bytes::copy_from_slice(&row.digest),
                 is_in_bucket: row.is_in_bucket,
+                is_lost: row.is_lost,
                 status: FileStatus::Stored.into(),
             });
         }
