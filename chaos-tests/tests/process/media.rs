@@ -849,8 +849,22 @@ async fn node_with_an_outdated_disk_spares_newer_objects() -> Result<()> {
     fs::remove_dir_all(&disk)?;
     fs::rename(snapshot, disk)?;
     cluster.restart(1).await?;
-    let has_swept = async || Ok(cluster.log(1)?.contains("an object is newer").then_some(()));
-    poll_until(STEP_TIMEOUT, "a sweep", has_swept).await?;
+    // The outdated node gets ahead of its former self.
+    for _ in 0..2 {
+        accounts.login(&ann)?.upload(&photo, BOB, |_, _| ()).await?;
+    }
+    let has_count = async |count| Ok((bucket.file_count().await? == count).then_some(()));
+    poll_until(STEP_TIMEOUT, "the files to move", async || {
+        has_count(3).await
+    })
+    .await?;
+    // An erasure deletes only rows, so its objects are left to the sweep.
+    cluster.admin()?.remove_account(ANN).await?;
+    poll_until(STEP_TIMEOUT, "the erasure", async || has_count(1).await).await?;
+    let sweeps = || anyhow::Ok(cluster.log(1)?.matches("an object is newer").count());
+    let earlier_sweeps = sweeps()?;
+    let has_swept = async || Ok((sweeps()? > earlier_sweeps).then_some(()));
+    poll_until(STEP_TIMEOUT, "another sweep", has_swept).await?;
     ensure!(bucket.file_count().await? == 1);
     cluster.tear_down().await
 }

@@ -21,6 +21,7 @@ use roost_base::config;
 use roost_base::ids::ShardId;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId, PARTITIONS};
 use roost_cluster::tls;
+use roost_proto::storage::JobId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 
@@ -45,8 +46,34 @@ const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 
 const HEARTBEAT_OBJECT: &str = "heartbeat";
 
-/// The object metadata that holds `AppliedState.upload_counter`.
-const UPLOAD_COUNTER: Attribute = Attribute::Metadata(Cow::Borrowed("upload-counter"));
+/// The object metadata that holds the [`Origin`].
+const ORIGIN: Attribute = Attribute::Metadata(Cow::Borrowed("origin"));
+
+/// The shard state that an object was written from. An object with the default origin is deleted
+/// as soon as it has no row.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin {
+    /// `Media.upload_record`.
+    pub(super) record: JobId,
+    /// `AppliedState.skipped_seq_count`, which increases with each recovery.
+    pub(super) recoveries: u64,
+}
+
+impl Origin {
+    fn encode(self) -> String {
+        let JobId { due_ms, number } = self.record;
+        format!("{due_ms}-{number}-{}", self.recoveries)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut numbers = text.split('-').map(|number| number.parse().ok());
+        let (due_ms, number) = (numbers.next()??, numbers.next()??);
+        Some(Self {
+            record: JobId { due_ms, number },
+            recoveries: numbers.next()??,
+        })
+    }
+}
 
 /// One cluster's usage of a bucket.
 #[derive(Debug, Default)]
@@ -230,12 +257,11 @@ impl Bucket {
         }
     }
 
-    /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns. Only a
-    /// shard that has reached `upload_counter` may delete it as an orphan.
-    pub fn write(&self, id: BlobId, upload_counter: u64) -> Writer {
+    /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
+    pub fn write(&self, id: BlobId, origin: Origin) -> Writer {
         let store = Arc::clone(&self.store);
         let writer = BufWriter::with_capacity(store, self.path(id), PART_BYTES);
-        let attributes = Attributes::from_iter([(UPLOAD_COUNTER, upload_counter.to_string())]);
+        let attributes = Attributes::from_iter([(ORIGIN, origin.encode())]);
         Writer(
             writer
                 .with_max_concurrency(PARTS_MAX)
@@ -243,8 +269,8 @@ impl Bucket {
         )
     }
 
-    /// Returns the counter that an object was written with, or `None` if it cannot be read.
-    pub(super) async fn upload_counter(&self, id: BlobId) -> Option<u64> {
+    /// Returns an object's origin, or `None` if it cannot be read.
+    pub(super) async fn origin(&self, id: BlobId) -> Option<Origin> {
         let (path, options) = (self.path(id), GetOptions::default().with_head(true));
         let object = timeout(BLOCK_TIMEOUT, self.store.get_opts(&path, options))
             .await
@@ -252,8 +278,8 @@ impl Bucket {
             .ok()?;
         object
             .attributes
-            .get(&UPLOAD_COUNTER)
-            .map_or(Some(0), |value| value.parse().ok())
+            .get(&ORIGIN)
+            .map_or(Some(Origin::default()), |value| Origin::parse(value))
     }
 
     /// Deletes a file if it exists.

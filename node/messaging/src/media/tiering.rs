@@ -20,7 +20,7 @@ use roost_cluster::router::files::pass_interval;
 use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use tokio::time::{Instant, sleep};
 
-use super::bucket::{Bucket, Writer};
+use super::bucket::{Bucket, Origin, Writer};
 use super::{File, Media, cleaner};
 use crate::limiter::Caller;
 
@@ -94,7 +94,9 @@ async fn update_files(
         if page.is_empty() {
             return Ok(());
         }
-        let counter = upload_counter(replica)?;
+        let applied = reader(&replica.view()).applied();
+        let applied = applied.map_err(|error| replica.handle_read_error(error))?;
+        let recoveries = applied.skipped_seq_count;
         let updates = page.into_iter().map(|(owner, id, row)| async move {
             let Some(id) = BlobId::parse(&id).filter(|_| row.is_complete) else {
                 return Ok(());
@@ -102,7 +104,9 @@ async fn update_files(
             let is_listed = objects.map(|objects| objects.get(&id) == Some(&row.size));
             let checksums = match (row.is_in_bucket, row.is_lost, is_listed) {
                 (false, false, _) => {
-                    copy_to_bucket(media, bucket.write(id, counter), id, &row).await?
+                    let record = row.upload_record.unwrap_or_default();
+                    let writer = bucket.write(id, Origin { record, recoveries });
+                    copy_to_bucket(media, writer, id, &row).await?
                 }
                 (false, true, Some(true)) => verify_object(bucket, id, &row).await,
                 // Look again, because the object may be newer than the listing.
@@ -209,11 +213,17 @@ pub(super) async fn verify_object(
     (digest.finish().as_ref() == row.digest).then_some(checksums)
 }
 
-fn upload_counter(replica: &Replica) -> Result<u64> {
-    let applied = reader(&replica.view()).applied();
-    Ok(applied
-        .map_err(|error| replica.handle_read_error(error))?
-        .upload_counter)
+/// Whether a file without a row was deleted, has expired, or was given up in a recovery.
+fn is_deleted(replica: &Replica, id: BlobId, origin: Origin) -> Result<bool> {
+    let view = replica.view();
+    let check = || {
+        let has_seen_upload = reader(&view).has_seen_upload(&id.to_string(), origin.record)?;
+        let applied = reader(&view).applied()?;
+        Ok(has_seen_upload
+            || applied.time_ms >= origin.record.due_ms
+            || applied.skipped_seq_count > origin.recoveries)
+    };
+    Ok(check().map_err(|error| replica.handle_read_error(error))?)
 }
 
 /// Deletes a shard's objects whose rows no longer exist. Spares those of uploads that the shard has
@@ -223,15 +233,15 @@ async fn delete_orphan_objects(
     replica: &Replica,
     objects: BTreeSet<BlobId>,
 ) -> Result<()> {
-    let (shard, own_counter) = (replica.shard(), upload_counter(replica)?);
+    let shard = replica.shard();
     if objects.is_empty() {
         return Ok(());
     }
     match replica.find_orphan_media(objects).await {
         Ok(orphans) => {
             for id in orphans {
-                match bucket.upload_counter(id).await {
-                    Some(counter) if counter <= own_counter => bucket.delete(id).await,
+                match bucket.origin(id).await {
+                    Some(origin) if is_deleted(replica, id, origin)? => bucket.delete(id).await,
                     Some(_) => tracing::warn!(%shard, "an object is newer than the shard's data"),
                     // The next sweep tries again.
                     None => {}

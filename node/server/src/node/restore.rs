@@ -396,7 +396,7 @@ async fn restore_file(
     let id = BlobId::parse(&file.id).context("the backup contains an invalid file id")?;
     let mut blocks = backup.open_file(file).await?;
     if let Some(bucket) = bucket {
-        let mut writer = bucket.write(id, 0);
+        let mut writer = bucket.write(id, Default::default());
         while let Some(block) = blocks.next().await? {
             writer.put(block).await.context(BUCKET_ERROR)?;
         }

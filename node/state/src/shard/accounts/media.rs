@@ -83,15 +83,17 @@ pub(crate) fn change(
             settings::put(ctx, user, &account);
         }
         (Some(Change::Complete(digest)), Some(stored_media)) if !stored_media.is_complete => {
+            let expires_ms = ctx.now().saturating_add(stored_media.ttl_ms);
+            let record = job::Job::ForgetUpload(id.clone());
             let media = Media {
                 digest: digest.clone(),
                 is_complete: true,
-                expires_ms: ctx.now().saturating_add(stored_media.ttl_ms),
+                expires_ms,
+                upload_record: Some(timers::add(ctx, expires_ms, record)),
                 ..stored_media
             };
             ctx.txn.put_row(&key, &media);
             ctx.effects.completed_files.push((user.clone(), id.clone()));
-            ctx.applied.upload_counter += 1;
             let mut account = settings::load(ctx, user)?;
             track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);

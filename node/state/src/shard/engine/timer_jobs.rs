@@ -58,7 +58,7 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
         }
         Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
         Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
-        Some(job::Job::SendPin(_)) | None => Ok(()),
+        Some(job::Job::SendPin(_) | job::Job::ForgetUpload(_)) | None => Ok(()),
     }
 }
 

@@ -14,7 +14,7 @@ use roost_base::ids::{DeviceId, ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccountSettings, AppliedState, FormerDevice, Inbound, InboundItem, Job, JobId, Media,
-    OutboxHead, OutboxItem, OutboxRow, User,
+    OutboxHead, OutboxItem, OutboxRow, User, job,
 };
 use xxhash_rust::xxh3::Xxh3;
 
@@ -97,6 +97,17 @@ impl<'a> Reader<'a> {
     /// Fails if the store fails or the row is corrupt.
     pub fn media(&self, user: &str, id: &str) -> Result<Option<Media>, Error> {
         value::get(self.store, &Key::Media(self.prefix, user, id))
+    }
+
+    /// Whether this state has seen the upload of a file with this `Media.upload_record`. Returns
+    /// false once the file would have expired.
+    ///
+    /// # Errors
+    /// Fails if the store fails or the row is corrupt.
+    pub fn has_seen_upload(&self, id: &str, record: JobId) -> Result<bool, Error> {
+        let key = Key::Job(self.prefix, record.due_ms, record.number);
+        let row: Option<Job> = value::get(self.store, &key)?;
+        Ok(row.and_then(|row| row.job) == Some(job::Job::ForgetUpload(id.to_owned())))
     }
 
     /// Returns the next page of all users' files, or an empty page at the end. `after` is the last

@@ -20,7 +20,6 @@
 //! | `GroupRow.next_member` | the members' shards | advances. It forms the high bits of a member's number; the low bits are a slot in the sets of [`group_receipts`](crate::shard::groups::group_receipts) |
 //! | `OutboxHead.next_number` | `InboundMark` of the destination | advances for every destination |
 //! | `AppliedState.next_job` | workers that send SMS and push notifications | advances |
-//! | `AppliedState.upload_counter` | objects in the bucket | advances |
 //! | producer positions | clients, which choose them | unchanged. A client that is ahead starts over with a new producer id |
 //! | `InboundMark`, `Membership`, `MemberRow.added_at_seq`, `Envelope.message_ref` and `Envelope.member` | other shards, which assigned them | unchanged |
 //! | `ItemRow.number`, `DedupSegment.segment`, `AppliedState.sweep` | only this shard | unchanged |
@@ -89,7 +88,6 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
         .skipped_device_count
         .saturating_add(leap.device_distance());
     applied.next_job += distance;
-    applied.upload_counter += distance;
     applied.resumed_ms = applied.time_ms;
     reconcile::start_after_leap(txn, &mut applied, leap);
     let shards = if applied.shards > 0 {

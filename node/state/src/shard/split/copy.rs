@@ -339,9 +339,10 @@ fn user_of_job(job: &job::Job) -> Option<&str> {
         | job::Job::MaintainGroup(user)
         | job::Job::ExpireFiles(user)
         | job::Job::CallWebhook(user) => Some(user),
-        job::Job::ExpireSignUp(_) | job::Job::ExpireFileRecipients(_) | job::Job::Reconcile(_) => {
-            None
-        }
+        job::Job::ExpireSignUp(_)
+        | job::Job::ExpireFileRecipients(_)
+        | job::Job::ForgetUpload(_)
+        | job::Job::Reconcile(_) => None,
     }
 }
 
