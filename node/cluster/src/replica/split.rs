@@ -8,6 +8,7 @@ use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::peer::{PrepareSplit, PrepareSplitResponse};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::storage::{self, Column, keys, value};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Error, Replicas};
@@ -42,12 +43,20 @@ impl Replicas {
         let replica = self.by_id(ReplicaId(request.replica));
         let replica = replica.filter(|replica| child.parent() == Some(replica.shard()));
         let replica = replica.ok_or(Error::NoReplica)?;
+        // The copy depends on the membership, and so does the proof that this replica predates the
+        // split (`LocalReplica.shards_before_snapshot`).
+        replica.group().apply_deferred().await;
         while started_at.elapsed() < COPY_TIME {
             if self.context.health.disk_low() {
                 return Err(Error::DiskLow);
             }
             let step = replica.group().prepare_split(child);
             let Some(bytes) = step.map_err(|error| replica.handle_read_error(error))? else {
+                let (synced, wait) = oneshot::channel();
+                self.context
+                    .syncer
+                    .request(Box::new(|| _ = synced.send(())));
+                wait.await.map_err(|_| Error::Stopping)?;
                 return Ok(PrepareSplitResponse { is_complete: true });
             };
             self.snapshot_throttle().wait(bytes).await;

@@ -86,6 +86,18 @@ async fn open(
     )?)
 }
 
+/// Whether a child's initial replica is missing because the local parent installed a snapshot
+/// instead of applying the split. Its id has then never voted, so it may start with an empty log.
+fn is_skipped_child(missing: &LocalReplica, replica_rows: &[LocalReplica]) -> bool {
+    let predates_split = |row: &LocalReplica| {
+        ShardId(missing.shard).parent() == Some(ShardId(row.shard))
+            && (row.shards_before_snapshot).is_some_and(|shards| shards <= missing.shard)
+    };
+    ReplicaId::SPLIT_IDS.contains(&missing.replica)
+        && replica_rows.iter().any(predates_split)
+        && replica_rows.iter().all(|row| row.shard != missing.shard)
+}
+
 /// The supervisor's task.
 pub(crate) struct Supervisor {
     context: Arc<NodeContext>,
@@ -230,7 +242,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Records the replicas that were lost with a previous store.
+    /// Records the replicas that were lost with a previous store, and opens those that are missing
+    /// only because this node missed their split.
     async fn record_lost(
         &self,
         placement: &Placement,
@@ -240,10 +253,18 @@ impl Supervisor {
         let mut lost_rows =
             rebuild::find_lost_replicas(self.context.node_id, store_id, placement, replica_rows);
         lost_rows.retain(|row| !self.is_created_by_split(row, replica_rows));
-        if !lost_rows.is_empty() {
-            // A split may have created the replica since `replica_rows` was read.
-            let current_rows = replica_records::all(&*self.context.store)?;
-            lost_rows.retain(|lost| current_rows.iter().all(|row| row.replica != lost.replica));
+        if lost_rows.is_empty() {
+            return Ok(lost_rows);
+        }
+        // A split may have created the replica since `replica_rows` was read.
+        let current_rows = replica_records::all(&*self.context.store)?;
+        lost_rows.retain(|lost| current_rows.iter().all(|row| row.replica != lost.replica));
+        let is_skipped = |row: &mut LocalReplica| is_skipped_child(row, &current_rows);
+        for child in lost_rows.extract_if(.., is_skipped).collect::<Vec<_>>() {
+            tracing::info!(shard = child.shard, "opening the child of a missed split");
+            let row = replica_records::active(child.shard, child.replica);
+            replica_records::write(&*self.context.store, std::slice::from_ref(&row))?;
+            open(&self.replicas, &row, None).await?;
         }
         if lost_rows.is_empty() {
             return Ok(lost_rows);

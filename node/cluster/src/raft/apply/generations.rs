@@ -230,8 +230,12 @@ impl StateGenerations {
     pub(crate) fn switch_batch(&self, prefix: StatePrefix) -> Result<Batch, Error> {
         let key = Key::Replica(prefix.replica);
         let row: Option<LocalReplica> = value::get(self.store.as_ref(), &key)?;
+        let members = self.progress()?.membership;
+        let is_member = members.nodes().any(|(id, _)| *id == prefix.replica.0);
+        let earlier_count = row.as_ref().and_then(|row| row.shards_before_snapshot);
         let row = LocalReplica {
             generation: prefix.generation,
+            shards_before_snapshot: earlier_count.or(is_member.then(|| self.view().shards())),
             ..row.unwrap_or(LocalReplica {
                 replica: prefix.replica.0,
                 shard: self.shard.0,

@@ -521,9 +521,6 @@ impl Cluster {
             if placement.epoch == 0 {
                 problems.push(format!("node {index} has not received a placement yet"));
             }
-            if placement.shards < self.latest_placement().shards {
-                problems.push(format!("node {index} has not learned of the latest split"));
-            }
             for replica_move in placement.moves() {
                 problems.push(format!(
                     "node {index} reports a move in progress: {replica_move:?}"

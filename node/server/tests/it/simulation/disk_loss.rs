@@ -1,10 +1,11 @@
-//! A node that loses its disk in an otherwise healthy cluster.
+//! Nodes that lose their disks.
 
 use std::time::Duration;
 
+use roost_base::ids::ShardId;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::NODES;
+use super::cluster::{NODES, SHARDS};
 use super::scenario_driver::Scenario;
 use super::{plan, run};
 
@@ -40,5 +41,41 @@ fn wiped_node_regains_replicas_within_seconds() {
                 cluster.health_problems()
             );
         }
+    });
+}
+
+/// A node that was down during a split is only behind, so the child survives the loss of a disk.
+#[test]
+fn missed_split_and_lost_disk_leave_the_child_a_majority() {
+    run::runtime().block_on(async {
+        let scenario = Scenario::new(plan(1)).await;
+        let (cluster, parent, child) = (&scenario.cluster, ShardId(0), ShardId(SHARDS));
+        let has_child = |node| {
+            cluster
+                .router(node)
+                .is_some_and(|it| it.replicas.get(child).is_some())
+        };
+        let steps = async {
+            cluster.set_shard_target(SHARDS + 1).await;
+            cluster.network.set_delay(5..=5);
+            while !(0..NODES).any(has_child) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            let leader = cluster.leader(parent).expect("the parent has just split");
+            let (absent, wiped) = ((leader + 1) % NODES, (leader + 2) % NODES);
+            assert!(!has_child(absent));
+            cluster.crash(absent, 0);
+            // The parent purges the entries that the absent node lacks.
+            sleep(Duration::from_secs(15)).await;
+            cluster.crash(wiped, 0);
+            cluster.wipe(wiped);
+            cluster.power_on(absent).await;
+            cluster.power_on(wiped).await;
+            while !cluster.is_healthy() || cluster.leader(child).is_none() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let result = timeout(BOOTSTRAP_TIMEOUT, steps).await;
+        assert!(result.is_ok(), "{:?}", cluster.health_problems());
     });
 }
