@@ -5,9 +5,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use roost_base::config::Config;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::blobs::{Blobs, MemoryVolume};
@@ -33,7 +34,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::instrumented_store::InstrumentedStore;
+use super::instrumented_store::{InstrumentedStore, StoreCounts};
 use super::raft_invariants::Observer;
 use super::{cross_shard_invariants, replica_equality};
 
@@ -66,13 +67,15 @@ pub(super) struct Layout {
     pub(super) zones: usize,
     /// Whether nodes announce the ids of their stores. If not, the planner cannot start moves.
     pub(super) announces_stores: bool,
+    /// Whether logs are purged every [`PURGE_INTERVAL`], so that short faults lead to snapshots.
+    pub(super) has_short_logs: bool,
 }
 
 /// The cluster. Nodes are numbered from 0.
 pub(super) struct Cluster {
     pub(super) network: Network,
     pub(super) observer: RefCell<Observer>,
-    pub(super) truncations: Arc<AtomicU64>,
+    pub(super) store_counts: Arc<Mutex<StoreCounts>>,
     layout: Layout,
     plan: BootstrapPlan,
     /// The instant at which the wall clock started.
@@ -109,6 +112,7 @@ impl Cluster {
             shards: SHARDS,
             zones: 0,
             announces_stores: false,
+            has_short_logs: true,
         };
         Self::start_with(seed, layout, &offsets_ms).await
     }
@@ -127,7 +131,7 @@ impl Cluster {
         let cluster = Self {
             network: Network::new(seed, LinkLimits::default()),
             observer: RefCell::default(),
-            truncations: Arc::default(),
+            store_counts: Arc::default(),
             layout,
             plan: plan.expect("the plan is valid"),
             start: Instant::now(),
@@ -413,7 +417,7 @@ impl Cluster {
         let placement = Placement::from_state(&cluster).expect("the placement is valid");
         let store: Arc<dyn Store> = Arc::new(InstrumentedStore {
             disk,
-            truncations: Arc::clone(&self.truncations),
+            counts: Arc::clone(&self.store_counts),
         });
         let sync_counts = SyncCounts::new(store_id, 1, Arc::clone(&store));
         let on_failure = shutdown.clone();
@@ -445,9 +449,10 @@ impl Cluster {
         let core = core.expect("the store opens after a crash");
         context.health.set_joined();
         let heartbeat_task = send_heartbeats(Arc::clone(&core.replicas));
-        let purge_task = purge_logs(Arc::clone(&core.replicas));
         context.spawn(heartbeat_task);
-        context.spawn(purge_task);
+        if self.layout.has_short_logs {
+            context.spawn(purge_logs(Arc::clone(&core.replicas)));
+        }
         self.network.serve(id, Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), None);
         RunningNode {

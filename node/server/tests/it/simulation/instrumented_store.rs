@@ -1,10 +1,11 @@
-//! An in-memory disk that counts log truncations.
+//! An in-memory disk that counts its work.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage};
@@ -12,8 +13,17 @@ use roost_state::storage::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Sto
 /// Wraps a node's disk. Each start of the node creates a new wrapper around the same disk.
 pub(super) struct InstrumentedStore {
     pub(super) disk: MemoryStore,
-    /// Total number of truncations across all nodes.
-    pub(super) truncations: Arc<AtomicU64>,
+    pub(super) counts: Arc<Mutex<StoreCounts>>,
+}
+
+/// Totals across all nodes.
+#[derive(Default)]
+pub(super) struct StoreCounts {
+    pub(super) truncations: u64,
+    /// Puts and deletes in the state column family, by kind of row.
+    pub(super) state_writes: BTreeMap<&'static str, u64>,
+    /// Size of the keys and values in all puts and deletes.
+    pub(super) bytes: u64,
 }
 
 impl InstrumentedStore {
@@ -42,9 +52,19 @@ impl Read for InstrumentedStore {
 
 impl Store for InstrumentedStore {
     fn write(&self, batch: Batch) -> Result<(), Error> {
-        let truncations = batch.0.iter().filter(|op| self.is_truncation(op)).count();
-        self.truncations
-            .fetch_add(truncations as u64, Ordering::Relaxed);
+        let mut counts = self.counts.lock();
+        for op in &batch.0 {
+            counts.truncations += u64::from(self.is_truncation(op));
+            let (column, key, value_bytes) = match op {
+                Op::Put(column, key, value) => (*column, key, value.len()),
+                Op::Delete(column, key) => (*column, key, 0),
+                Op::DeleteRange(..) => continue,
+            };
+            counts.bytes += (key.len() + value_bytes) as u64;
+            if let (Column::State, Ok(key)) = (column, Key::decode(column, key)) {
+                *counts.state_writes.entry(key.kind_name()).or_default() += 1;
+            }
+        }
         self.disk.write(batch)
     }
 

@@ -18,6 +18,7 @@ const LAYOUT: Layout = Layout {
     shards: 256,
     zones: 3,
     announces_stores: true,
+    has_short_logs: true,
 };
 /// Time after which the cluster's shards have quiesced.
 const IDLE_TIME: Duration = Duration::from_secs(10);

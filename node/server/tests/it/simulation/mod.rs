@@ -46,6 +46,7 @@ pub(crate) mod run;
 mod scenario_driver;
 mod sender;
 mod shard_rollback;
+mod work_per_message;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

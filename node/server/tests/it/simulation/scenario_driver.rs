@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
@@ -103,12 +102,16 @@ pub(super) struct ScenarioOutcome {
 impl Scenario {
     /// Starts a cluster and registers its users.
     pub(super) async fn new(plan: Plan) -> Self {
-        let seed = plan.seed;
-        let mut rng = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(plan.seed);
         let offsets_ms = [0; NODES].map(|_: u64| rng.random_range(0..CLOCK_ERROR_MAX_MS));
-        let cluster = Cluster::start(seed, offsets_ms).await;
+        let cluster = Cluster::start(plan.seed, offsets_ms).await;
+        Self::on_cluster(plan, cluster, &mut rng).await
+    }
+
+    /// Like [`Scenario::new`], on any running cluster.
+    pub(super) async fn on_cluster(plan: Plan, cluster: Cluster, rng: &mut StdRng) -> Self {
         let mut scenario = Self {
-            seed,
+            seed: plan.seed,
             fault_bias: plan.fault_bias,
             final_shards: if plan.splits { 4 * SHARDS } else { SHARDS },
             files: plan.files,
@@ -275,7 +278,7 @@ impl Scenario {
             ("snapshot install", observer.snapshot_installs),
             (
                 "log truncation",
-                self.cluster.truncations.load(Ordering::Relaxed),
+                self.cluster.store_counts.lock().truncations,
             ),
             ("replaced replica", self.cluster.replaced_count()),
             ("corrupted snapshot", self.cluster.network.flipped_bits()),

@@ -1,0 +1,257 @@
+//! Counts the work that a delivery causes when many users each write rarely, and fails if it rises.
+//!
+//! A delivery is one message to one user, with everything that follows from it on all three nodes.
+//! Time is virtual, so the counts do not depend on the machine. A direct message is one delivery.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::future::join_all;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use roost_base::ids::ShardId;
+use roost_base::metrics::{BATCH_COMMANDS, FRAME_MESSAGES};
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::{ChangeGroup, GroupEdit, command};
+use roost_proto::v1::client_frame::Frame as ToServer;
+use roost_proto::v1::server_frame::Frame as FromServer;
+use roost_proto::v1::{Ack, Cursor, Entries, Kind, ReadMark, ReceiptAck, Status};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::client::{Account, ClientConnection};
+use super::cluster::{Cluster, Layout, NODES};
+use super::instruction_counts::{connect, message};
+use super::metrics_capture::Counters;
+use super::scenario_driver::Scenario;
+use super::{plan, run};
+
+const SHARDS: u32 = 16;
+const GROUP: &str = "group.counted";
+const LOAD_TIME: Duration = Duration::from_secs(20);
+/// Time before and after the load in which the cluster finishes its work, including followers.
+const SETTLE_TIME: Duration = Duration::from_secs(8);
+/// Amount by which a count may differ from its expected value. A lower count fails too, so that an
+/// improvement is recorded.
+const TOLERANCE: f64 = 0.05;
+const COUNT_NAMES: [&str; 5] = [
+    "commands",
+    "entries",
+    "peer messages",
+    "state writes",
+    "bytes",
+];
+
+#[derive(Clone, Copy)]
+struct Load {
+    users: usize,
+    devices: u32,
+    messages_per_second: f64,
+    has_read_marks: bool,
+    /// Whether all users write to one group, instead of to one contact each.
+    is_group: bool,
+}
+
+const DIRECT: Load = Load {
+    users: 600,
+    devices: 1,
+    messages_per_second: 100.0,
+    has_read_marks: false,
+    is_group: false,
+};
+
+#[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
+fn direct_messages() {
+    check(DIRECT, [4.88, 1.63, 15.13, 36.51, 4661.0]);
+}
+
+#[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
+fn two_devices_with_read_marks() {
+    let load = Load {
+        devices: 2,
+        messages_per_second: 50.0,
+        has_read_marks: true,
+        ..DIRECT
+    };
+    check(load, [13.93, 2.73, 38.2, 82.45, 11002.0]);
+}
+
+#[test]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
+fn group_of_200() {
+    let load = Load {
+        users: 200,
+        messages_per_second: 1.0,
+        is_group: true,
+        ..DIRECT
+    };
+    check(load, [1.31, 0.23, 4.54, 16.84, 1834.0]);
+}
+
+/// Compares the counts per delivery with `expected`, in the order of [`COUNT_NAMES`].
+fn check(load: Load, expected: [f64; 5]) {
+    let counters = Counters::default();
+    let run = || run::runtime().block_on(measure(load, &counters));
+    let actual = metrics::with_local_recorder(&counters, run);
+    println!("{COUNT_NAMES:?}: {actual:.2?}");
+    for (name, (actual, expected)) in COUNT_NAMES.iter().zip(actual.iter().zip(expected)) {
+        assert!(
+            (actual / expected - 1.0).abs() <= TOLERANCE,
+            "{name} per delivery changed from {expected} to {actual:.2}"
+        );
+    }
+}
+
+async fn measure(load: Load, counters: &Counters) -> [f64; 5] {
+    let (scenario, accounts) = set_up(load).await;
+    let start = Instant::now() + SETTLE_TIME;
+    let clients = Clients {
+        scenario: &scenario,
+        load,
+        period: start..start + LOAD_TIME,
+        accepted: Cell::default(),
+        received: Cell::default(),
+    };
+    let read_metrics = || {
+        [
+            (&BATCH_COMMANDS, "sum"),
+            (&BATCH_COMMANDS, "count"),
+            (&FRAME_MESSAGES, "sum"),
+        ]
+        .map(|(histogram, part)| counters.get(&format!("{}_{part}", histogram.name())))
+    };
+    let take_store_counts = || std::mem::take(&mut *scenario.cluster.store_counts.lock());
+    let baseline = async {
+        sleep_until(start).await;
+        take_store_counts();
+        read_metrics()
+    };
+    let devices = accounts
+        .iter()
+        .zip(0..)
+        .map(|(it, number)| clients.run(it, number));
+    let (before, _) = tokio::join!(baseline, join_all(devices));
+    let (after, store) = (read_metrics(), take_store_counts());
+
+    let deliveries = clients.accepted.get() * if load.is_group { load.users - 1 } else { 1 };
+    assert_eq!(clients.received.get(), deliveries * load.devices as usize);
+    let per_delivery = |count: u64| count as f64 / deliveries as f64;
+    for (kind, count) in &store.state_writes {
+        println!("{:6.2} writes: {kind}", per_delivery(*count));
+    }
+    let [commands, entries, peer_messages] = [0, 1, 2].map(|index| after[index] - before[index]);
+    let state_writes = store.state_writes.values().sum();
+    [commands, entries, peer_messages, state_writes, store.bytes].map(per_delivery)
+}
+
+async fn set_up(load: Load) -> (Scenario, Vec<Account>) {
+    let layout = Layout {
+        nodes: NODES,
+        shards: SHARDS,
+        zones: 0,
+        announces_stores: false,
+        has_short_logs: false,
+    };
+    let cluster = Cluster::start_with(1, layout, &[]).await;
+    let scenario = Scenario::on_cluster(plan(1), cluster, &mut StdRng::seed_from_u64(1)).await;
+    let (users, mut accounts): (Vec<_>, _) = ((0..load.users).map(user).collect(), Vec::new());
+    for device in 1..=load.devices {
+        let key = [device as u8; 32];
+        let added = users
+            .iter()
+            .map(|user| scenario.add_device(user, device, key, false));
+        accounts.extend(join_all(added).await);
+    }
+    if load.is_group {
+        let create = command::Command::ChangeGroup(ChangeGroup {
+            group: GROUP.to_owned(),
+            requester: user(0),
+            action: Some(Action::Create(GroupEdit {
+                name: "counted".to_owned(),
+                add: users,
+                ..GroupEdit::default()
+            })),
+        });
+        let router = scenario.cluster.router(0).expect("the node is running");
+        let response = router.propose(ShardId::of_str(GROUP, SHARDS), create, SETTLE_TIME);
+        response.await.expect("there are no faults");
+        sleep(SETTLE_TIME).await;
+    }
+    (scenario, accounts)
+}
+
+fn user(number: usize) -> String {
+    format!("+49152{number:08}")
+}
+
+struct Clients<'a> {
+    scenario: &'a Scenario,
+    load: Load,
+    /// The time during which messages are sent.
+    period: Range<Instant>,
+    accepted: Cell<usize>,
+    received: Cell<usize>,
+}
+
+impl Clients<'_> {
+    /// Runs a device that sends with Poisson arrivals, and acknowledges everything immediately.
+    async fn run(&self, account: &Account, number: usize) {
+        let (load, mut rng) = (self.load, self.scenario.rng(6, number as u64));
+        let (mut conn, now_ms) = connect(self.scenario, rng.random_range(0..NODES), account).await;
+        let contact = user((number + rng.random_range(1..load.users)) % load.users);
+        let to = if load.is_group { GROUP } else { &contact };
+        let mean_s = load.users as f64 * f64::from(load.devices) / load.messages_per_second;
+        let mut send_at = self.period.start;
+        for position in 1.. {
+            send_at += Duration::from_secs_f64(-mean_s * (1.0 - rng.random::<f64>()).ln());
+            if !self.period.contains(&send_at) {
+                break;
+            }
+            self.receive_until(&mut conn, account, send_at).await;
+            conn.send_frame(message(to, position, now_ms));
+        }
+        self.receive_until(&mut conn, account, self.period.end + SETTLE_TIME)
+            .await;
+    }
+
+    async fn receive_until(&self, conn: &mut ClientConnection, account: &Account, end: Instant) {
+        while let Ok(frame) = timeout_at(end, conn.next_frame()).await {
+            match frame {
+                Some(FromServer::Send(response)) => {
+                    assert_eq!(response.status(), Status::Accepted, "{response:?}");
+                    self.accepted.update(|count| count + 1);
+                }
+                Some(FromServer::Entries(entries)) => self.acknowledge(conn, account, entries),
+                Some(FromServer::Receipts(receipts)) => {
+                    let revision = receipts.receipts.last().map_or(0, |last| last.revision);
+                    conn.send_frame(ToServer::ReceiptAck(ReceiptAck { revision }));
+                }
+                Some(FromServer::Ack(response)) => assert_eq!(response.error, None),
+                Some(FromServer::Read(response)) => assert_eq!(response.error, None),
+                other => panic!("unexpected frame: {other:?}"),
+            }
+        }
+    }
+
+    fn acknowledge(&self, conn: &ClientConnection, account: &Account, entries: Entries) {
+        let incarnation = entries.incarnation;
+        for entry in entries.entries {
+            let (seq, envelope) = (entry.seq, entry.envelope.unwrap_or_default());
+            let cursor = Some(Cursor { incarnation, seq });
+            conn.send_frame(ToServer::Ack(Ack { cursor }));
+            if envelope.kind() != Kind::Text || !envelope.to.is_empty() {
+                continue;
+            }
+            self.received.update(|count| count + 1);
+            if self.load.has_read_marks && account.device.device == 1 {
+                conn.send_frame(ToServer::Read(ReadMark {
+                    from: envelope.from,
+                    up_to: cursor,
+                    message_ref: None,
+                }));
+            }
+        }
+    }
+}
