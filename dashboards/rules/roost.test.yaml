@@ -512,6 +512,22 @@ tests:
         runbook: "docs/RUNBOOK.md#roostfileslost"
   - eval_time: 75m
     alertname: RoostFilesLost
+# A purge finishes at 20 min, and the next one never does.
+- interval: 10m
+  input_series:
+  - series: 'roost_storage_purge_age_ratio{job="roost",instance="roost-0:7600"}'
+    values: '0.17 0.34 0.01+0.17x6'
+  alert_rule_test:
+  - eval_time: 40m
+    alertname: RoostPurgeOverdue
+  - eval_time: 70m
+    alertname: RoostPurgeOverdue
+    exp_alerts:
+    - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
+      exp_annotations:
+        summary: "Node roost-0:7600 is late in purging deleted data."
+        description: "Delivered messages may stay on its disk beyond storage.purge_deadline_ms."
+        runbook: "docs/RUNBOOK.md#roostpurgeoverdue"
 # The bucket drops one request at 5 min, and is down from 30 min to 60 min.
 - interval: 1m
   input_series:

@@ -242,6 +242,13 @@ groups:
       summary: The disk on node {{ $labels.instance }} will be full within a day.
       description: This prediction is based on the last 6 hours of disk usage.
       runbook: docs/RUNBOOK.md#roostdiskfillingup
+  - alert: RoostPurgeOverdue
+    expr: roost_storage_purge_age_ratio > 0.8
+    labels: {severity: warning}
+    annotations:
+      summary: Node {{ $labels.instance }} is late in purging deleted data.
+      description: Delivered messages may stay on its disk beyond storage.purge_deadline_ms.
+      runbook: docs/RUNBOOK.md#roostpurgeoverdue
 
 - name: roost-accounts
   rules:

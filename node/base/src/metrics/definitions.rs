@@ -299,12 +299,15 @@ metrics! {
     Gauge DELETED_RANGES = "roost_storage_deleted_ranges", Count;
         "Key ranges whose deleted rows may still be in files, excluding ranges currently being \
          purged, bounded by 32768."
-    Histogram PURGE_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in LATENCY_SECONDS;
-        "Duration of one purge of deleted rows from all files."
+    Histogram PURGE_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in DELIVERY_SECONDS;
+        "Duration of one purge of deleted rows from all files, including its wait for snapshots."
+    Gauge PURGE_AGE_RATIO = "roost_storage_purge_age_ratio", Count;
+        "Time since the last completed purge started, as a fraction of \
+         storage.purge_deadline_ms. It normally stays below 0.5."
     Counter PURGED_RANGES = "roost_storage_purged_ranges_total", Count;
         "Key ranges whose deleted rows were purged from all files."
     Counter REWRITTEN_BYTES = "roost_storage_rewritten_bytes_total", Bytes;
-        "Bytes of table files rewritten to purge deleted rows."
+        "Bytes of table files written while purges ran, including intermediate files."
     Gauge PENDING_PURGE_RANGES = "roost_storage_pending_purge_ranges", Count;
         "Key ranges whose deleted rows cannot be purged until a snapshot is released."
 

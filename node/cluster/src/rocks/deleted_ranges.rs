@@ -1,19 +1,15 @@
 //! Tracks key ranges in which messages and user names were deleted but may still exist in files.
-//! There is one range per series of rows (a queue, a user's receipts, or the outbox rows for a
-//! destination), and one per range deletion.
 //!
-//! A range is recorded before the deletion is written. Its tracking row (`Key::DeletedRange`) is
-//! written together with the deletion, so a restarted node knows what remains to be purged. The
-//! record is removed once the [purge](super::purge) has compacted its range. In memory, the range
-//! of a series covers only the deleted rows. Its tracking row covers the entire series, so that the
-//! row is written once rather than with every ack. Deletions of other individual rows are not
-//! tracked, because those rows contain neither a message nor another user's name; RocksDB's own
-//! compactions remove their bytes.
+//! In memory, there is one range per series of rows (a queue, a user's receipts, or the outbox rows
+//! for a destination), and one per range deletion. Other individual rows are tracked only if they
+//! name a user; RocksDB's own compactions remove the rest.
 //!
-//! When an account is erased, its user row is removed with a range deletion. The user's name may
-//! still appear in the keys of old expiry rows. These can be anywhere among the shard's expiry
-//! rows, so the entire expiry range is tracked. That range is small: at most one row per non-empty
-//! queue.
+//! On disk, there is only one row (`Key::DeletedRange`) per [section](keys::section_of). It is
+//! written together with the section's first deletion, and removed by the [purge](super::purge).
+//! A restarted node purges these sections entirely.
+//!
+//! An erased user's name may remain in old expiry rows and jobs. These are ordered by time, so an
+//! erasure tracks all of them.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -24,123 +20,93 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 
-/// Maximum number of tracked deleted ranges. Above this limit, each range is merged with its
-/// neighbor, and the purge also covers the keys between them.
+/// Maximum number of tracked deleted ranges. At this limit, a section's ranges are replaced with
+/// the entire section.
 pub(super) const RANGES_MAX: usize = 32_768;
 
-/// The deleted ranges that await purging; see the module docs.
+/// The deleted ranges that await the next purge; see the module docs.
 #[derive(Default)]
 pub(super) struct DeletedRanges {
-    ranges: Mutex<RangeSet>,
+    pending: Mutex<RangeSet>,
     /// Held in shared mode from when a deletion is recorded until it is written. Held exclusively
     /// to ensure that no deletion is in progress.
     writes: RwLock<()>,
 }
 
+/// A section's column family, start and end.
+type Section = (Column, Bytes, Bytes);
+
+/// The deletions between two purges.
 #[derive(Default)]
-struct RangeSet {
-    /// The ranges that await purging, keyed by column family and by the range start stored in the
-    /// tracking row.
-    pending: BTreeMap<(Column, Bytes), DeletedRange>,
-    /// For each range being purged, the range end stored in its tracking row. A new tracking row
-    /// under the same key must not have a lower end.
-    purging: BTreeMap<(Column, Bytes), Bytes>,
+pub(super) struct RangeSet {
+    /// Each section's ranges, by the start of their series. `None` stands for the entire section.
+    sections: BTreeMap<Section, Option<BTreeMap<Bytes, DeletedRange>>>,
+    /// Number of ranges in `sections`, not counting entire sections.
+    count: usize,
+    /// The next snapshot number at the time of the last deletion. Snapshots with lower numbers may
+    /// still need deleted rows.
+    pub(super) next_snapshot: u64,
 }
 
+/// Keys that include deleted ones.
 #[derive(Clone, Debug)]
-struct DeletedRange {
-    /// The deleted keys.
-    range: Range<Bytes>,
-    /// The range end stored in the tracking row.
-    row_end: Bytes,
-    /// The next snapshot number at the time of the last deletion. Snapshots with lower numbers
-    /// still need the deleted rows.
-    next_snapshot: u64,
-}
-
-/// A range to compact.
-#[derive(Clone, Debug)]
-pub(super) struct PurgeRange {
-    column: Column,
-    start: Bytes,
-    deleted: DeletedRange,
-}
-
-impl PurgeRange {
-    pub(super) fn column_range(&self) -> (Column, Range<Bytes>) {
-        (self.column, self.deleted.range.clone())
-    }
-
-    /// Whether the range starts with the row of a user whose account was erased.
-    pub(super) fn is_erased_user(&self) -> bool {
-        self.column == Column::State && keys::is_user_key(&self.start)
-    }
+pub(super) struct DeletedRange {
+    pub(super) keys: Range<Bytes>,
+    /// Whether only `SingleDelete` was used, which leaves nothing once it meets its row.
+    pub(super) is_single_delete: bool,
 }
 
 impl DeletedRanges {
-    /// Loads the ranges that an earlier process recorded.
+    /// Loads the sections that an earlier process recorded.
     pub(super) fn load(&self, rows: Rows<'_>) -> Result<(), Error> {
-        let mut state = self.ranges.lock();
+        let mut pending = self.pending.lock();
         for row in rows {
             let (key, value) = row?;
-            let Key::DeletedRange(column, start) = Key::decode(Column::Node, &key)? else {
+            let Key::DeletedRange(column, bounds) = Key::decode(Column::Node, &key)? else {
                 continue;
             };
             let end = value::decode_raw("deleted range", &key, value)?;
-            let start = Bytes::copy_from_slice(start);
-            let tracked_range = DeletedRange {
-                range: start.clone()..end.clone(),
-                row_end: end,
-                next_snapshot: 0,
-            };
-            state.pending.insert((column, start), tracked_range);
+            let start = Bytes::copy_from_slice(bounds.strip_suffix(&end[..]).unwrap_or(bounds));
+            pending.sections.insert((column, start, end), None);
         }
         Ok(())
     }
 
-    /// Records a batch's deletions and adds their tracking rows to it. Hold the returned guard
+    /// Records a batch's deletions and adds the rows of new sections to it. Hold the returned guard
     /// until the batch is written.
     pub(super) fn record(
         &self,
         batch: &mut Batch,
-        next_snapshot: u64,
+        next_snapshot: impl FnOnce() -> u64,
     ) -> Option<RwLockReadGuard<'_, ()>> {
-        let is_delete = |op: &Op| !matches!(op, Op::Put(..));
-        if !batch.0.iter().any(is_delete) {
+        if batch.0.iter().all(|op| matches!(op, Op::Put(..))) {
             return None;
         }
         let writes = self.writes.read();
-        let mut state = self.ranges.lock();
-        let mut rows = Batch::default();
+        let (mut pending, mut rows) = (self.pending.lock(), Batch::default());
+        pending.next_snapshot = next_snapshot();
         for op in &batch.0 {
             match op {
                 Op::Delete(Column::State, key) => {
                     if let Some(series) = keys::series_of(key) {
-                        state.add_row(series, key, next_snapshot, &mut rows);
+                        let row = key.clone()..[&key[..], &[0]].concat().into();
+                        pending.add(Column::State, row, Some(series.start), &mut rows);
                     } else if let Some(row) = keys::user_data_row(key) {
-                        state.add_range(Column::State, &row, next_snapshot, &mut rows);
+                        pending.add(Column::State, row, None, &mut rows);
                     }
                 }
                 Op::DeleteRange(column @ (Column::Log | Column::State), range)
                     if range.start < range.end =>
                 {
-                    state.add_range(*column, range, next_snapshot, &mut rows);
+                    pending.add(*column, range.clone(), None, &mut rows);
                     if *column == Column::State && keys::is_user_key(&range.start) {
-                        for time_ordered_range in keys::time_ordered_rows(&range.start) {
-                            state.add_range(
-                                Column::State,
-                                &time_ordered_range,
-                                next_snapshot,
-                                &mut rows,
-                            );
+                        for range in keys::time_ordered_rows(&range.start) {
+                            pending.add(Column::State, range, None, &mut rows);
                         }
                     }
                 }
-                _ => {}
+                Op::Put(..) | Op::Delete(..) | Op::DeleteRange(..) => {}
             }
-        }
-        if state.pending.len() > RANGES_MAX {
-            state.merge_neighbors(&mut rows);
         }
         batch.0.extend(rows.0);
         Some(writes)
@@ -148,7 +114,7 @@ impl DeletedRanges {
 
     /// Returns the number of tracked ranges, excluding those being purged.
     pub(super) fn ranges(&self) -> usize {
-        self.ranges.lock().pending.len()
+        self.pending.lock().len()
     }
 
     /// Blocks new deletions. While the returned guard is held, every recorded deletion has also
@@ -157,160 +123,91 @@ impl DeletedRanges {
         self.writes.write()
     }
 
-    /// Takes the ranges whose deleted rows are not needed by snapshot `oldest_snapshot` or any
-    /// later one. Also returns the number of ranges that remain.
-    pub(super) fn begin_purge(&self, oldest_snapshot: u64) -> (Vec<PurgeRange>, usize) {
+    /// Takes all ranges. Their sections' rows remain until [`DeletedRanges::finish_purge`].
+    pub(super) fn begin_purge(&self) -> RangeSet {
         let _pause = self.pause();
-        let mut state = self.ranges.lock();
-        let (purgeable, pinned): (BTreeMap<_, _>, _) = mem::take(&mut state.pending)
-            .into_iter()
-            .partition(|(_, tracked_range)| tracked_range.next_snapshot <= oldest_snapshot);
-        state.pending = pinned;
-        let remaining = state.pending.len();
-        let ends = purgeable.iter();
-        state.purging = ends
-            .map(|(key, tracked_range)| (key.clone(), tracked_range.row_end.clone()))
-            .collect();
-        let purging = purgeable
-            .into_iter()
-            .map(|((column, start), tracked_range)| PurgeRange {
-                column,
-                start,
-                deleted: tracked_range,
-            });
-        (purging.collect(), remaining)
+        mem::take(&mut self.pending.lock())
     }
 
-    /// Completes [`DeletedRanges::begin_purge`]: deletes the tracking rows of the purged ranges,
-    /// except for ranges with new deletions since the purge began.
+    /// Deletes the rows of the purged sections, except for those with newer deletions.
     pub(super) fn finish_purge<E>(
         &self,
-        purging: &[PurgeRange],
+        purged: &RangeSet,
         write: impl FnOnce(Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let _pause = self.pause();
-        let mut state = self.ranges.lock();
-        state.purging.clear();
-        let mut batch = Batch::default();
-        for purging in purging {
-            let newer_range = state.pending.get(&(purging.column, purging.start.clone()));
-            if newer_range.is_none() {
-                batch.delete(Column::Node, row_key(purging.column, &purging.start));
+        let (pending, mut batch) = (self.pending.lock(), Batch::default());
+        for section in purged.sections.keys() {
+            if !pending.sections.contains_key(section) {
+                batch.delete(Column::Node, row_key(section));
             }
         }
         write(batch)
     }
-
-    /// Restores the taken ranges after a failed purge. Their tracking rows still exist.
-    pub(super) fn abort_purge(&self, purging: Vec<PurgeRange>) {
-        let mut state = self.ranges.lock();
-        state.purging.clear();
-        for purging in purging {
-            let key = (purging.column, purging.start);
-            let tracked_range = match state.pending.remove(&key) {
-                Some(newer_range) => merge(purging.deleted, newer_range),
-                None => purging.deleted,
-            };
-            state.pending.insert(key, tracked_range);
-        }
-    }
 }
 
 impl RangeSet {
-    fn add_row(&mut self, series: Range<Bytes>, key: &Bytes, next_snapshot: u64, rows: &mut Batch) {
-        let position = (Column::State, series.start);
-        if let Some(tracked_range) = self.pending.get_mut(&position) {
-            if *key < tracked_range.range.start {
-                tracked_range.range.start = key.clone();
+    /// Returns the number of ranges.
+    pub(super) fn len(&self) -> usize {
+        self.count + self.sections.values().filter(|it| it.is_none()).count()
+    }
+
+    /// Returns the ranges of a column family, ordered by their start. They may overlap.
+    pub(super) fn of_column(&self, column: Column) -> Vec<DeletedRange> {
+        let mut all = Vec::new();
+        for ((_, start, end), ranges) in self.sections.iter().filter(|(it, _)| it.0 == column) {
+            match ranges {
+                Some(ranges) => all.extend(ranges.values().cloned()),
+                None => all.push(DeletedRange {
+                    keys: start.clone()..end.clone(),
+                    is_single_delete: false,
+                }),
             }
-            tracked_range.next_snapshot = next_snapshot;
-            let end = successor(key);
-            if end > tracked_range.range.end {
-                tracked_range.range.end = end;
-            }
-            return;
         }
-        let tracked_range = DeletedRange {
-            range: key.clone()..successor(key),
-            row_end: series.end,
-            next_snapshot,
+        all.sort_by(|a, b| a.keys.start.cmp(&b.keys.start));
+        all
+    }
+
+    fn add(&mut self, column: Column, keys: Range<Bytes>, series: Option<Bytes>, rows: &mut Batch) {
+        let (section, is_single_delete) = (keys::section_of(column, &keys), series.is_some());
+        let position = match column {
+            Column::State => series.unwrap_or_else(|| keys.start.clone()),
+            // A log is purged in many adjacent steps.
+            Column::Node | Column::Log => section.start.clone(),
         };
-        self.insert(position, tracked_range, rows);
-    }
-
-    /// Tracks a range deletion. Adjacent ranges, such as those from purging a log, are merged.
-    fn add_range(
-        &mut self,
-        column: Column,
-        range: &Range<Bytes>,
-        next_snapshot: u64,
-        rows: &mut Batch,
-    ) {
-        let position = (column, range.start.clone());
-        let previous_range = self.pending.range(..=&position).next_back();
-        let adjacent = previous_range
-            .filter(|((other_column, _), tracked_range)| {
-                *other_column == column && tracked_range.range.end >= range.start
-            })
-            .map(|(position, tracked_range)| (position.clone(), tracked_range.clone()));
-        let new_range = DeletedRange {
-            range: range.clone(),
-            row_end: range.end.clone(),
-            next_snapshot,
-        };
-        match adjacent {
-            Some((position, tracked_range)) => {
-                self.insert(position, merge(tracked_range, new_range), rows)
-            }
-            None => self.insert(position, new_range, rows),
-        }
-    }
-
-    fn insert(
-        &mut self,
-        position: (Column, Bytes),
-        mut tracked_range: DeletedRange,
-        rows: &mut Batch,
-    ) {
-        if let Some(end) = self.purging.get(&position) {
-            tracked_range.row_end = tracked_range.row_end.max(end.clone());
-        }
-        let key = row_key(position.0, &position.1);
-        let value = value::encode_raw(&key, &tracked_range.row_end);
-        rows.put(Column::Node, key, value);
-        self.pending.insert(position, tracked_range);
-    }
-
-    fn merge_neighbors(&mut self, rows: &mut Batch) {
-        let mut ranges = mem::take(&mut self.pending).into_iter().peekable();
-        while let Some((position, tracked_range)) = ranges.next() {
-            match ranges.next_if(|((column, _), _)| *column == position.0) {
-                Some(((column, start), other)) => {
-                    rows.delete(Column::Node, row_key(column, &start));
-                    self.insert(position, merge(tracked_range, other), rows);
-                }
-                None => {
-                    self.pending.insert(position, tracked_range);
-                }
-            }
+        let section = self.sections.entry((column, section.start, section.end));
+        let section = section.or_insert_with_key(|section| {
+            let key = row_key(section);
+            rows.put(
+                Column::Node,
+                key.clone(),
+                value::encode_raw(&key, &section.2),
+            );
+            Some(BTreeMap::new())
+        });
+        let Some(ranges) = section else { return };
+        if let Some(range) = ranges.get_mut(&position) {
+            let old = mem::take(&mut range.keys);
+            range.keys = old.start.min(keys.start)..old.end.max(keys.end);
+            range.is_single_delete &= is_single_delete;
+        } else if self.count < RANGES_MAX {
+            ranges.insert(
+                position,
+                DeletedRange {
+                    keys,
+                    is_single_delete,
+                },
+            );
+            self.count += 1;
+        } else {
+            self.count -= ranges.len();
+            *section = None;
         }
     }
 }
 
-fn merge(first: DeletedRange, second: DeletedRange) -> DeletedRange {
-    DeletedRange {
-        range: first.range.start.min(second.range.start)..first.range.end.max(second.range.end),
-        row_end: first.row_end.max(second.row_end),
-        next_snapshot: first.next_snapshot.max(second.next_snapshot),
-    }
-}
-
-fn row_key(column: Column, start: &[u8]) -> Bytes {
-    Key::DeletedRange(column, start).encode()
-}
-
-fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
+fn row_key((column, start, end): &Section) -> Bytes {
+    Key::DeletedRange(*column, &[&start[..], end].concat()).encode()
 }
 
 #[cfg(test)]
@@ -324,95 +221,72 @@ mod tests {
 
     use super::*;
 
-    const STATE_PREFIX: StatePrefix = StatePrefix {
-        replica: ReplicaId(1),
-        generation: 0,
-    };
+    fn prefix(user: usize) -> StatePrefix {
+        StatePrefix {
+            replica: ReplicaId(user as u64 % 3),
+            generation: 0,
+        }
+    }
 
     fn entry(user: usize) -> Bytes {
-        Key::Entry(STATE_PREFIX, &format!("{user:06}"), 7).encode()
+        Key::Entry(prefix(user), &format!("{user:06}"), 7).encode()
     }
 
-    fn covers(deleted_ranges: &DeletedRanges, key: &Bytes) -> bool {
-        let state = deleted_ranges.ranges.lock();
-        let mut state = state.pending.values();
-        state.any(|tracked_range| tracked_range.range.contains(key))
-    }
-
-    /// The number of ranges stays within its limit and no deletion is lost, either in memory or
-    /// after a restart. The test deletes entries of more users than the limit allows, and checks
-    /// every hundredth user.
-    #[test]
-    fn merges_ranges_at_limit_without_losing_coverage() {
-        let (deleted_ranges, store) = (DeletedRanges::default(), MemoryStore::new());
-        let users = RANGES_MAX + RANGES_MAX / 2;
-        for user in 0..users {
-            let mut batch = Batch::default();
-            batch.delete(Column::State, entry(user));
-            drop(deleted_ranges.record(&mut batch, 0).unwrap());
-            store.write(batch).unwrap();
-            assert!(deleted_ranges.ranges.lock().pending.len() <= RANGES_MAX);
-        }
-        let reloaded = DeletedRanges::default();
-        let rows = || store.scan(Column::Node, keys::deleted_ranges());
-        reloaded.load(rows()).unwrap();
-        assert_eq!(rows().count(), deleted_ranges.ranges.lock().pending.len());
-        for user in (0..users).step_by(100) {
-            assert!(covers(&deleted_ranges, &entry(user)), "user {user}");
-            assert!(
-                covers(&reloaded, &entry(user)),
-                "user {user} should still be covered after a restart"
-            );
-        }
-        let (purging, remaining) = deleted_ranges.begin_purge(0);
-        assert_eq!((purging.len(), remaining), (rows().count(), 0));
-        deleted_ranges
-            .finish_purge(&purging, |batch| store.write(batch))
-            .unwrap();
-        assert_eq!(rows().count(), 0);
-    }
-
-    /// A deletion during a purge stays tracked, and the ranges of an unfinished purge survive a
-    /// restart.
-    #[test]
-    fn deletion_during_purge_stays_tracked() {
-        let (deleted_ranges, store) = (DeletedRanges::default(), MemoryStore::new());
-        let record = |batch: &mut Batch| drop(deleted_ranges.record(batch, 0));
+    fn delete(tracker: &DeletedRanges, store: &MemoryStore, user: usize) {
         let mut batch = Batch::default();
-        batch.delete_range(Column::State, entry(1)..entry(5));
-        record(&mut batch);
+        batch.delete(Column::State, entry(user));
+        drop(tracker.record(&mut batch, || 0));
         store.write(batch).unwrap();
-        let (purging, _) = deleted_ranges.begin_purge(0);
-        let mut batch = Batch::default();
-        batch.delete_range(Column::State, entry(1)..entry(2));
-        record(&mut batch);
-        store.write(batch).unwrap();
-        let reloaded = DeletedRanges::default();
-        reloaded
+    }
+
+    fn reload(store: &MemoryStore) -> Vec<DeletedRange> {
+        let tracker = DeletedRanges::default();
+        tracker
             .load(store.scan(Column::Node, keys::deleted_ranges()))
             .unwrap();
-        assert!(covers(&reloaded, &entry(4)));
-        deleted_ranges
-            .finish_purge(&purging, |batch| store.write(batch))
-            .unwrap();
-        assert!(covers(&deleted_ranges, &entry(1)) && !covers(&deleted_ranges, &entry(4)));
-        let rows = store.scan(Column::Node, keys::deleted_ranges());
-        assert_eq!(rows.count(), 1);
+        tracker.begin_purge().of_column(Column::State)
+    }
+
+    fn covers(ranges: &[DeletedRange], key: &Bytes) -> bool {
+        ranges.iter().any(|range| range.keys.contains(key))
+    }
+
+    /// Neither the limit nor a restart loses a deletion, or extends the purge to the dedup entries,
+    /// which are most of a large store.
+    #[test]
+    fn coarser_ranges_cover_all_deletions_but_no_other_kinds() {
+        let (tracker, store) = (DeletedRanges::default(), MemoryStore::new());
+        let users = 0..RANGES_MAX * 2;
+        for user in users.clone() {
+            delete(&tracker, &store, user);
+            assert!(tracker.pending.lock().count <= RANGES_MAX);
+        }
+        for ranges in [
+            tracker.begin_purge().of_column(Column::State),
+            reload(&store),
+        ] {
+            for user in users.clone().step_by(500) {
+                assert!(covers(&ranges, &entry(user)), "user {user}");
+                assert!(!covers(
+                    &ranges,
+                    &keys::dedup_entries_of_day(prefix(user), 9).start
+                ));
+            }
+        }
     }
 
     #[test]
-    fn incremental_log_purge_uses_single_range() {
-        let deleted_ranges = DeletedRanges::default();
-        for step in 0..100 {
-            let mut batch = Batch::default();
-            let range = keys::log_entries(STATE_PREFIX.replica, step * 10..step * 10 + 10);
-            batch.delete_range(Column::Log, range);
-            drop(deleted_ranges.record(&mut batch, step));
+    fn deletion_during_purge_stays_tracked() {
+        let (tracker, store) = (DeletedRanges::default(), MemoryStore::new());
+        for user in [0, 1] {
+            delete(&tracker, &store, user);
         }
-        let (purgeable, remaining) = deleted_ranges.begin_purge(98);
-        assert_eq!((purgeable.len(), remaining), (0, 1));
-        let (purging, _) = deleted_ranges.begin_purge(99);
-        let log = keys::log_entries(STATE_PREFIX.replica, 0..1000);
-        assert_eq!(purging[0].column_range(), (Column::Log, log));
+        let purged = tracker.begin_purge();
+        delete(&tracker, &store, 3);
+        assert!(covers(&reload(&store), &entry(1)));
+        tracker
+            .finish_purge(&purged, |batch| store.write(batch))
+            .unwrap();
+        assert!(covers(&reload(&store), &entry(3)) && !covers(&reload(&store), &entry(1)));
     }
 }

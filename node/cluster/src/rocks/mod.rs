@@ -54,6 +54,7 @@ use roost_state::storage::{
 use self::deleted_ranges::DeletedRanges;
 pub use self::disk_health::{DiskSpace, disk_space};
 pub use self::options::Options;
+use self::purge::Purger;
 use self::read_snapshot::{LiveSnapshots, OwnedSnapshot};
 use self::sync_marker::SyncMarker;
 
@@ -111,6 +112,7 @@ impl OpenError {
 pub struct RocksStore {
     engine: Arc<Engine>,
     sync: Mutex<SyncState>,
+    purger: Mutex<Purger>,
     dir: PathBuf,
 }
 
@@ -120,8 +122,6 @@ struct Engine {
     db: DB,
     snapshots: LiveSnapshots,
     deleted_ranges: DeletedRanges,
-    /// Files that could not be deleted yet because a snapshot was reading them.
-    pinned_files: Mutex<Vec<PathBuf>>,
     _lock: File,
 }
 
@@ -150,7 +150,8 @@ impl RocksStore {
         let mut marker = SyncMarker::open(dir, database_exists)?;
         disk_step_hooks::reached("the sync marker is opened");
         verify_database(&db_dir, options, marker.number())?;
-        let db = DB::open_cf_descriptors(&options.database(), &db_dir, options.column_families())
+        let database = options.database();
+        let db = DB::open_cf_descriptors(&database, &db_dir, options.column_families())
             .map_err(|error| engine_error("opening", error))?;
         marker.advance_to(last_sync(&db)?);
         let store = Self {
@@ -158,13 +159,13 @@ impl RocksStore {
                 db,
                 snapshots: LiveSnapshots::default(),
                 deleted_ranges: DeletedRanges::default(),
-                pinned_files: Mutex::default(),
                 _lock: lock,
             }),
             sync: Mutex::new(SyncState {
                 marker,
                 first_error: None,
             }),
+            purger: Mutex::new(Purger::new(db_dir, database, options)),
             dir: dir.to_owned(),
         };
         disk_step_hooks::reached("the database is opened");
@@ -270,7 +271,7 @@ impl Store for RocksStore {
             snapshots,
             ..
         } = &*self.engine;
-        let _guard = deleted_ranges.record(&mut batch, snapshots.next_number());
+        let _guard = deleted_ranges.record(&mut batch, || snapshots.next_number());
         let result = self.engine.write(&batch);
         result.map_err(|error| self.record_failure("writing", error))
     }
@@ -290,7 +291,7 @@ impl Store for RocksStore {
     }
 
     fn purge(&self) -> Result<PurgeStats, Error> {
-        purge::purge(&self.engine, &self.dir.join("db"))
+        self.purger.lock().purge(&self.engine)
     }
 
     fn usage(&self) -> Result<StoreUsage, Error> {

@@ -1,5 +1,6 @@
 //! RocksDB configuration and its rationale.
 
+use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DBRecoveryMode, LogLevel,
@@ -81,6 +82,9 @@ impl Options {
         // Spreads out writeback, so that a WAL sync does not wait for an entire table file.
         options.set_bytes_per_sync(MIB as u64);
         options.set_paranoid_checks(true);
+        // Statistics slow down every read, so only a purge turns them on, to count what it writes.
+        options.enable_statistics();
+        options.set_statistics_level(StatsLevel::DisableAll);
         // Log only warnings and errors. At info level, RocksDB logs the keys of compacted ranges,
         // which contain phone numbers.
         options.set_log_level(LogLevel::Warn);

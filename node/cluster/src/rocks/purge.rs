@@ -1,133 +1,198 @@
-//! Purges deleted messages from every file. The cost depends on what was deleted.
+//! Purges deleted messages from every file, rewriting each affected file about once.
 //!
 //! A deletion only hides a row. The row's bytes remain in the WAL until all column families have
 //! flushed their rows from that WAL file, and in table files until a compaction has pushed the
-//! tombstone down to them. Only [tracked ranges](super::deleted_ranges) are compacted, and RocksDB
-//! first checks whether a file has any rows in the range. Entries are removed with `SingleDelete`,
-//! so an entry that is written and deleted within one memtable leaves neither a row nor a
-//! tombstone. A purge therefore rewrites only the table files that contain since-deleted messages,
-//! and the adjacent files. Receipts and outbox rows are purged the same way, because they contain
-//! user names.
+//! tombstone down to them. A purge therefore flushes, and then compacts the
+//! [tracked ranges](super::deleted_ranges), with one compaction for all that are close together.
+//! It skips rows that were written and deleted within one memtable, because they leave no trace.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions, properties};
-use roost_state::storage::keys;
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+use rocksdb::statistics::{StatsLevel, Ticker};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions, LiveFile, properties};
 use roost_state::storage::keys::Key;
 
-use super::deleted_ranges::PurgeRange;
-use super::{Column, Engine, Error, PurgeStats, engine_error, write_error};
+use super::deleted_ranges::{DeletedRange, RangeSet};
+use super::options::column_name;
+use super::{Column, Engine, Error, Options, PurgeStats, engine_error, range_options, write_error};
 
 /// Maximum number of times that one purge flushes all column families. After that many flushes, the
 /// old WAL files have been deleted or are about to be.
 const FLUSHES_MAX: u32 = 3;
 /// Maximum number of polls for the deletion of obsolete files, which RocksDB deletes in the
-/// background.
-const CHECKS_MAX: u32 = 500;
+/// background once no reader uses them.
+const CHECKS_MAX: u32 = 50;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of polls for the deletion of obsolete files while a snapshot is open. A reader
-/// pins its files until it finishes.
-const PINNED_CHECKS_MAX: u32 = 25;
+/// Size of the files between two ranges, as a multiple of L1, up to which the ranges are compacted
+/// together. Under load, each compaction also rewrites L1 and files at the edges of its range.
+const GAP_FIRST_LEVELS_MAX: u64 = 4;
 
-pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error> {
-    engine.pinned_files.lock().retain(|file| file.exists());
-    if !engine.pinned_files.lock().is_empty() && engine.snapshots.has_any() {
-        // A snapshot is still pinning files from an earlier purge. Rewriting the same rows again
-        // would not remove those files.
-        return Ok(PurgeStats {
-            deferred: engine.deleted_ranges.ranges(),
-            ..PurgeStats::default()
-        });
-    }
-    let (purging, deferred_count) = engine.deleted_ranges.begin_purge(engine.snapshots.oldest());
-    if purging.is_empty() {
-        return Ok(PurgeStats {
-            deferred: deferred_count,
-            ..PurgeStats::default()
-        });
-    }
-    let ranges: Vec<_> = purging.iter().map(PurgeRange::column_range).collect();
-    match remove_from_files(engine, db_dir, &ranges) {
-        Ok(RemovalResult {
-            rewritten_bytes,
-            is_pinned: true,
-        }) => {
-            let deferred_count = deferred_count + purging.len();
-            engine.deleted_ranges.abort_purge(purging);
-            Ok(PurgeStats {
-                ranges: 0,
-                deferred: deferred_count,
-                rewritten_bytes,
-            })
+/// Runs the purges of one store.
+pub(super) struct Purger {
+    db_dir: PathBuf,
+    /// The options that the database was opened with, which hold its statistics.
+    database: rocksdb::Options,
+    gap_bytes_max: u64,
+    /// The ranges of the unfinished purge. Later deletions cannot delay it.
+    ranges: RangeSet,
+    /// The files that must disappear, once `ranges` have been compacted.
+    obsolete_files: Option<Vec<PathBuf>>,
+}
+
+impl Purger {
+    pub(super) fn new(db_dir: PathBuf, database: rocksdb::Options, options: &Options) -> Self {
+        Self {
+            db_dir,
+            database,
+            gap_bytes_max: GAP_FIRST_LEVELS_MAX * options.first_level_bytes,
+            ranges: RangeSet::default(),
+            obsolete_files: None,
         }
-        Ok(RemovalResult {
-            rewritten_bytes, ..
-        }) => {
+    }
+
+    /// Continues the unfinished purge, or starts a new one.
+    pub(super) fn purge(&mut self, engine: &Engine) -> Result<PurgeStats, Error> {
+        if self.ranges.len() == 0 {
+            self.ranges = engine.deleted_ranges.begin_purge();
+        }
+        let mut stats = PurgeStats {
+            deferred: self.ranges.len(),
+            ..PurgeStats::default()
+        };
+        if stats.deferred == 0 || engine.snapshots.oldest() < self.ranges.next_snapshot {
+            return Ok(stats);
+        }
+        let bytes_before = self.written_bytes();
+        self.database
+            .set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
+        let is_finished = self.remove_from_files(engine);
+        self.database.set_statistics_level(StatsLevel::DisableAll);
+        stats.rewritten_bytes = self.written_bytes() - bytes_before;
+        if is_finished? {
             engine
                 .deleted_ranges
-                .finish_purge(&purging, |batch| engine.write(&batch))
+                .finish_purge(&self.ranges, |batch| engine.write(&batch))
                 .map_err(|error| write_error("recording purged ranges", error))?;
-            if purging.iter().any(PurgeRange::is_erased_user) {
-                // The tracking rows contain the user's name too.
-                remove_from_files(engine, db_dir, &[(Column::Node, keys::deleted_ranges())])?;
+            (self.ranges, self.obsolete_files) = (RangeSet::default(), None);
+            (stats.ranges, stats.deferred) = (stats.deferred, 0);
+        }
+        Ok(stats)
+    }
+
+    fn written_bytes(&self) -> u64 {
+        let count = |ticker| self.database.get_ticker_count(ticker);
+        count(Ticker::FlushWriteBytes) + count(Ticker::CompactWriteBytes)
+    }
+
+    /// Returns false if an obsolete file remains, usually because a snapshot is reading it.
+    fn remove_from_files(&mut self, engine: &Engine) -> Result<bool, Error> {
+        let files = match self.obsolete_files.take() {
+            Some(files) => {
+                if files.iter().any(|file| is_wal(file)) {
+                    flush_wal_to_tables(engine, &self.db_dir)?;
+                }
+                files
             }
-            Ok(PurgeStats {
-                ranges: purging.len(),
-                deferred: deferred_count,
-                rewritten_bytes,
-            })
+            None => self.rewrite_files(engine)?,
+        };
+        let files = self.obsolete_files.insert(files);
+        for _ in 0..CHECKS_MAX {
+            files.retain(|file| file.exists());
+            if files.is_empty() {
+                break;
+            }
+            thread::sleep(CHECK_INTERVAL);
         }
-        Err(error) => {
-            engine.deleted_ranges.abort_purge(purging);
-            Err(error)
+        Ok(files.is_empty())
+    }
+
+    /// Flushes and compacts, and returns the files that have become obsolete.
+    fn rewrite_files(&self, engine: &Engine) -> Result<Vec<PathBuf>, Error> {
+        let mut obsolete_files = flush_wal_to_tables(engine, &self.db_dir)?;
+        let errors_before = background_errors(engine)?;
+        // The logs go first, because their retention has already used up part of the deadline.
+        for column in [Column::Log, Column::State] {
+            let tables = table_files(engine, column)?;
+            for range in self.plan_compactions(engine, column, &tables) {
+                compact(engine, column, &range);
+            }
+            let path = |table: &LiveFile| self.db_dir.join(table.name.trim_start_matches('/'));
+            let live: BTreeSet<_> = table_files(engine, column)?.iter().map(path).collect();
+            obsolete_files.extend(tables.iter().map(path).filter(|it| !live.contains(it)));
         }
+        // The RocksDB binding does not report whether a compaction succeeded.
+        if background_errors(engine)? > errors_before {
+            return Err(Error::Io {
+                action: "purging deleted rows",
+                message: "a compaction failed; see RocksDB's log".to_owned(),
+            });
+        }
+        Ok(obsolete_files)
+    }
+
+    /// Returns the key ranges to compact. `tables` must be ordered by their first key.
+    fn plan_compactions(
+        &self,
+        engine: &Engine,
+        column: Column,
+        tables: &[LiveFile],
+    ) -> Vec<Range<Bytes>> {
+        let mut plan: Vec<Range<Bytes>> = Vec::new();
+        let ranges = self.ranges.of_column(column).into_iter();
+        for DeletedRange { keys, .. } in ranges.filter(|it| may_be_in_files(engine, it)) {
+            match plan.last_mut() {
+                Some(last)
+                    if bytes_between(tables, &last.end, &keys.start) <= self.gap_bytes_max =>
+                {
+                    last.end = keys.end.max(last.end.clone());
+                }
+                _ => plan.push(keys),
+            }
+        }
+        plan
     }
 }
 
-struct RemovalResult {
-    /// Total size of the table files that were written.
-    rewritten_bytes: u64,
-    /// Whether files with deleted rows remain because a snapshot is still reading them.
-    is_pinned: bool,
+/// Returns false only if the store has no record at all in the range, live or deleted.
+fn may_be_in_files(engine: &Engine, range: &DeletedRange) -> bool {
+    let options = range_options(&range.keys, false);
+    let Some(mut options) = options.filter(|_| range.is_single_delete) else {
+        return true;
+    };
+    #[expect(
+        deprecated,
+        reason = "a later range deletion must not hide the records"
+    )]
+    options.set_ignore_range_deletions(true);
+    let mut rows = engine
+        .db
+        .raw_iterator_cf_opt(engine.family(Column::State), options);
+    let mut counters = PerfContext::default();
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    counters.reset();
+    rows.seek_to_first();
+    let tombstones = counters.metric(PerfMetric::InternalDeleteSkippedCount);
+    set_perf_stats(PerfStatsLevel::Disable);
+    // After an error, the compaction reads the same file and reports it.
+    tombstones > 0 || rows.valid() || rows.status().is_err()
 }
 
-fn remove_from_files(
-    engine: &Engine,
-    db_dir: &Path,
-    ranges: &[(Column, Range<Bytes>)],
-) -> Result<RemovalResult, Error> {
-    let mut obsolete_files = flush_wal_to_tables(engine, db_dir)?;
-    obsolete_files.append(&mut engine.pinned_files.lock());
-    let errors_before = background_errors(engine)?;
-    let tables_before = table_files(engine)?;
-    for (column, range) in ranges {
-        compact(engine, *column, range);
-    }
-    // The RocksDB binding does not report whether a compaction succeeded.
-    if background_errors(engine)? > errors_before {
-        return Err(Error::Io {
-            action: "purging deleted rows",
-            message: "a compaction failed; see RocksDB's log".to_owned(),
-        });
-    }
-    let tables_after = table_files(engine)?;
-    let deleted = tables_before
-        .keys()
-        .filter(|name| !tables_after.contains_key(*name));
-    obsolete_files.extend(deleted.map(|name| db_dir.join(name.trim_start_matches('/'))));
-    let deleted = wait_until_deleted(engine, obsolete_files)?;
-    let new_tables = tables_after
+/// Returns the size of the tables that lie entirely between two keys.
+fn bytes_between(tables: &[LiveFile], start: &[u8], end: &[u8]) -> u64 {
+    let is_before = |key: &Option<Vec<u8>>, bound| key.as_deref() < Some(bound);
+    let first = tables.partition_point(|table| is_before(&table.start_key, start));
+    tables[first..]
         .iter()
-        .filter(|(name, _)| !tables_before.contains_key(*name));
-    Ok(RemovalResult {
-        rewritten_bytes: new_tables.map(|(_, bytes)| bytes).sum(),
-        is_pinned: !deleted,
-    })
+        .take_while(|table| is_before(&table.start_key, end))
+        .filter(|table| is_before(&table.end_key, end))
+        .map(|table| table.size as u64)
+        .sum()
 }
 
 /// Flushes all rows from the WAL to table files, and returns the WAL files that are about to be
@@ -195,14 +260,17 @@ fn background_errors(engine: &Engine) -> Result<u64, Error> {
     Ok(errors.unwrap_or_default())
 }
 
-/// Returns the name and size in bytes of each table file.
-fn table_files(engine: &Engine) -> Result<BTreeMap<String, u64>, Error> {
+/// Returns the table files of a column family, ordered by their first key.
+fn table_files(engine: &Engine, column: Column) -> Result<Vec<LiveFile>, Error> {
     let files = engine.db.live_files();
-    let files = files.map_err(|error| engine_error("listing files", error))?;
-    Ok(files
-        .into_iter()
-        .map(|file| (file.name, file.size as u64))
-        .collect())
+    let mut files = files.map_err(|error| engine_error("listing files", error))?;
+    files.retain(|file| file.column_family_name == column_name(column));
+    files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+    Ok(files)
+}
+
+fn is_wal(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "log")
 }
 
 /// Returns the non-empty WAL files. An empty file may be the current one, which is not deleted.
@@ -211,9 +279,8 @@ pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(db_dir)? {
             let path = entry?.path();
-            let is_wal = path.extension().is_some_and(|ext| ext == "log");
             // The file may be deleted between the listing and this call.
-            if is_wal && path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
+            if is_wal(&path) && path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
                 files.push(path);
             }
         }
@@ -222,29 +289,6 @@ pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     list().map_err(|error| Error::Io {
         action: "listing files",
         message: error.to_string(),
-    })
-}
-
-/// Waits until the files are deleted. Returns false if a snapshot is still reading some of them.
-fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Error> {
-    for attempt in 0..CHECKS_MAX {
-        files.retain(|file| file.exists());
-        if files.is_empty() {
-            return Ok(true);
-        }
-        if attempt >= PINNED_CHECKS_MAX && engine.snapshots.has_any() {
-            *engine.pinned_files.lock() = files;
-            return Ok(false);
-        }
-        thread::sleep(CHECK_INTERVAL);
-    }
-    let names = files.iter().filter_map(|file| file.file_name());
-    let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
-    let message = format!("obsolete files were not deleted: {}", names.join(", "));
-    *engine.pinned_files.lock() = files;
-    Err(Error::Io {
-        action: "purging deleted rows",
-        message,
     })
 }
 

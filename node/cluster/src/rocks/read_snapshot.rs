@@ -71,11 +71,6 @@ impl LiveSnapshots {
         oldest.unwrap_or(numbers.next)
     }
 
-    /// Whether any snapshot is live.
-    pub(super) fn has_any(&self) -> bool {
-        !self.0.lock().live.is_empty()
-    }
-
     fn register(&self) -> u64 {
         let mut numbers = self.0.lock();
         let number = numbers.next;

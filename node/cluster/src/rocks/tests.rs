@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use roost_base::ids::{DeviceId, ReplicaId, UserHash};
 use roost_state::storage::keys::StatePrefix;
 use roost_state::storage::memory::MemoryStore;
@@ -667,6 +667,88 @@ fn purge_does_not_rewrite_untouched_queues() {
     );
 }
 
+/// Whatever is deleted or edited, and wherever the rows are by then, a purge removes exactly those
+/// bodies, and writes at most three times the size of the store.
+#[test]
+fn purge_of_any_deletions_is_complete_and_rewrites_files_about_once() {
+    const ROWS: u64 = 1_600;
+    const BODY_BYTES: u64 = 500;
+    for run in 0..6 {
+        let mut rng = StdRng::seed_from_u64(roost_state::testing::seed().wrapping_add(run));
+        let dir = tempfile::tempdir().unwrap();
+        let options = if run % 2 == 0 {
+            small_files()
+        } else {
+            Options::default()
+        };
+        let store = RocksStore::open(dir.path(), &options).unwrap();
+        let flush = || {
+            store
+                .engine
+                .db
+                .flush_cf(store.engine.family(Column::State))
+                .unwrap()
+        };
+        let mut kept = Bodies::random(ROWS, BODY_BYTES as usize);
+        kept.put(&store, Column::State, entry);
+        match run % 3 {
+            0 => compact_all(&store),
+            1 => flush(),
+            _ => {}
+        }
+        // A snapshot makes flushes keep deleted rows next to their tombstones.
+        let (snapshot, mut removed) = (store.snapshot(), Bodies(BTreeMap::new()));
+        let share = rng.random_range(0.01..0.5);
+        for index in 0..ROWS {
+            if !rng.random_bool(share) {
+                continue;
+            }
+            removed.0.extend(kept.0.remove_entry(&index));
+            let mut batch = Batch::default();
+            match rng.random_range(0..10) {
+                0 => batch.delete_range(Column::State, entry(index)..entry(index + 1)),
+                _ => batch.delete(Column::State, entry(index)),
+            }
+            if rng.random() {
+                batch.put(Column::State, entry(index), "edited");
+            }
+            store.write(batch).unwrap();
+        }
+        flush();
+        drop(snapshot);
+        let stats = store.purge().unwrap();
+        assert!(
+            stats.rewritten_bytes < 3 * ROWS * BODY_BYTES,
+            "run {run}: {stats:?}"
+        );
+        assert_eq!(removed.count_in_files(dir.path()), 0, "run {run}");
+        for (index, body) in &kept.0 {
+            assert_eq!(
+                store.get(Column::State, &entry(*index)).unwrap().unwrap(),
+                body
+            );
+        }
+    }
+}
+
+/// Snapshots that overlap each other do not postpone the purge of a queue that stays busy.
+#[test]
+fn later_deletions_do_not_postpone_a_deferred_purge() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).unwrap();
+    let bodies = Bodies::random(8, 500);
+    bodies.put(&store, Column::State, entry);
+    compact_all(&store);
+    let first = store.snapshot();
+    delete(&store, 0..2);
+    assert_eq!(store.purge().unwrap().deferred, 1);
+    let _second = store.snapshot();
+    delete(&store, 2..4);
+    drop(first);
+    assert!(store.purge().unwrap().rewritten_bytes > 6 * 500);
+    assert_eq!(bodies.count_in_files(dir.path()), 6);
+}
+
 /// Messages that are written and deleted between two purges do not cause any files to be rewritten,
 /// regardless of the adjacent rows.
 #[test]
@@ -765,7 +847,7 @@ fn deletions_before_crash_are_purged_after_restart() {
     let crashed_dir = crash_image(dir.path());
     let recovered = open(crashed_dir.path()).unwrap();
     assert_eq!(bodies.count_in_files(crashed_dir.path()), 80);
-    assert_eq!(recovered.purge().unwrap().ranges, 5);
+    assert_eq!(recovered.purge().unwrap().ranges, 1);
     assert_eq!(bodies.count_in_files(crashed_dir.path()), 40);
     drop(recovered);
     assert_eq!(

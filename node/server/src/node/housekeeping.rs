@@ -17,10 +17,6 @@ use tokio::time::{Interval, MissedTickBehavior};
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
 const LOG_PURGES_PER_RETENTION: u32 = 8;
-/// Number of purges of deleted rows within `storage.purge_deadline_ms`. This leaves room for the
-/// worst case: a log retains a message for a third of the deadline, the message then just misses
-/// one purge, and the next purge has to wait for a snapshot to finish.
-const PURGES_PER_DEADLINE: u32 = 6;
 
 /// Spawns all tasks. They run until shutdown.
 pub(crate) fn start(replicas: &Arc<Replicas>) {
@@ -29,7 +25,7 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     context.spawn(monitor_disk(Arc::clone(replicas)));
     context.spawn(record_store_metrics(Arc::clone(&context.store)));
     context.spawn(purge_logs(Arc::clone(replicas)));
-    context.spawn(purge_deleted_rows(Arc::clone(context)));
+    context.spawn(super::purges::run(Arc::clone(context)));
 }
 
 /// Periodically runs the metrics recorder's upkeep to limit its memory use, and records that the
@@ -144,48 +140,6 @@ async fn purge_logs(replicas: Arc<Replicas>) {
                 .await
             {
                 tracing::error!(shard = %replica.shard(), %error, "failed to purge a log");
-            }
-        }
-    }
-}
-
-/// Purges deleted rows from all files within the deadline stated in contract C5.
-async fn purge_deleted_rows(context: Arc<NodeContext>) {
-    let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
-    let mut interval = ticker(deadline / PURGES_PER_DEADLINE);
-    // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
-    // corruption, because only that replica is then replaced. If a compaction hits it, RocksDB
-    // rejects all further writes and the whole node must exit.
-    interval.reset();
-    loop {
-        interval.tick().await;
-        let store = Arc::clone(&context.store);
-        let started_at = std::time::Instant::now();
-        let purge_result = tokio::task::spawn_blocking(move || store.purge()).await;
-        metrics::PURGE_LATENCY.handle().record(started_at.elapsed());
-        match purge_result {
-            Ok(Ok(purge_result)) => {
-                metrics::PURGED_RANGES
-                    .handle()
-                    .increment(purge_result.ranges as u64);
-                metrics::REWRITTEN_BYTES
-                    .handle()
-                    .increment(purge_result.rewritten_bytes);
-                metrics::PENDING_PURGE_RANGES
-                    .handle()
-                    .set(purge_result.deferred as f64);
-            }
-            Ok(Err(error)) => {
-                tracing::error!(%error, "failed to purge deleted rows from the store's files");
-                // Once a compaction has found corruption, RocksDB rejects all writes. This sync
-                // makes even an idle node detect that and exit.
-                context.syncer.request(Box::new(|| ()));
-            }
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "purge of deleted rows failed: its task exited unexpectedly"
-                )
             }
         }
     }

@@ -10,6 +10,7 @@ mod identity;
 mod listeners;
 mod moves;
 mod preflight;
+mod purges;
 mod rebuild;
 mod reload;
 mod replica_records;

@@ -157,7 +157,7 @@ pub struct PurgeStats {
     /// Number of ranges that were deferred because a snapshot predates their deletion or is still
     /// reading the files that contain them.
     pub deferred: usize,
-    /// Size of the new table files that remain after the purge.
+    /// Bytes that flushes and compactions wrote during the call.
     pub rewritten_bytes: u64,
 }
 
@@ -194,9 +194,9 @@ pub trait Store: Read + 'static {
     fn snapshot(&self) -> Arc<dyn Read>;
 
     /// Purges deleted messages (deleted queue entries and deleted ranges of any kind of row) from
-    /// every file, including the write-ahead log (contract C5). Rows that a snapshot may still read
-    /// are deferred to the next call. The cost depends on the number of deleted rows, not on the
-    /// size of the store. This call can block for a long time, so run it on a separate thread.
+    /// every file, including the write-ahead log (contract C5). If a snapshot may still read them,
+    /// the purge is deferred, and the next call continues it without adding newer deletions. Each
+    /// affected file is rewritten about once, so run this on a separate thread.
     ///
     /// # Errors
     /// [`Error::Io`] if the disk or the engine fails.

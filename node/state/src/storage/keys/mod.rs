@@ -24,8 +24,8 @@ pub use self::ranges::{
     entries_of_user, expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key,
     is_write_once, items_of, jobs_until, log_entries, media, media_of, memberships_of,
     outbox_heads, outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_of,
-    replica_state_range, replicas, rows_of_user, senders, senders_of, series_of, time_ordered_rows,
-    topics_of, trims, user_data_row, users, with_prefix,
+    replica_state_range, replicas, rows_of_user, section_of, senders, senders_of, series_of,
+    time_ordered_rows, topics_of, trims, user_data_row, users, with_prefix,
 };
 use super::Column;
 
@@ -56,9 +56,8 @@ pub enum Key<'a> {
     /// Node, `5`: `storage.Number`, the number of syncs that this store has started. Overwritten by
     /// every sync. The store uses it to distinguish corruption from a torn tail.
     SyncMark,
-    /// Node, `6 column(1) length(2) start`: the end of a range in which rows containing messages
-    /// were deleted. Written by the store itself, and kept until these rows are purged from all
-    /// files.
+    /// Node, `6 column(1) length(2) start end`: `end` again, for a [section](section_of) with
+    /// deleted rows. Written by the store itself, and kept until they are purged from all files.
     DeletedRange(Column, &'a [u8]),
 
     /// Log, `R 1`: the vote (raft codec). Overwritten, and synced before responding.

@@ -9,7 +9,7 @@ use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::storage::AccessList;
 
 use super::codec::{Writer, ordinal};
-use super::{Key, StatePrefix};
+use super::{Column, Key, StatePrefix};
 
 /// Length of the replica id and generation that precede the kind.
 const STATE_PREFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
@@ -99,6 +99,24 @@ pub fn is_write_once(key: &[u8]) -> bool {
 pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
     let start = key.len().checked_sub(size_of::<u64>())?;
     is_write_once(key).then(|| key.slice(..start)..prefix_end(&key[..start]))
+}
+
+/// Returns the *section* that contains `range`: one replica's log, its rows of one kind, or its
+/// dedup entries of one day. Returns `range` itself if it spans several sections. The result does
+/// not contain a user id.
+#[must_use]
+pub fn section_of(column: Column, range: &Range<Bytes>) -> Range<Bytes> {
+    let length = match (column, range.start.get(STATE_PREFIX_BYTES)) {
+        (Column::Node | Column::Log, _) => size_of::<u64>(),
+        (Column::State, Some(&ordinal::DEDUP_ENTRY)) => STATE_PREFIX_BYTES + 1 + size_of::<u32>(),
+        (Column::State, _) => STATE_PREFIX_BYTES + 1,
+    };
+    match range.start.get(..length) {
+        Some(prefix) if range.end.starts_with(prefix) => {
+            range.start.slice(..length)..prefix_end(prefix)
+        }
+        _ => range.clone(),
+    }
 }
 
 /// Returns a range containing only this key if the row identifies a user in its key or value and

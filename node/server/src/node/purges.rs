@@ -1,0 +1,75 @@
+//! Purges deleted rows from all files within the deadline stated in contract C5.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roost_base::metrics;
+use roost_cluster::context::NodeContext;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+
+/// Number of purges within `storage.purge_deadline_ms`. A deleted row waits up to a third of the
+/// deadline for the next purge, and a sixth for an older snapshot. The other half is for the
+/// retention of a log entry or, for the state, the compaction and its readers.
+const PURGES_PER_DEADLINE: u32 = 3;
+/// Interval between attempts to continue a deferred purge, and between updates of its age.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs until the node stops.
+pub(super) async fn run(context: Arc<NodeContext>) {
+    let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
+    let period = deadline / PURGES_PER_DEADLINE;
+    // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
+    // corruption, because only that replica is then replaced. If a compaction hits it, RocksDB
+    // rejects all further writes and the whole node must exit.
+    let mut interval = interval_at(Instant::now() + period / 2, period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut purged_up_to = Instant::now();
+    loop {
+        let next_purge = async {
+            interval.tick().await;
+            let started_at = Instant::now();
+            while let Err(error) = purge(&context).await {
+                tracing::error!(%error, "failed to purge deleted rows from the store's files");
+                // Once a compaction has found corruption, RocksDB rejects all writes. This sync
+                // makes even an idle node detect that and exit.
+                context.syncer.request(Box::new(|| ()));
+                sleep(period / 2).await;
+            }
+            metrics::PURGE_LATENCY.handle().record(started_at.elapsed());
+            started_at
+        };
+        purged_up_to = tokio::select! {
+            started_at = next_purge => started_at,
+            never = report_age(purged_up_to, deadline) => match never {},
+        };
+    }
+}
+
+/// Runs one purge to its end.
+async fn purge(context: &NodeContext) -> anyhow::Result<()> {
+    loop {
+        let store = Arc::clone(&context.store);
+        let stats = tokio::task::spawn_blocking(move || store.purge()).await??;
+        metrics::PURGED_RANGES
+            .handle()
+            .increment(stats.ranges as u64);
+        metrics::REWRITTEN_BYTES
+            .handle()
+            .increment(stats.rewritten_bytes);
+        metrics::PENDING_PURGE_RANGES
+            .handle()
+            .set(stats.deferred as f64);
+        if stats.deferred == 0 {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn report_age(purged_up_to: Instant, deadline: Duration) -> std::convert::Infallible {
+    loop {
+        let ratio = purged_up_to.elapsed().div_duration_f64(deadline);
+        metrics::PURGE_AGE_RATIO.handle().set(ratio);
+        sleep(POLL_INTERVAL).await;
+    }
+}
