@@ -8,6 +8,7 @@ use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::metrics::Gauge;
 use roost_proto::peer::{FileReport, ReplicaStatus};
+use roost_proto::storage::AppliedState;
 use roost_proto::v1::Status;
 use roost_state::shard::read::Reader;
 use roost_state::shard::{Effects, UserUsage};
@@ -196,7 +197,7 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
         applied.queued_bytes as f64,
         applied.history_bytes as f64,
         applied.receipt_bytes as f64,
-        oldest_entry_age_ms(&reader, time) as f64 / 1_000.0,
+        oldest_entry_age_ms(&reader, &applied, time) as f64 / 1_000.0,
         applied.outbox_rows as f64,
         applied.sms_count as f64,
         applied.outbox_copy_bytes as f64,
@@ -208,7 +209,11 @@ fn update_leader_gauges(replica: &Replica, is_leader: bool) {
 
 /// Returns the age of the oldest entry in shard time, which is the clock that timestamps accepted
 /// entries.
-fn oldest_entry_age_ms(reader: &Reader<'_>, time: Time) -> u64 {
+fn oldest_entry_age_ms(reader: &Reader<'_>, applied: &AppliedState, time: Time) -> u64 {
+    // The search would step over the tombstones of every queue that has recently emptied.
+    if applied.queued_entries == 0 {
+        return 0;
+    }
     let oldest = reader.oldest_accepted_ms().ok().flatten();
     oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
 }
@@ -235,7 +240,7 @@ fn status(replica: &Replica, files: Option<FileReport>) -> ReplicaStatus {
         accounts: applied.accounts,
         queued_entries: applied.queued_entries,
         queued_bytes: applied.queued_bytes,
-        oldest_entry_age_ms: oldest_entry_age_ms(&reader, time),
+        oldest_entry_age_ms: oldest_entry_age_ms(&reader, &applied, time),
         time_ahead_ms: time.ahead_ms,
         is_leader,
         files,

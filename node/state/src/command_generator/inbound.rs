@@ -158,7 +158,7 @@ impl Generator<'_> {
     pub(super) fn group_receipt(&mut self) -> GroupReceipt {
         GroupReceipt {
             incarnation: 1,
-            member: self.member().member_number,
+            members: vec![self.member().member_number],
             delivered: vec![self.range()],
             read: self.flag().then(|| self.range()),
             dropped: self.rarely_with(|generator| vec![generator.range()]),

@@ -1,6 +1,6 @@
 //! State shared by the commands of a batch while it is applied: rows, time, limits and effects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{DeviceId, ShardId, UserHash, UserId};
@@ -28,6 +28,8 @@ pub(crate) struct ApplyContext<'t, 's> {
     pub(crate) effects: Effects,
     /// Queue entries that the current command has generated for group members.
     pub(crate) fan_out: Option<FanOut>,
+    /// The outbox and number of this batch's last receipt or response to each group.
+    pub(crate) last_group_rows: BTreeMap<String, (ShardId, u64)>,
     pub(crate) shard: ShardId,
     pub(crate) secret: &'t ClusterSecret,
     woken_users: BTreeSet<String>,
@@ -64,6 +66,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
             applied,
             effects: Effects::default(),
             fan_out: None,
+            last_group_rows: BTreeMap::new(),
             shard,
             secret,
             woken_users: BTreeSet::new(),

@@ -7,18 +7,20 @@
 //! never blocks an ack.
 //!
 //! Rows are numbered per destination. The leader's outbox relay sends them in order, and they are
-//! deleted once the destination has committed them. A watermark has one row per (destination, user,
-//! peer, status). When the watermark advances, it gets a row with a new number and the old row is
-//! deleted, so an in-flight copy of the old row is harmless. The old row is kept only if it refers
-//! to an earlier incarnation of the peer. *Expired* receipts are never merged with earlier
-//! receipts, so an *expired* receipt never arrives after a watermark that covers it. Items for
-//! users on this shard also go through the outbox.
+//! deleted once the destination has committed them. Items for users on this shard also go through
+//! the outbox.
+//!
+//! During a backlog, a watermark has one row per (destination, user, peer, status). When it
+//! advances, it gets a row with a new number and the old row is deleted, so an in-flight copy of
+//! the old row is harmless. The old row is kept only if it refers to an earlier incarnation of the
+//! peer. *Expired* receipts are never merged with earlier receipts, so an *expired* receipt never
+//! arrives after a watermark that covers it.
 
 use std::collections::BTreeMap;
 
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
@@ -53,29 +55,27 @@ const NOTICE_LIMIT_FACTOR: u64 = 2;
 /// them within a single command.
 const GROUP_ROW_USERS_MAX: usize = 128;
 
+/// An outbox has a backlog from this fraction of its capacity. Until then, its rows are deleted so
+/// soon that indexing watermarks would cost more than merging them saves.
+const BACKLOG_DIVISOR: u64 = 1024;
+
 /// A receipt and the user or group that it is addressed to.
 pub(crate) type OutgoingReceipt = (String, Content);
 
 /// Enqueues receipts. Returns false, without writing anything, if a destination's outbox does not
-/// have capacity for a new row. Advancing a watermark does not need extra capacity. Group responses
+/// have capacity for a new row. Replacing a watermark does not need extra capacity. Group responses
 /// are always accepted, because their number is bounded by the number of messages received from the
 /// group plus the number of memberships.
 pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
 ) -> Result<bool, Error> {
-    let (prefix, shards, secret) = (ctx.prefix(), ctx.shards(), ctx.secret);
-    let indexes = receipts.iter().filter_map(|(to, receipt)| {
-        let destination = ShardId::of_str(to, shards);
-        index_key(secret, prefix, destination, to, as_receipt(receipt)?)
-    });
-    ctx.txn.prefetch(indexes)?;
     let mut newest_rows = Vec::with_capacity(receipts.len());
     let mut required_rows: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (to, receipt) in &receipts {
         let row = match as_receipt(receipt) {
-            Some(receipt) => WatermarkRow::find(ctx, to, receipt)?,
-            None => None,
+            Some(receipt) if has_backlog(ctx, to)? => WatermarkRow::find(ctx, to, receipt)?,
+            _ => None,
         };
         let replaces_row = row
             .as_ref()
@@ -94,6 +94,10 @@ pub(crate) fn enqueue_receipts(
         enqueue_receipt(ctx, to, receipt, newest_rows)?;
     }
     Ok(true)
+}
+
+fn has_backlog(ctx: &mut ApplyContext<'_, '_>, to: &str) -> Result<bool, Error> {
+    Ok(load_head(ctx, ctx.shard_of(to))?.rows >= ctx.limits.outbox_rows_max / BACKLOG_DIVISOR)
 }
 
 /// Whether the outbox accepts more read marks. Read marks may use only half of the outbox, leaving
@@ -134,7 +138,7 @@ pub(crate) fn enqueue_copy(
             expires_ms: ctx.now().saturating_add(ttl_ms),
         })),
     };
-    append_row(ctx, destination, head, item);
+    append_item(ctx, destination, head, item);
     Ok(())
 }
 
@@ -184,7 +188,7 @@ pub(crate) fn enqueue_group_message(
                     membership: membership.into(),
                 })),
             };
-            append_row(ctx, destination, head, item);
+            append_item(ctx, destination, head, item);
         }
     }
     Ok(())
@@ -223,7 +227,7 @@ pub(crate) fn enqueue_subscription(
             })),
         };
         let head = load_head(ctx, destination)?;
-        append_row(ctx, destination, head, item);
+        append_item(ctx, destination, head, item);
     }
     Ok(true)
 }
@@ -237,7 +241,7 @@ pub(crate) fn enqueue_item(
     item: OutboxItem,
 ) -> Result<(), Error> {
     let head = load_head(ctx, shard.copy_outbox())?;
-    append_row(ctx, shard.copy_outbox(), head, item);
+    append_item(ctx, shard.copy_outbox(), head, item);
     Ok(())
 }
 
@@ -286,7 +290,6 @@ pub(crate) fn is_watermark(receipt: &Receipt) -> bool {
 
 /// Deletes a bounded number of rows that the destination has committed.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<Outcome, Error> {
-    let (prefix, secret) = (ctx.prefix(), ctx.secret);
     let destination = ShardId(trim.destination);
     let mut head = load_head(ctx, destination)?;
     let number = trim.number.min(head.next_number - 1);
@@ -298,14 +301,9 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
         Some(&(last, _)) if !is_complete => last,
         _ => number,
     };
-    let indexes = rows.iter().filter_map(|(_, item)| {
-        let receipt = as_receipt(item.content.as_ref()?)?;
-        index_key(secret, prefix, destination, &item.to, receipt)
-    });
-    ctx.txn.prefetch(indexes)?;
-    for (number, item) in rows {
-        delete_row(ctx, destination, number, &item)?;
-        uncount_row(ctx, &mut head, copy_bytes(&item));
+    for (number, row) in rows {
+        delete_row(ctx, destination, number, &row)?;
+        uncount_row(ctx, &mut head, row.item.as_ref().map_or(0, copy_bytes));
     }
     let trimmed_number = head.trimmed_number;
     head.inherited
@@ -321,16 +319,15 @@ fn load_trim_batch(
     destination: ShardId,
     first: u64,
     last: u64,
-) -> Result<(Vec<(u64, OutboxItem)>, bool), Error> {
+) -> Result<(Vec<(u64, OutboxRow)>, bool), Error> {
     let prefix = ctx.prefix();
     let numbers = first..last.saturating_add(1);
     let key = |number| Key::Outbox(prefix, destination, number);
     let (mut rows, mut bytes) = (Vec::new(), 0);
     for row in numbered_rows::rows(&*ctx.txn, numbers, key) {
         let (number, row): (u64, OutboxRow) = row?;
-        let item = row.item.unwrap_or_default();
-        bytes += copy_bytes(&item);
-        rows.push((number, item));
+        bytes += row.item.as_ref().map_or(0, copy_bytes);
+        rows.push((number, row));
         if rows.len() == TRIM_STEP_ROWS_MAX || bytes >= TRIM_STEP_BYTES_MAX {
             return Ok((rows, false));
         }
@@ -349,7 +346,10 @@ fn enqueue_receipt(
     let prefix = ctx.prefix();
     let destination = ctx.shard_of(&to);
     let mut head = load_head(ctx, destination)?;
-    let is_indexed = newest_row.is_some();
+    if extend_group_receipt(ctx, &to, &content)? {
+        return Ok(());
+    }
+    let has_backlog = has_backlog(ctx, &to)?;
     if let Some(WatermarkRow {
         number,
         replaceable_receipt: Some(old_receipt),
@@ -364,17 +364,66 @@ fn enqueue_receipt(
     }
     let number = head.next_number;
     let index = as_receipt(&content)
+        .filter(|_| has_backlog)
         .and_then(|receipt| index_key(ctx.secret, prefix, destination, &to, receipt));
-    if let Some(index) = index {
-        if is_indexed {
-            ctx.txn.put_row(&index, &Number { number })
-        } else {
-            ctx.txn.put_new_row(&index, &Number { number })
-        }
+    if let Some(index) = &index {
+        ctx.txn.put_short_lived_row(index, &Number { number })?;
+    }
+    if UserId::is_group(&to) {
+        ctx.last_group_rows
+            .insert(to.clone(), (destination, number));
     }
     let content = Some(content);
-    append_row(ctx, destination, head, OutboxItem { to, content });
+    let row = OutboxRow {
+        item: Some(OutboxItem { to, content }),
+        is_indexed: index.is_some(),
+    };
+    append_row(ctx, destination, head, &row);
     Ok(())
+}
+
+/// Adds a receipt's members to the group's last row if it reports the same messages, and returns
+/// whether it did. Only a row of the current batch qualifies, because an older one may have been
+/// sent, and replicas combine batches into transactions differently.
+fn extend_group_receipt(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &str,
+    content: &Content,
+) -> Result<bool, Error> {
+    let (Content::GroupReceipt(new), Some(&(destination, number))) =
+        (content, ctx.last_group_rows.get(group))
+    else {
+        return Ok(false);
+    };
+    let key = Key::Outbox(ctx.prefix(), destination, number);
+    let mut row: OutboxRow = ctx.txn.row(&key)?.unwrap_or_default();
+    let Some(Content::GroupReceipt(old)) = row.item.as_mut().and_then(|it| it.content.as_mut())
+    else {
+        return Ok(false);
+    };
+    // The group may have moved in a split that this batch has reported.
+    let can_extend = destination == ctx.shard_of(group)
+        && old.members.len() < GROUP_ROW_USERS_MAX
+        && (old.incarnation, &old.delivered, &old.dropped, old.read)
+            == (new.incarnation, &new.delivered, &new.dropped, new.read);
+    if can_extend {
+        old.members.extend(&new.members);
+        ctx.txn.put_new_row(&key, &row);
+    }
+    Ok(can_extend)
+}
+
+fn append_item(
+    ctx: &mut ApplyContext<'_, '_>,
+    destination: ShardId,
+    head: OutboxHead,
+    item: OutboxItem,
+) {
+    let row = OutboxRow {
+        item: Some(item),
+        is_indexed: false,
+    };
+    append_row(ctx, destination, head, &row);
 }
 
 /// Appends a row and stores the outbox head.
@@ -382,15 +431,16 @@ fn append_row(
     ctx: &mut ApplyContext<'_, '_>,
     destination: ShardId,
     mut head: OutboxHead,
-    item: OutboxItem,
+    row: &OutboxRow,
 ) {
+    let bytes = row.item.as_ref().map_or(0, copy_bytes);
     let key = Key::Outbox(ctx.prefix(), destination, head.next_number);
     head.next_number += 1;
     head.rows += 1;
-    head.copy_bytes += copy_bytes(&item);
+    head.copy_bytes += bytes;
     ctx.applied.outbox_rows += 1;
-    ctx.applied.outbox_copy_bytes += copy_bytes(&item);
-    ctx.txn.put_new_row(&key, &OutboxRow { item: Some(item) });
+    ctx.applied.outbox_copy_bytes += bytes;
+    ctx.txn.put_new_row(&key, row);
     put_head(ctx, destination, head);
     ctx.wake_relay(destination);
 }
@@ -474,16 +524,17 @@ fn delete_row(
     ctx: &mut ApplyContext<'_, '_>,
     destination: ShardId,
     number: u64,
-    item: &OutboxItem,
+    row: &OutboxRow,
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
     ctx.txn
         .delete_row(&Key::Outbox(prefix, destination, number));
-    if let Some(index) = item
-        .content
-        .as_ref()
-        .and_then(as_receipt)
-        .and_then(|receipt| index_key(ctx.secret, prefix, destination, &item.to, receipt))
+    if let Some(item) = row.item.as_ref().filter(|_| row.is_indexed)
+        && let Some(index) = item
+            .content
+            .as_ref()
+            .and_then(as_receipt)
+            .and_then(|receipt| index_key(ctx.secret, prefix, destination, &item.to, receipt))
         && ctx.txn.row(&index)? == Some(Number { number })
     {
         ctx.txn.delete_row(&index);

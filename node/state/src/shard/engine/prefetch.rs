@@ -8,7 +8,6 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Ack, Batch, Inbound, Send, Sender, User};
 
 use super::apply_context::ApplyContext;
-use super::outbox::is_watermark;
 use crate::shard::queue::dedup::PairId;
 use crate::storage::keys::{Key, StatePrefix};
 use crate::storage::{Error, POINT_LOOKUPS_MAX};
@@ -40,7 +39,13 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
         match command {
             Kind::Send(send) => {
                 let pair = pair.iter();
-                keys.extend(pair.flat_map(|pair| [Key::User(prefix, &send.to), pair.key(prefix)]));
+                keys.extend(pair.flat_map(|pair| {
+                    [
+                        Key::User(prefix, &send.to),
+                        pair.key(prefix),
+                        pair.usage_key(prefix),
+                    ]
+                }));
             }
             Kind::Ack(ack) => keys.extend(user_key(prefix, &ack.user)),
             Kind::Inbound(inbound) => collect_inbound_keys(ctx, inbound, &mut keys),
@@ -70,8 +75,7 @@ fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
     are_valid.then(|| PairId::new(secret, &send.to, &send.from, send.device))
 }
 
-/// Collects the keys of the users that receive receipts or copies, and of the index rows of their
-/// earlier receipts.
+/// Collects the keys of the users that receive receipts, copies or group messages.
 fn collect_inbound_keys<'k>(
     ctx: &ApplyContext<'_, '_>,
     inbound: &'k Inbound,
@@ -94,14 +98,6 @@ fn collect_inbound_keys<'k>(
                     Key::Membership(prefix, user_id, group),
                 ]
             }));
-        }
-        let Some(Content::Receipt(receipt)) = &item.content else {
-            continue;
-        };
-        let are_valid = UserId::is_valid(&item.to) && UserId::is_valid(&receipt.peer);
-        if are_valid && is_watermark(receipt) {
-            let peer = ctx.user_hash(&receipt.peer);
-            keys.push(Key::ReceiptIndex(prefix, &item.to, peer, receipt.status()));
         }
     }
 }

@@ -237,6 +237,22 @@ impl<'a> Txn<'a> {
         self.set(key, value, true);
     }
 
+    /// Sets a row that is usually absent and soon deleted. A read decides whether it can be treated
+    /// like [`Txn::put_new_row`], and is cheaper than the tombstone that this saves.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub fn put_short_lived_row(
+        &mut self,
+        key: &Key<'_>,
+        row: &impl Message,
+    ) -> Result<(), storage::Error> {
+        let key = key.encode();
+        let (value, is_new) = (value::encode(&key, row), self.get(&key)?.is_none());
+        self.set(key, value, is_new);
+        Ok(())
+    }
+
     /// Sets a row with an empty value.
     pub fn put_empty(&mut self, key: &Key<'_>) {
         let key = key.encode();

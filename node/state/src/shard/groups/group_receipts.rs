@@ -167,7 +167,7 @@ pub(crate) fn handle_receipt(
             Mark::Delivered | Mark::Dropped => range.first,
         };
         let seqs = first.max(user.trimmed_seq + 1)..end;
-        apply_mark(ctx, group, seqs, &[receipt.member], mark, &mut changes)?;
+        apply_mark(ctx, group, seqs, &receipt.members, mark, &mut changes)?;
     }
     notify_senders(ctx, group, &user, changes)?;
     Ok(true)

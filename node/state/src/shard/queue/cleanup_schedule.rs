@@ -51,7 +51,9 @@ pub(crate) fn set_expiry(
         ctx.txn.delete_row(&old_key);
     }
     if due_ms != 0 {
-        ctx.txn.put_empty(&Key::Expiry(prefix, due_ms, user_id));
+        // The user has no other `Expiry` row.
+        ctx.txn
+            .put_new_row(&Key::Expiry(prefix, due_ms, user_id), &());
     }
     user.expiry_due_ms = due_ms;
 }

@@ -148,7 +148,7 @@ fn group_receipts_for<'k>(
             };
             let receipt = GroupReceipt {
                 incarnation,
-                member,
+                members: vec![member],
                 delivered,
                 dropped,
                 read: None,

@@ -95,7 +95,7 @@ pub(crate) fn append(
     cleanup_schedule::schedule_expiry(ctx, user_id, user, expires_ms);
     push_eligibility::on_append(ctx, user_id, user, seq, &envelope, expires_ms);
     webhooks::on_append(ctx, user_id, user, seq, &mut envelope)?;
-    message_index::insert(ctx, user_id, seq, &envelope);
+    message_index::insert(ctx, user_id, seq, &envelope)?;
     let entry = Entry {
         envelope: Some(envelope),
         accepted_ms,

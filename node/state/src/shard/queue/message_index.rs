@@ -48,20 +48,26 @@ impl IndexRefs {
 }
 
 /// Indexes a new entry.
-pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, user_id: &str, seq: u64, envelope: &Envelope) {
+pub(crate) fn insert(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    seq: u64,
+    envelope: &Envelope,
+) -> Result<(), Error> {
     let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
-        return;
+        return Ok(());
     };
     let prefix = ctx.prefix();
     let row = Number { number: seq };
     if let Some((conversation, message_ref)) = refs.own_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
-        ctx.txn.put_row(&key, &row);
+        ctx.txn.put_short_lived_row(&key, &row)?;
     }
     if let Some((conversation, message_ref)) = refs.edited_ref {
         let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
         ctx.txn.put_row(&key, &row);
     }
+    Ok(())
 }
 
 /// Removes a deleted entry from the index. An edit's row may already have been overwritten by a

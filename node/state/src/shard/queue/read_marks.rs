@@ -100,7 +100,7 @@ fn mark_group_read(
     }
     let receipt = Content::GroupReceipt(GroupReceipt {
         incarnation: message_ref.incarnation,
-        member: membership.member_number,
+        members: vec![membership.member_number],
         read: Some(Range {
             first: membership.read_seq + 1,
             last: message_ref.seq,

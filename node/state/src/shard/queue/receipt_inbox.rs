@@ -3,7 +3,8 @@
 //! Receipts have a separate quota, so a full queue does not block them. A watermark has one row per
 //! (peer, status) and gets a new, higher revision whenever it advances. *Expired* receipts are
 //! appended as new rows and never merged. A row is deleted once every device has acknowledged its
-//! revision.
+//! revision. An index finds a watermark's row, except for the user's newest receipt, which is
+//! usually deleted before the next one arrives.
 //!
 //! If a device never acknowledges receipts, the oldest rows are dropped when the quota is reached
 //! or when they exceed the maximum message lifetime. The device is then notified that it missed
@@ -121,7 +122,7 @@ pub(crate) fn merge(
         return Ok(false);
     };
     let revision = user.next_revision;
-    if is_watermark(receipt) && !replace_watermark(ctx, user_id, &mut user, receipt)? {
+    if !replace_watermark(ctx, user_id, &mut user, receipt)? {
         return Ok(true);
     }
     evict_oldest(ctx, user_id, &mut user, receipt_bytes(receipt))?;
@@ -144,40 +145,74 @@ pub(crate) fn merge(
     Ok(true)
 }
 
-/// Deletes a watermark's previous row and points its index row at the next revision. Returns false
-/// and writes nothing if the watermark does not advance. The caller stores `user`.
+/// Prepares for a new receipt: deletes the previous row of its watermark, if any, and indexes the
+/// receipt that is no longer the newest. Returns false and writes nothing if the receipt is a
+/// watermark that does not advance. The caller stores `user`.
 fn replace_watermark(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
     receipt: &Receipt,
 ) -> Result<bool, Error> {
-    let prefix = ctx.prefix();
-    let number = user.next_revision;
-    let index_key = Key::ReceiptIndex(
-        prefix,
-        user_id,
-        ctx.user_hash(&receipt.peer),
-        receipt.status(),
-    );
-    let Some(index_row) = ctx.txn.row::<Number>(&index_key)? else {
-        ctx.txn.put_new_row(&index_key, &Number { number });
+    if user.receipt_bytes == 0 {
         return Ok(true);
+    }
+    let index = index_key(ctx, user_id, receipt);
+    let mut newest = load_receipt(ctx, user_id, user.next_revision - 1)?;
+    let previous = match index {
+        None => None,
+        Some(_)
+            if newest
+                .as_ref()
+                .is_some_and(|it| index_key(ctx, user_id, it) == index) =>
+        {
+            newest.take()
+        }
+        Some(index) => match ctx.txn.row(&index)? {
+            Some(Number { number }) => load_receipt(ctx, user_id, number)?,
+            None => None,
+        },
     };
-    let key = Key::Receipt(prefix, user_id, index_row.number);
-    let old: ReceiptRow = ctx.txn.row(&key)?.unwrap_or_default();
-    let old = old.receipt.unwrap_or_default();
-    if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
-        return Ok(false);
+    if let Some(old) = previous {
+        if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
+            return Ok(false);
+        }
+        // A receipt from an earlier incarnation refers to different messages, so its row is
+        // retained until it is acknowledged.
+        if receipt.incarnation == old.incarnation {
+            delete_receipt(ctx, user_id, user, old.revision, &old)?;
+        }
     }
-    // A receipt from an earlier incarnation refers to different messages, so its row is retained
-    // until it is acknowledged.
-    if receipt.incarnation == old.incarnation {
-        ctx.txn.delete_row(&key);
-        subtract_usage(ctx, user, &old);
+    if let Some(newest) = newest
+        && let Some(index) = index_key(ctx, user_id, &newest)
+    {
+        let number = newest.revision;
+        ctx.txn.put_short_lived_row(&index, &Number { number })?;
     }
-    ctx.txn.put_row(&index_key, &Number { number });
     Ok(true)
+}
+
+fn load_receipt(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    revision: u64,
+) -> Result<Option<Receipt>, Error> {
+    let row: Option<ReceiptRow> = ctx
+        .txn
+        .row(&Key::Receipt(ctx.prefix(), user_id, revision))?;
+    Ok(row.and_then(|row| row.receipt))
+}
+
+/// Returns the key of a watermark's index row, or `None` for other receipts.
+fn index_key<'k>(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &'k str,
+    receipt: &Receipt,
+) -> Option<Key<'k>> {
+    is_watermark(receipt).then(|| {
+        let peer = ctx.user_hash(&receipt.peer);
+        Key::ReceiptIndex(ctx.prefix(), user_id, peer, receipt.status())
+    })
 }
 
 /// Returns the number of bytes that a receipt counts against the quota. The result depends only on
@@ -308,17 +343,11 @@ fn delete_receipt(
     let prefix = ctx.prefix();
     ctx.txn.delete_row(&Key::Receipt(prefix, user_id, revision));
     subtract_usage(ctx, user, receipt);
-    if !is_watermark(receipt) {
-        return Ok(());
-    }
-    let index_key = Key::ReceiptIndex(
-        prefix,
-        user_id,
-        ctx.user_hash(&receipt.peer),
-        receipt.status(),
-    );
-    if ctx.txn.row(&index_key)? == Some(Number { number: revision }) {
-        ctx.txn.delete_row(&index_key);
+    if revision + 1 < user.next_revision
+        && let Some(index) = index_key(ctx, user_id, receipt)
+        && ctx.txn.row(&index)? == Some(Number { number: revision })
+    {
+        ctx.txn.delete_row(&index);
     }
     Ok(())
 }

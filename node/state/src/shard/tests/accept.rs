@@ -332,8 +332,8 @@ fn sweep_deletes_rows_of_inactive_senders() {
         shard.execute(Command::SweepDedupEntries(SweepDedupEntries {})),
         Ok(false)
     );
-    // The outbox head, the inbound mark, and Alice's receipt and its index remain.
-    assert_eq!(shard.rows().len(), initial_row_count + 4);
+    // The outbox head, the inbound mark, and Alice's receipt remain.
+    assert_eq!(shard.rows().len(), initial_row_count + 3);
 }
 
 #[test]

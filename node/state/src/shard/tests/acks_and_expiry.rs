@@ -13,8 +13,8 @@ fn acking_everything_deletes_entries_and_expiry_row() {
     fill_queue(&mut shard, 1..=3);
     assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
     // The remaining rows are one dedup entry (the first two ids are inlined in the sender row), the
-    // sender's two rows, and one outbox row with its index and head.
-    assert_eq!(shard.rows().len(), initial_row_count + 1 + 2 + 3);
+    // sender's two rows, and one outbox row with its head.
+    assert_eq!(shard.rows().len(), initial_row_count + 1 + 2 + 2);
     let applied = shard.reader().applied().unwrap();
     assert_eq!((applied.queued_entries, applied.queued_bytes), (0, 0));
     assert_eq!(pending_receipts(&shard), [delivered("alice", 3)]);
@@ -58,7 +58,10 @@ fn new_device_receives_undelivered_entries() {
     assert_eq!(shard.execute(remove_device("bob", "phone")), Ok(false));
     assert_eq!(shard.seqs("bob"), [2, 3]);
     assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 3)]);
+    assert_eq!(
+        pending_receipts(&shard),
+        [1, 3].map(|seq| delivered("alice", seq))
+    );
 }
 
 #[test]
@@ -162,7 +165,10 @@ fn acks_and_trims_run_in_bounded_steps() {
     assert_eq!(shard.ack("bob", 1, 10_000), Ok((4096, true)));
     assert_eq!(shard.ack("bob", 1, 10_000), Ok((8192, true)));
     assert_eq!(shard.ack("bob", 1, 10_000), Ok((10_000, false)));
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 10_000)]);
+    assert_eq!(
+        pending_receipts(&shard),
+        [4_096, 8_192, 10_000].map(|seq| delivered("alice", seq))
+    );
     assert_eq!(shard.execute(remove_device("bob", "laptop")), Ok(false));
     // Reads no longer return the entries, though most rows still exist.
     assert_eq!(shard.seqs("bob"), [0; 0]);

@@ -96,7 +96,8 @@ fn evicts_delivered_entries_for_new_messages() {
         shard.send_one("carol", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 300)]);
+    let steps = (25..=300).step_by(25).map(|seq| delivered("alice", seq));
+    assert_eq!(pending_receipts(&shard), steps.collect::<Vec<_>>());
     assert_eq!(
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Delivered)

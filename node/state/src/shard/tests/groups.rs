@@ -830,3 +830,26 @@ fn group_notices_count_toward_share_of_originating_user() {
         Ok(Status::Accepted)
     );
 }
+
+/// A row of an earlier batch may already have been sent, so it is never extended.
+#[test]
+fn members_share_a_receipt_row_only_within_a_batch() {
+    for (batch_size, rows) in [(1, 2), (2, 1)] {
+        let mut shard = shard_with_group();
+        assert_eq!(
+            shard.send_one("alice", GROUP, item(1)),
+            Ok(Status::Accepted)
+        );
+        shard.drain_outbox();
+        let acks = ["bob", "carol"].map(|user| ack(user, 1, 1, shard.user(user).next_seq - 1));
+        for batch in acks.chunks(batch_size) {
+            shard.apply(batch.to_vec());
+        }
+        assert_eq!(shard.outbox().len(), rows);
+        shard.drain_outbox();
+        assert_eq!(
+            shard.send_one("alice", GROUP, item(1)),
+            Ok(Status::Delivered)
+        );
+    }
+}

@@ -49,14 +49,28 @@ fn watermarks_merge_into_one_row_per_status() {
     assert_eq!(shard.effects.receipts, []);
     let receipts = shard.receipts("alice");
     assert_eq!(receipts.len(), 1);
-    assert_eq!((receipts[0].revision, receipts[0].up_to_seq), (3, 5));
+    assert_eq!((receipts[0].revision, receipts[0].up_to_seq), (5, 5));
     assert_eq!(
-        shard.execute(receipt_ack("alice", 1, 4)),
+        shard.execute(receipt_ack("alice", 1, 6)),
         Err(Code::BadCursor)
     );
-    assert_eq!(shard.execute(receipt_ack("alice", 1, 3)), Ok(false));
+    assert_eq!(shard.execute(receipt_ack("alice", 1, 5)), Ok(false));
     assert_eq!(shard.receipts("alice"), []);
     assert_eq!(shard.outbox(), []);
+}
+
+#[test]
+fn outbox_merges_watermarks_once_it_has_a_backlog() {
+    let mut shard = Shard::new();
+    shard.limits.outbox_rows_max = 2 * 1024;
+    for position in 1..=9 {
+        fill_queue(&mut shard, position..=position);
+        assert_eq!(shard.ack("bob", 1, position), Ok((position, false)));
+    }
+    assert_eq!(
+        pending_receipts(&shard),
+        [1, 2, 9].map(|seq| delivered("alice", seq))
+    );
 }
 
 #[test]

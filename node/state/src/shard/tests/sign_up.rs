@@ -238,7 +238,10 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
     assert_eq!(shard.seqs(PHONE), [1, 2, 3, 4, 5]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));
     assert_eq!(shard.ack(PHONE, 3, 5), Ok((5, false)));
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 3)]);
+    assert_eq!(
+        pending_receipts(&shard),
+        [2, 3].map(|seq| delivered("alice", seq))
+    );
 }
 
 #[test]

@@ -95,14 +95,14 @@ pub enum Key<'a> {
     /// has acknowledged it.
     Receipt(StatePrefix, &'a str, u64),
     /// State, `R G 11 user #peer status(1)`: `storage.Number`, the revision of the current
-    /// watermark row. Deleted with that row.
+    /// watermark row, unless that is the user's newest receipt. Deleted with that row.
     ReceiptIndex(StatePrefix, &'a str, UserHash, Status),
     /// State, `R G 12 destination(4) number(8)`: `storage.OutboxRow`. Kept until the destination
     /// has committed it. Receipts and copies use separate destination ids
     /// ([`ShardId::copy_outbox`]), both in this key and in the outbox and inbound keys below.
     Outbox(StatePrefix, ShardId, u64),
     /// State, `R G 13 destination(4) #to #peer status(1)`: `storage.Number`, the number of the
-    /// current watermark row. Deleted with that row.
+    /// current watermark row, if it was written during a backlog. Deleted with that row.
     OutboxIndex(StatePrefix, ShardId, UserHash, UserHash, Status),
     /// State, `R G 14 destination(4)`: `storage.OutboxHead`. Never deleted.
     OutboxHead(StatePrefix, ShardId),
