@@ -53,6 +53,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Boxed because most messages leave these fields unset.
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
+        .boxed(".roost.storage.v1.Ack.read")
         // Boxed because it is set only for service accounts.
         .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(all_descriptors)?;

@@ -131,6 +131,7 @@ pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<
                 command: Some(command),
             })
             .collect(),
+        cleanup: None,
     };
     group.propose(batch.encode_to_vec().into()).await.unwrap()
 }

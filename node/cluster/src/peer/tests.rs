@@ -719,6 +719,7 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
             bytes: 0,
             shard: 1,
             notifications: 0,
+            receipt_revision: 0,
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("grant 9"));

@@ -95,6 +95,7 @@ impl Replica {
             // that began and ended since the last check.
             if !is_leader || leader_term.is_some_and(|previous| previous != term) {
                 self.delivery.close_all(leader);
+                self.proposer.marks.clear();
                 leader_term = None;
             }
             if is_leader && leader_term.is_none() {

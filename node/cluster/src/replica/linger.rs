@@ -6,9 +6,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Delays the next batch of work until [`Linger::DELAY`] after the previous batch.
-///
-/// Without this delay, a message delivered to an online user costs five log entries: the message,
-/// its ack, the receipt, the receipt's ack, and the removal of the outbox row.
 #[derive(Debug)]
 pub struct Linger {
     deadline: Instant,
@@ -27,17 +24,9 @@ impl Linger {
         }
     }
 
-    /// Starts a delay now, when the first item of a batch arrives.
-    #[must_use]
-    pub fn start() -> Self {
-        Self {
-            deadline: Instant::now() + Self::DELAY,
-        }
-    }
-
     /// Restarts the delay when a batch is sent.
     pub fn restart(&mut self) {
-        *self = Self::start();
+        self.deadline = Instant::now() + Self::DELAY;
     }
 
     /// Returns the time at which the next batch may be sent.

@@ -80,6 +80,9 @@ async fn run_leader_tasks(replica: &Replica) {
                 expire(replica).await?;
                 trim(replica).await?;
             }
+            for _ in (0..PAGES_MAX).take_while(|_| replica.proposer.marks.is_overdue()) {
+                replica.propose_no_op().await?;
+            }
             replica.last_seen.flush(replica).await?;
             if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
                 let command = command::Command::SweepDedupEntries(SweepDedupEntries {});

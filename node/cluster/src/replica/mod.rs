@@ -5,6 +5,7 @@
 //! shards; the router does that.
 
 mod backup_snapshot;
+mod cleanup_marks;
 pub mod clock;
 mod consistency_check;
 mod delivery;
@@ -65,16 +66,17 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId, user_hash};
 use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, EphemeralResponse, NoAccount, ShardResponse, shard_request,
-    shard_response,
+    AttachRequest, AttachResponse, EphemeralResponse, GrantCredits, NoAccount, ShardResponse,
+    shard_request, shard_response,
 };
-use roost_proto::storage::{Outcome, Proposal, command, outcome};
+use roost_proto::storage::{OutboxTrim, Outcome, Proposal, command, outcome};
 use roost_proto::v1::{self, Code};
 use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::shard::{Effects, read};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::peer::LinkId;
 use crate::raft::{RaftGroup, Role, View};
 
 /// Maximum number of completed uploads that a replica holds for the file inventory. Beyond it, the
@@ -434,6 +436,11 @@ impl Replica {
         let user =
             UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
         let subjects = [user_hash(&request.user)];
+        // Read this before the row, because a mark is forgotten once the row shows it.
+        let acked_revision = self
+            .proposer
+            .marks
+            .acked_revision(&request.user, request.device);
         let lookup = self.device(&request.user, request.device)?;
         self.check_ownership(&subjects)?;
         let (row, device) = match lookup {
@@ -453,7 +460,9 @@ impl Replica {
         let latest_revision = row.next_revision.saturating_sub(1);
         let receipts_after = match (request.receipts_after, request.cursor) {
             (Some(after), _) => after.min(latest_revision),
-            (None, Some(_)) => device.receipt_revision,
+            (None, Some(_)) => acked_revision
+                .filter(|revision| (device.receipt_revision..=latest_revision).contains(revision))
+                .unwrap_or(device.receipt_revision),
             (None, None) => latest_revision,
         };
         let link = target.link;
@@ -481,6 +490,32 @@ impl Replica {
             has_other_devices: row.devices.len() > 1,
             is_lookup_budget_exhausted: self.is_lookup_budget_exhausted(&request.user)?,
         })
+    }
+
+    /// Adds credits to a session's window, or records its receipt ack.
+    pub fn grant(&self, link: LinkId, grant: &GrantCredits) {
+        if grant.receipt_revision == 0 {
+            self.delivery.grant(link, grant);
+        } else if let Some((user, device)) = self.delivery.device_of(link, grant.attachment) {
+            self.proposer
+                .marks
+                .ack_receipts(user.as_str(), device.0, grant.receipt_revision);
+        }
+    }
+
+    /// Deletes an outbox's rows up to `number` with the next log entry, unless a backup has paused
+    /// trimming or leadership changes first. The destination must have committed them.
+    pub(crate) fn trim_outbox_later(&self, destination: ShardId, number: u64) {
+        // A pause that starts later does not matter: all of its snapshots follow that commit.
+        if !self.is_outbox_trim_paused() {
+            self.proposer.marks.trim_outbox(destination, number);
+        }
+    }
+
+    /// Proposes an entry that carries only the pending cleanup and this node's shard count.
+    pub(crate) async fn propose_no_op(&self) -> Result<(), Error> {
+        let no_op = command::Command::OutboxTrim(OutboxTrim::default());
+        self.propose(no_op).await.map(drop)
     }
 
     /// The attachments of this shard.

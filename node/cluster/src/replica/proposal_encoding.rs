@@ -40,7 +40,7 @@ pub fn encode(command: command::Command) -> Proposal {
 #[must_use]
 pub fn encode_lingering(command: command::Command) -> Proposal {
     Proposal {
-        may_linger: true,
+        linger_ms: super::Linger::DELAY.as_millis() as u32,
         ..encode(command)
     }
 }
@@ -96,6 +96,7 @@ mod tests {
                 .map(|command| encode(command.clone()).command)
                 .collect(),
             feature_level: 1,
+            cleanup: None,
         };
         let batch = Batch {
             shards: 1,
@@ -108,6 +109,7 @@ mod tests {
                 })
                 .into(),
             feature_level: 1,
+            cleanup: None,
         };
         assert_eq!(encoded.encode_to_vec(), batch.encode_to_vec());
     }
@@ -119,14 +121,14 @@ mod tests {
             (
                 send_proposal.items,
                 send_proposal.enqueues_messages,
-                send_proposal.may_linger
+                send_proposal.linger_ms > 0
             ),
             (3, true, false)
         );
         assert!(encode(add("bob")).needs_time);
         let ack = encode_lingering(command::Command::Ack(Ack::default()));
         assert_eq!(
-            (ack.items, ack.enqueues_messages, ack.may_linger),
+            (ack.items, ack.enqueues_messages, ack.linger_ms > 0),
             (1, false, true)
         );
     }

@@ -16,11 +16,12 @@ use prost::Message as _;
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::rate_limiters::FairShare;
-use roost_proto::storage::{EncodedBatch, Limits, Outcome, Proposal};
+use roost_proto::storage::{Cleanup, EncodedBatch, Limits, Outcome, Proposal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::cleanup_marks::CleanupMarks;
 use super::clock::ShardClock;
 use super::error::Error;
 use super::linger::Linger;
@@ -84,6 +85,7 @@ const FLUSH_THRESHOLD: usize = 16;
 
 /// A shard's proposal queue.
 pub(super) struct Proposer {
+    pub(super) marks: Arc<CleanupMarks>,
     queue: mpsc::Sender<QueuedCommand>,
     pending_bytes: Arc<AtomicU64>,
     shares: UserShares,
@@ -106,11 +108,7 @@ impl QueuedCommand {
 
     /// Returns the maximum delay for the command, measured from the last proposal.
     fn delay(&self) -> Duration {
-        if self.proposal.may_linger {
-            Linger::DELAY
-        } else {
-            Duration::ZERO
-        }
+        Linger::DELAY.min(Duration::from_millis(self.proposal.linger_ms.into()))
     }
 }
 
@@ -127,7 +125,9 @@ impl Proposer {
         let (queue, receiver) = mpsc::channel(limits.pending_max);
         let (paused, is_paused) = watch::channel(false);
         let pending_bytes = Arc::new(AtomicU64::new(0));
+        let marks = Arc::<CleanupMarks>::default();
         let task = ProposerTask {
+            marks: Arc::clone(&marks),
             group,
             clock,
             rules,
@@ -142,6 +142,7 @@ impl Proposer {
         };
         tokio::spawn(async move { stop.run_until_cancelled(task.run()).await });
         Self {
+            marks,
             queue,
             pending_bytes,
             shares: UserShares::default(),
@@ -217,6 +218,7 @@ impl Proposer {
 }
 
 struct ProposerTask {
+    marks: Arc<CleanupMarks>,
     group: Arc<RaftGroup>,
     clock: Arc<ShardClock>,
     rules: RulesProvider,
@@ -249,9 +251,11 @@ impl ProposerTask {
                 continue;
             }
             let group = Arc::clone(&self.group);
-            let mut proposal = pin!(group.propose(self.encode_entry(proposals)));
+            let (entry, cleanup) = self.encode_entry(proposals);
+            let mut proposal = pin!(group.propose(entry));
             let outcomes = tokio::time::timeout(self.limits.timeout, &mut proposal).await;
             latency.record(self.last_proposed_at.elapsed());
+            self.marks.finish(cleanup);
             let timed_out = outcomes.is_err();
             let outcomes = outcomes.unwrap_or(Err(ProposeError::Unknown));
             if outcomes == Err(ProposeError::Unknown) {
@@ -353,8 +357,8 @@ impl ProposerTask {
             .set(self.pending_bytes.load(Ordering::Relaxed) as f64);
     }
 
-    /// Encodes the proposals as one log entry.
-    fn encode_entry(&self, proposals: Vec<Proposal>) -> Bytes {
+    /// Encodes the proposals as one log entry, and also returns the marks that it carries.
+    fn encode_entry(&self, proposals: Vec<Proposal>) -> (Bytes, Cleanup) {
         let levels = proposals.iter().map(|proposal| proposal.feature_level);
         let (time, rules) = (self.clock.now(), (self.rules)());
         let batch = EncodedBatch {
@@ -369,10 +373,11 @@ impl ProposerTask {
                 .into_iter()
                 .map(|proposal| proposal.command)
                 .collect(),
+            cleanup: self.marks.next(),
         };
-        let batch = Bytes::from(batch.encode_to_vec());
-        metrics::BATCH_BYTES.handle().record(batch.len() as f64);
-        batch
+        let entry = Bytes::from(batch.encode_to_vec());
+        metrics::BATCH_BYTES.handle().record(entry.len() as f64);
+        (entry, batch.cleanup.unwrap_or_default())
     }
 }
 

@@ -329,7 +329,7 @@ impl Replicas {
     /// Adds credits to a session's window.
     pub fn grant(&self, link: LinkId, grant: &GrantCredits) {
         if let Some(replica) = self.get(ShardId(grant.shard)) {
-            replica.delivery().grant(link, grant);
+            replica.grant(link, grant);
         }
     }
 

@@ -7,6 +7,7 @@ use futures::channel::mpsc;
 use roost_base::ids::{NodeId, ShardId};
 use roost_proto::peer::{Detach, GrantCredits, Push};
 
+use super::Background;
 use super::leader_cache::LeaderWatch;
 use crate::peer::{AttachmentId, Peers};
 
@@ -23,6 +24,7 @@ pub struct Credits {
 
 /// The stream of an attachment's pushes. Dropping it detaches the session.
 pub struct PushStream {
+    pub(super) background: Arc<Background>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) node: NodeId,
     pub(super) attachment_id: AttachmentId,
@@ -51,13 +53,27 @@ impl PushStream {
             bytes: credits.bytes,
             shard: self.shard.0,
             notifications: credits.notices,
+            receipt_revision: 0,
         };
         self.peers.grant(self.node, grant);
+    }
+
+    /// Tells the leader that the device has all receipts up to `revision`. There is no response: if
+    /// this is lost, the device's next session receives them again.
+    pub fn ack_receipts(&self, revision: u64) {
+        let ack = GrantCredits {
+            attachment: self.attachment_id.0,
+            shard: self.shard.0,
+            receipt_revision: revision,
+            ..GrantCredits::default()
+        };
+        self.background.queue_receipt_ack(self.node, ack);
     }
 }
 
 impl Drop for PushStream {
     fn drop(&mut self) {
+        self.background.flush_receipt_ack(self.attachment_id.0);
         self.peers.detach(
             self.node,
             Detach {

@@ -5,21 +5,22 @@
 //! The pacer smooths such bursts, but does not limit throughput: under sustained load, the excess is
 //! forwarded without delay.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::rate_limiters::Gcra;
-use roost_proto::storage::Inbound;
 use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::{Inbound, InboundItem};
 use tokio::time::Instant;
 
 /// Time allowed for one delivery on a node with one CPU. This is about twice the cost of a delivery,
 /// so that a burst leaves half of the CPU time for other work.
 const DELIVERY_TIME: Duration = Duration::from_micros(600);
-/// Numbers of group deliveries for which a command is paced. Fewer deliveries are not a burst. More
-/// mean that rows are piling up in the outbox, so pacing would limit throughput.
-const PACED_DELIVERIES: RangeInclusive<u32> = 9..=128;
+/// Number of group deliveries from which a row is paced.
+const BURST_DELIVERIES: u32 = 16;
+/// Maximum number of pending rows in an outbox that is paced. More mean that rows are piling up, so
+/// pacing would limit throughput.
+const PACED_ROWS_MAX: u64 = 32;
 /// Maximum time that a command is delayed. A command that would have to wait longer is forwarded
 /// immediately.
 const DELAY_MAX: Duration = Duration::from_millis(500);
@@ -39,56 +40,77 @@ impl FanOutPacer {
         }
     }
 
-    /// Waits until the command may be forwarded.
-    pub(super) async fn wait_for_turn(&self, inbound: &Inbound) {
-        let delay = self.reserve(group_deliveries(inbound));
-        if !delay.is_zero() {
+    /// Cuts the command off after its first burst, and waits until that may be forwarded.
+    /// `pending_rows` is the length of its outbox.
+    pub(super) async fn wait_for_turn(&self, inbound: &mut Inbound, pending_rows: u64) {
+        let is_burst = |row: &InboundItem| group_deliveries(row) >= BURST_DELIVERIES;
+        if let Some(index) = inbound.items.iter().position(is_burst)
+            && pending_rows <= PACED_ROWS_MAX
+            && let Some(delay) = self.reserve(group_deliveries(&inbound.items[index]))
+        {
+            inbound.items.truncate(index + 1);
             tokio::time::sleep(delay).await;
         }
     }
 
-    fn reserve(&self, deliveries: u32) -> Duration {
-        if !PACED_DELIVERIES.contains(&deliveries) {
-            return Duration::ZERO;
-        }
+    /// Returns the delay for these deliveries, or `None` if it would be too long.
+    fn reserve(&self, deliveries: u32) -> Option<Duration> {
         let (mut usage, now) = (self.usage.lock(), Instant::now());
         let delay = usage.outstanding(now);
         if delay > DELAY_MAX {
-            return Duration::ZERO;
+            return None;
         }
         usage.charge(now, self.delivery_time * deliveries);
-        delay
+        Some(delay)
     }
 }
 
 /// Whether the command delivers to so many group members that it would noticeably delay a message
 /// in the same log entry.
 pub(super) fn is_burst(inbound: &Inbound) -> bool {
-    group_deliveries(inbound) >= *PACED_DELIVERIES.start()
+    inbound.items.iter().map(group_deliveries).sum::<u32>() >= BURST_DELIVERIES
 }
 
-fn group_deliveries(inbound: &Inbound) -> u32 {
-    let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
-    let deliveries = items.map(|item| match &item.content {
+fn group_deliveries(row: &InboundItem) -> u32 {
+    match row.item.as_ref().and_then(|item| item.content.as_ref()) {
         Some(Content::GroupMessage(message)) => message.to.len() as u32,
         _ => 0,
-    });
-    deliveries.sum()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use roost_proto::storage::{GroupMessage, OutboxItem, Recipient};
+
     use super::*;
+
+    /// Paces two rows of this size. Returns the number that are forwarded, and their delay in ms.
+    async fn pace(pacer: &FanOutPacer, members: usize, pending_rows: u64) -> (usize, u128) {
+        let content = Some(Content::GroupMessage(GroupMessage {
+            to: vec![Recipient::default(); members],
+            ..GroupMessage::default()
+        }));
+        let item = Some(OutboxItem {
+            content,
+            ..OutboxItem::default()
+        });
+        let mut inbound = Inbound {
+            items: vec![InboundItem { number: 1, item }; 2],
+            ..Inbound::default()
+        };
+        let start = Instant::now();
+        pacer.wait_for_turn(&mut inbound, pending_rows).await;
+        (inbound.items.len(), start.elapsed().as_millis())
+    }
 
     #[tokio::test(start_paused = true)]
     async fn spreads_a_burst_but_delays_neither_small_groups_nor_the_excess() {
         let pacer = FanOutPacer::new(2);
-        let delays: Vec<_> = (0..20).map(|_| pacer.reserve(100).as_millis()).collect();
-        assert_eq!(delays[..3], [0, 30, 60]);
-        assert_eq!(delays[16..], [480, 0, 0, 0]);
-        tokio::time::advance(Duration::from_millis(400)).await;
-        assert_eq!(pacer.reserve(8), Duration::ZERO);
-        assert_eq!(pacer.reserve(129), Duration::ZERO);
-        assert_eq!(pacer.reserve(100), Duration::from_millis(110));
+        assert_eq!(pace(&pacer, 100, 2).await, (1, 0));
+        assert_eq!(pace(&pacer, 100, 2).await, (1, 30));
+        assert_eq!(pace(&pacer, 10, 2).await, (2, 0));
+        assert_eq!(pace(&pacer, 100, PACED_ROWS_MAX + 1).await, (2, 0));
+        pacer.reserve(2_000);
+        assert_eq!(pace(&pacer, 100, 2).await, (2, 0));
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! The router also serves requests from the routers of other nodes ([`peer_service`]).
 
+mod background;
 pub mod client_errors;
 mod delivery_stream;
 mod fan_out_pacer;
@@ -22,6 +23,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use background::Background;
 pub use delivery_stream::{Credits, PushStream};
 use futures::channel::mpsc;
 use leader_cache::LeaderCache;
@@ -87,6 +89,8 @@ pub struct Router {
     pub replicas: Arc<Replicas>,
     /// The links to all nodes.
     pub peers: Arc<dyn Peers>,
+    /// Batches the work that no user is waiting for.
+    pub background: Arc<Background>,
     leaders: LeaderCache,
     inventory: files::Inventory,
 }
@@ -98,6 +102,7 @@ impl Router {
         Self {
             context: Arc::clone(&replicas.context),
             peers: Arc::clone(&replicas.peers),
+            background: Arc::new(Background::new(Arc::clone(&replicas.peers))),
             inventory: files::Inventory::default(),
             leaders: LeaderCache::new(Arc::clone(&replicas)),
             replicas,
@@ -295,6 +300,7 @@ impl Router {
                         .await?;
                     let peers = Arc::clone(&self.peers);
                     *stream.lock() = Some(PushStream {
+                        background: Arc::clone(&self.background),
                         peers,
                         node,
                         attachment_id,

@@ -17,13 +17,15 @@ use parking_lot::Mutex;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::ShardId;
 use roost_base::{failpoints, metrics};
-use roost_proto::storage::{Done, Inbound, OutboxTrim, Outcome, command, outcome};
+use roost_proto::storage::{
+    Done, Inbound, OutboxHead, OutboxTrim, Outcome, Proposal, command, outcome,
+};
 use tokio::sync::Notify;
 
 use super::fan_out_pacer::{FanOutPacer, is_burst};
 use super::{Error, Router};
+use crate::replica::Replica;
 use crate::replica::proposal_encoding::{encode, encode_lingering};
-use crate::replica::{Linger, Replica};
 
 /// Maximum number of rows per command to the destination.
 const ROWS_MAX: usize = 256;
@@ -38,10 +40,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed attempt.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// Number of delivered rows that triggers an immediate trim. Below this threshold the trim is
-/// delayed ([linger](Linger)), so that one command removes several rows. If the leader changes
-/// before the trim, the next leader resends the rows and the destination skips them.
+/// Number of delivered rows, and time without new rows, after which the relay proposes a trim
+/// itself. Normally, the source's next log entry has removed the rows long before.
 const TRIM_ROWS: u64 = 1024;
+const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for which the destination delays messages to batch them, in milliseconds.
+const MESSAGE_LINGER_MS: u32 = 10;
 
 type Route = (ShardId, ShardId);
 
@@ -127,11 +131,6 @@ struct OutboxRelay<'a> {
     destination: ShardId,
     /// The number of the last row that the destination has committed.
     committed: u64,
-    /// The number of the last row that has been removed at the source.
-    trimmed: u64,
-    /// The delay before the next trim. It starts when the destination commits the oldest untrimmed
-    /// row.
-    linger: Linger,
 }
 
 impl<'a> OutboxRelay<'a> {
@@ -147,8 +146,6 @@ impl<'a> OutboxRelay<'a> {
             replica,
             destination,
             committed: 0,
-            trimmed: 0,
-            linger: Linger::elapsed(),
         }
     }
 
@@ -178,32 +175,43 @@ impl<'a> OutboxRelay<'a> {
 
     /// Forwards one batch or removes delivered rows. Returns false if there was nothing to do.
     async fn step(&mut self, signal: &WakeSignal) -> Result<bool, Error> {
-        let untrimmed_rows = self.committed - self.trimmed;
-        if untrimmed_rows >= TRIM_ROWS || (untrimmed_rows > 0 && self.linger.is_elapsed()) {
-            if !self.replica.is_outbox_trim_paused() {
-                self.trim().await?;
-                return Ok(true);
-            }
-            // A backup has paused trimming, so keep the rows a little longer.
-            self.linger.restart();
+        let head = self.head()?;
+        // Start after the removed rows, because their tombstones cost as much to scan as live rows.
+        self.committed = self.committed.max(head.trimmed_number);
+        let untrimmed_rows = self.committed - head.trimmed_number;
+        if untrimmed_rows >= TRIM_ROWS {
+            self.trim().await?;
         }
-        if self.forward().await? {
+        let new_rows = head.next_number.saturating_sub(self.committed + 1);
+        if new_rows > 0 && self.forward(new_rows).await? {
+            self.replica
+                .trim_outbox_later(self.destination, self.committed);
             return Ok(true);
         }
         if untrimmed_rows == 0 {
             return Ok(false);
         }
-        // New rows end this delay early.
-        drop(tokio::time::timeout_at(self.linger.deadline(), signal.notify.notified()).await);
+        let wake = tokio::time::timeout(TRIM_TIMEOUT, signal.notify.notified()).await;
+        if wake.is_err() && self.head()?.trimmed_number < self.committed {
+            self.trim().await?;
+        }
         Ok(true)
     }
 
-    /// Forwards one batch. Returns false if there were no rows.
-    async fn forward(&mut self) -> Result<bool, Error> {
-        let Some(inbound) = self.next_inbound()? else {
+    fn head(&self) -> Result<OutboxHead, Error> {
+        let head = crate::replica::reader(&self.replica.view()).outbox_head(self.destination);
+        head.map_err(|error| Error::Internal(error.to_string()))
+    }
+
+    /// Forwards one batch, out of at most `new_rows` rows. Returns false if there were none.
+    async fn forward(&mut self, new_rows: u64) -> Result<bool, Error> {
+        if !self.destination.is_copy_outbox() && new_rows < ROWS_MAX as u64 {
+            tokio::time::sleep_until(self.router.background.next_tick()).await;
+        }
+        let Some(mut inbound) = self.next_inbound()? else {
             return Ok(false);
         };
-        self.pacer.wait_for_turn(&inbound).await;
+        self.pacer.wait_for_turn(&mut inbound, new_rows).await;
         let last_number = inbound
             .items
             .last()
@@ -226,9 +234,6 @@ impl<'a> OutboxRelay<'a> {
         metrics::DROPPED_OUTBOX_ROWS
             .handle()
             .increment(response.dropped);
-        if self.committed == self.trimmed {
-            self.linger.restart();
-        }
         // For inherited rows, the destination's mark may already be at later rows of the parent.
         self.committed = last_number;
         Ok(true)
@@ -237,8 +242,7 @@ impl<'a> OutboxRelay<'a> {
     /// Makes the source learn that the destination has split. Any batch has that effect, because it
     /// carries this node's shard count.
     async fn learn_split(&self, shards: u32) -> Result<bool, Error> {
-        let no_op = command::Command::OutboxTrim(OutboxTrim::default());
-        let result = self.replica.propose(no_op).await;
+        let result = self.replica.propose_no_op().await;
         result.map_err(|error| Error::Internal(error.to_string()))?;
         let applied = crate::replica::reader(&self.replica.view()).applied();
         match applied {
@@ -248,17 +252,10 @@ impl<'a> OutboxRelay<'a> {
     }
 
     /// Reads the next rows that the destination has not committed yet.
-    fn next_inbound(&mut self) -> Result<Option<Inbound>, Error> {
+    fn next_inbound(&self) -> Result<Option<Inbound>, Error> {
         let to_internal = |error: roost_state::storage::Error| Error::Internal(error.to_string());
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
-        if self.committed == 0 {
-            // Start after the removed rows, because their tombstones cost as much to scan as live
-            // rows.
-            let head = reader.outbox_head(self.destination).map_err(to_internal)?;
-            self.trimmed = head.trimmed_number;
-            self.committed = self.trimmed;
-        }
         let bytes_max = if self.destination.is_copy_outbox() {
             COPIES_BYTES_MAX
         } else {
@@ -274,13 +271,16 @@ impl<'a> OutboxRelay<'a> {
             .map_err(to_internal)
     }
 
-    /// Removes the rows that the destination has committed.
-    async fn trim(&mut self) -> Result<(), Error> {
+    /// Removes the rows that the destination has committed, unless a backup has paused trimming.
+    async fn trim(&self) -> Result<(), Error> {
+        if self.replica.is_outbox_trim_paused() {
+            return Ok(());
+        }
         let trim = OutboxTrim {
             destination: self.destination.0,
             number: self.committed,
         };
-        let trim = encode_lingering(command::Command::OutboxTrim(trim));
+        let trim = encode(command::Command::OutboxTrim(trim));
         loop {
             let result = self.replica.propose_encoded(trim.clone()).await;
             let result = result.map_err(|error| Error::Internal(error.to_string()))?;
@@ -291,7 +291,6 @@ impl<'a> OutboxRelay<'a> {
                 break;
             }
         }
-        self.trimmed = self.committed;
         Ok(())
     }
 
@@ -310,6 +309,11 @@ impl<'a> OutboxRelay<'a> {
         // A lingering burst would wait for another user's message, and then delay it.
         let inbound = if is_burst(&inbound) {
             encode(command::Command::Inbound(inbound))
+        } else if self.destination.is_copy_outbox() {
+            Proposal {
+                linger_ms: MESSAGE_LINGER_MS,
+                ..encode(command::Command::Inbound(inbound))
+            }
         } else {
             encode_lingering(command::Command::Inbound(inbound))
         };

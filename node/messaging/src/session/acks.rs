@@ -1,6 +1,6 @@
-//! Commits a client's acks, read marks and receipt acks. They are proposed one at a time. An ack
-//! may overtake a read mark, but a read mark never overtakes an ack. Pending acks are merged into
-//! one. Receipt acks have their own linger timer.
+//! Commits a client's acks and read marks, one command at a time, on the node's background tick.
+//! Pending acks are merged into one, which also carries the read mark that follows it. An ack may
+//! overtake a read mark, but a read mark never overtakes an ack.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -30,15 +30,16 @@ const PENDING_MAX: usize = 256;
 pub(super) struct Acks {
     context: Arc<SessionContext>,
     pending: VecDeque<PendingAck>,
-    /// The revision up to which the client has received all receipts, and the linger timer for the
-    /// corresponding receipt ack. The ack can be delayed because no user is waiting for it.
-    receipts: Option<(u64, Linger)>,
     /// Delays acks so that several merge into one command. The first ack after an idle period is
-    /// proposed immediately, so that the sender of an occasional message sees it delivered
-    /// promptly.
+    /// not delayed, so that the sender of an occasional message sees it delivered promptly.
     linger: Linger,
+    /// The tick on which the pending items are proposed.
+    tick: Option<Instant>,
     timer: Option<Pin<Box<Sleep>>>,
-    in_flight: Option<BoxFuture<'static, Option<Frame>>>,
+    /// Returns the response, and whether the first pending read mark was committed too.
+    in_flight: Option<BoxFuture<'static, (Frame, bool)>>,
+    /// Whether the first pending item is a read mark that was committed with its ack.
+    is_first_committed: bool,
 }
 
 enum PendingAck {
@@ -49,7 +50,6 @@ enum PendingAck {
         is_client_waiting: bool,
     },
     Read(ReadMark),
-    Receipts(u64),
 }
 
 impl Acks {
@@ -57,7 +57,8 @@ impl Acks {
         Self {
             context,
             pending: VecDeque::new(),
-            receipts: None,
+            tick: None,
+            is_first_committed: false,
             linger: Linger::elapsed(),
             timer: None,
             in_flight: None,
@@ -92,13 +93,7 @@ impl Acks {
     /// Records that the client has read a conversation up to `mark`. Returns a response only if the
     /// mark is rejected.
     pub(super) fn push_read_mark(&mut self, mark: ReadMark) -> Option<ReadResponse> {
-        let reject = |mark: ReadMark, error: Error| {
-            Some(ReadResponse {
-                from: mark.from,
-                up_to: mark.up_to,
-                error: Some(error),
-            })
-        };
+        let reject = |mark, error| Some(read_response(mark, Some(error)));
         if let Err(error) = UserId::parse(&mark.from) {
             return reject(
                 mark,
@@ -115,52 +110,57 @@ impl Acks {
         None
     }
 
-    /// Records that the client has received all receipts up to this revision.
-    pub(super) fn push_receipt_ack(&mut self, revision: u64) {
-        let first = || (revision, Linger::start());
-        let (last, _) = self.receipts.get_or_insert_with(first);
-        *last = revision.max(*last);
-    }
-
-    /// Proposes the next command and returns the response for the client, if any. Does not complete
-    /// while there is nothing to propose.
-    pub(super) async fn next(&mut self) -> Option<Frame> {
-        if self.in_flight.is_none() {
-            let item = self.next_due().await;
-            self.in_flight = Some(self.propose(item));
-        }
+    /// Proposes the next command and returns the response for the client. Does not complete while
+    /// there is nothing to propose.
+    pub(super) async fn next(&mut self) -> Frame {
         // The future is stored until it completes, because the caller may cancel this call at any
         // await.
-        let response = self.in_flight.as_mut()?.await;
-        self.in_flight = None;
+        let in_flight = match &mut self.in_flight {
+            Some(in_flight) => in_flight,
+            None => match (
+                self.next_due().await,
+                std::mem::take(&mut self.is_first_committed),
+            ) {
+                (PendingAck::Read(mark), true) => return Frame::Read(read_response(mark, None)),
+                (item, _) => {
+                    let proposal = self.propose(item);
+                    self.in_flight.insert(proposal)
+                }
+            },
+        };
+        let (response, is_read) = in_flight.await;
+        (self.in_flight, self.is_first_committed) = (None, is_read);
         response
     }
 
     /// Returns the next item once it is due. Does not complete while nothing is pending.
     async fn next_due(&mut self) -> PendingAck {
-        loop {
-            // Fast path: most sessions are idle, and this runs after every frame.
-            if self.pending.is_empty() && self.receipts.is_none() {
-                return std::future::pending().await;
-            }
-            if let Some((revision, _)) = self.receipts.take_if(|(_, linger)| linger.is_elapsed()) {
-                return PendingAck::Receipts(revision);
-            }
-            if !self.should_linger()
-                && let Some(item) = self.pending.pop_front()
-            {
-                metrics::PENDING_ACKS.handle().decrement(1.0);
-                if matches!(item, PendingAck::Ack { .. }) {
-                    self.linger.restart();
-                }
-                return item;
-            }
-            let ack = (!self.pending.is_empty()).then(|| self.linger.deadline());
-            let receipts = self.receipts.as_ref().map(|(_, linger)| linger.deadline());
-            if let Some(deadline) = ack.into_iter().chain(receipts).min() {
-                self.wait_until(deadline).await;
+        if self.should_linger() {
+            self.wait_until(self.linger.deadline()).await;
+        }
+        match self.pending.front() {
+            None
+            | Some(PendingAck::Ack {
+                is_client_waiting: true,
+                ..
+            }) => {}
+            Some(_) => {
+                let background = &self.context.router.background;
+                let tick = *self.tick.get_or_insert_with(|| background.next_tick());
+                self.wait_until(tick).await;
             }
         }
+        let Some(item) = self.pending.pop_front() else {
+            return std::future::pending().await;
+        };
+        if self.pending.is_empty() {
+            self.tick = None;
+        }
+        metrics::PENDING_ACKS.handle().decrement(1.0);
+        if matches!(item, PendingAck::Ack { .. }) {
+            self.linger.restart();
+        }
+        item
     }
 
     /// Whether to delay the next proposal. True if the only pending item is an ack that arrived
@@ -179,6 +179,9 @@ impl Acks {
     /// Sleeps on a timer that is reused for the whole session. A new timer would have to be
     /// registered after every other session event.
     async fn wait_until(&mut self, deadline: Instant) {
+        if deadline <= Instant::now() {
+            return;
+        }
         let timer = self
             .timer
             .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
@@ -189,7 +192,7 @@ impl Acks {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.receipts.is_none() && self.in_flight.is_none()
+        self.pending.is_empty() && self.in_flight.is_none()
     }
 
     fn enqueue(&mut self, item: PendingAck) {
@@ -197,32 +200,30 @@ impl Acks {
         self.pending.push_back(item);
     }
 
-    fn propose(&self, mark: PendingAck) -> BoxFuture<'static, Option<Frame>> {
+    fn propose(&self, item: PendingAck) -> BoxFuture<'static, (Frame, bool)> {
         let context = Arc::clone(&self.context);
-        Box::pin(async move {
-            match mark {
-                PendingAck::Ack {
-                    cursor,
-                    is_client_waiting,
-                } => Some(Frame::Ack(
-                    propose_ack(&context, cursor, is_client_waiting).await,
-                )),
-                PendingAck::Read(mark) => {
-                    Some(Frame::Read(propose_read_mark(&context, mark).await))
-                }
-                PendingAck::Receipts(revision) => {
-                    let command = command::Command::ReceiptAck(storage::ReceiptAck {
-                        user: context.identity.user.to_string(),
-                        device: context.identity.device,
-                        revision,
-                    });
-                    // The client does not get a response, because unacknowledged receipts are
-                    // simply resent.
-                    drop(context.propose(encode_lingering(command)).await);
-                    None
-                }
+        match item {
+            PendingAck::Ack {
+                cursor,
+                is_client_waiting,
+            } => {
+                let ack = storage::Ack {
+                    user: context.identity.user.to_string(),
+                    device: context.identity.device,
+                    cursor: Some(cursor),
+                    read: match self.pending.front() {
+                        Some(PendingAck::Read(mark)) => Some(mark_read(&context, mark).into()),
+                        Some(PendingAck::Ack { .. }) | None => None,
+                    },
+                };
+                Box::pin(async move { propose_ack(&context, ack, is_client_waiting).await })
             }
-        })
+            PendingAck::Read(mark) => {
+                Box::pin(
+                    async move { (Frame::Read(propose_read_mark(&context, mark).await), false) },
+                )
+            }
+        }
     }
 }
 
@@ -252,56 +253,36 @@ impl Drop for Acks {
     }
 }
 
+/// Returns the response, and whether the ack's read mark was committed.
 async fn propose_ack(
     context: &SessionContext,
-    cursor: Cursor,
+    ack: storage::Ack,
     is_client_waiting: bool,
-) -> AckResponse {
+) -> (Frame, bool) {
+    let (requested_cursor, command) = (ack.cursor, command::Command::Ack(ack));
+    let proposal = if is_client_waiting {
+        encode(command)
+    } else {
+        encode_lingering(command)
+    };
     loop {
-        let ack = storage::Ack {
-            user: context.identity.user.to_string(),
-            device: context.identity.device,
-            cursor: Some(cursor),
-        };
-        let command = command::Command::Ack(ack);
-        let command = if is_client_waiting {
-            encode(command)
-        } else {
-            encode_lingering(command)
-        };
-        match context.propose(command).await {
+        let (cursor, error, is_read) = match context.propose(proposal.clone()).await {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Ack(ack)),
                 ..
-            }) if ack.more => {}
+            }) if ack.more => continue,
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Ack(ack)),
                 ..
-            }) => {
-                return AckResponse {
-                    cursor: ack.cursor,
-                    error: None,
-                };
-            }
-            other => {
-                return AckResponse {
-                    cursor: Some(cursor),
-                    error: Some(to_client_error(other)),
-                };
-            }
-        }
+            }) => (ack.cursor, None, ack.is_read),
+            other => (requested_cursor, Some(to_client_error(other)), false),
+        };
+        return (Frame::Ack(AckResponse { cursor, error }), is_read);
     }
 }
 
 async fn propose_read_mark(context: &SessionContext, mark: ReadMark) -> ReadResponse {
-    let command = command::Command::MarkRead(storage::MarkRead {
-        user: context.identity.user.to_string(),
-        device: context.identity.device,
-        from: mark.from.clone(),
-        up_to: mark.up_to,
-        message_ref: mark.message_ref,
-        has_other_devices: context.has_other_devices.load(Ordering::Relaxed),
-    });
+    let command = command::Command::MarkRead(mark_read(context, &mark));
     let error = match context.propose(encode_lingering(command)).await {
         Ok(Outcome {
             outcome: Some(outcome::Outcome::Done(_)),
@@ -309,6 +290,21 @@ async fn propose_read_mark(context: &SessionContext, mark: ReadMark) -> ReadResp
         }) => None,
         other => Some(to_client_error(other)),
     };
+    read_response(mark, error)
+}
+
+fn mark_read(context: &SessionContext, mark: &ReadMark) -> storage::MarkRead {
+    storage::MarkRead {
+        user: context.identity.user.to_string(),
+        device: context.identity.device,
+        from: mark.from.clone(),
+        up_to: mark.up_to,
+        message_ref: mark.message_ref,
+        has_other_devices: context.has_other_devices.load(Ordering::Relaxed),
+    }
+}
+
+fn read_response(mark: ReadMark, error: Option<Error>) -> ReadResponse {
     ReadResponse {
         from: mark.from,
         up_to: mark.up_to,

@@ -29,6 +29,7 @@ fn committing_shard(step_size: u64) -> Arc<MockPeers> {
                         ..requested_cursor
                     }),
                     more: seq < requested_cursor.seq,
+                    is_read: ack.read.is_some_and(|read| read.up_to.unwrap().seq <= seq),
                 }))
             }
             _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
@@ -64,7 +65,6 @@ fn proposed_commands(peers: &MockPeers) -> Vec<String> {
             format!("ack {}", ack.cursor.unwrap().seq)
         }
         command::Command::MarkRead(read) => format!("read {}", read.up_to.unwrap().seq),
-        command::Command::ReceiptAck(ack) => format!("receipts {}", ack.revision),
         other => panic!("unexpected command: {other:?}"),
     });
     summaries.collect()
@@ -72,10 +72,10 @@ fn proposed_commands(peers: &MockPeers) -> Vec<String> {
 
 async fn next_acked_seq(acks: &mut Acks) -> u64 {
     match acks.next().await {
-        Some(Frame::Ack(AckResponse {
+        Frame::Ack(AckResponse {
             cursor: Some(cursor),
             error: None,
-        })) => cursor.seq,
+        }) => cursor.seq,
         other => panic!("expected a successful ack response, got {other:?}"),
     }
 }
@@ -104,8 +104,6 @@ async fn merges_frames_received_during_proposal_in_order() {
     acks.push_ack(cursor(2), false);
     acks.push_ack(cursor(3), false);
     assert_eq!(acks.push_read_mark(read_mark(3)), None);
-    acks.push_receipt_ack(8);
-    acks.push_receipt_ack(9);
     acks.push_ack(cursor(4), false);
     assert_eq!(
         next_acked_seq(&mut acks).await,
@@ -113,18 +111,12 @@ async fn merges_frames_received_during_proposal_in_order() {
         "canceling `next` should not lose the in-flight ack"
     );
     assert_eq!(next_acked_seq(&mut acks).await, 4);
-    assert!(matches!(acks.next().await, Some(Frame::Read(response)) if response.error.is_none()));
+    assert!(matches!(acks.next().await, Frame::Read(response) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
     acks.push_ack(cursor(5), false);
-    assert_eq!(proposed_commands(&peers), ["ack 1", "ack 4", "read 3"]);
-    assert_eq!(
-        acks.next().await,
-        None,
-        "a receipt ack should not get a response"
-    );
     assert_eq!(next_acked_seq(&mut acks).await, 5);
     assert!(acks.is_idle());
-    assert_eq!(proposed_commands(&peers)[3..], ["receipts 9", "ack 5"]);
+    assert_eq!(proposed_commands(&peers), ["ack 1", "ack 4", "ack 5"]);
 }
 
 /// Acks from a client that receives messages one at a time are batched. No ack is delayed for
@@ -153,7 +145,7 @@ async fn acks_linger_unless_urgent() {
         101,
         "an ack followed by a read mark should not linger"
     );
-    assert!(matches!(acks.next().await, Some(Frame::Read(_))));
+    assert!(matches!(acks.next().await, Frame::Read(_)));
     assert!(
         started.elapsed() < Linger::DELAY / 2,
         "{:?}",
@@ -171,52 +163,22 @@ async fn acks_linger_unless_urgent() {
     );
 }
 
-/// Receipt acks linger even after an idle period, but are proposed on time no matter how busy the
-/// session is.
+/// A read mark shares the command of its ack, and gets its own only if that did not commit it.
 #[tokio::test(start_paused = true)]
-async fn due_receipt_acks_are_proposed_first() {
-    let peers = committing_shard(100);
-    let mut acks = acks(&peers);
-    acks.push_receipt_ack(3);
-    let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
-    assert!(early_result.is_err(), "{early_result:?}");
-    tokio::time::sleep(Linger::DELAY / 2).await;
-    acks.push_ack(cursor(1), false);
-    acks.push_ack(
-        Cursor {
-            incarnation: 2,
-            seq: 1,
-        },
-        false,
-    );
-    assert_eq!(
-        acks.next().await,
-        None,
-        "a receipt ack should not get a response"
-    );
-    assert_eq!(
-        (
-            next_acked_seq(&mut acks).await,
-            next_acked_seq(&mut acks).await
-        ),
-        (1, 1)
-    );
-    assert_eq!(proposed_commands(&peers), ["receipts 3", "ack 1", "ack 1"]);
-}
-
-/// Lingering receipt acks do not slow down a client that receives a backlog and receipts at the
-/// same time.
-#[tokio::test(start_paused = true)]
-async fn backlog_acks_do_not_wait_for_receipt_acks() {
-    let peers = committing_shard(1_000);
-    let mut acks = acks(&peers);
-    let started = Instant::now();
-    for seq in 1..=20 {
-        acks.push_receipt_ack(seq);
-        acks.push_ack(cursor(seq), true);
-        assert_eq!(next_acked_seq(&mut acks).await, seq);
+async fn read_mark_is_committed_with_its_ack() {
+    for (seq, expected) in [(5, &["ack 5"][..]), (6, &["ack 5", "read 6"])] {
+        let peers = committing_shard(100);
+        let mut acks = acks(&peers);
+        acks.push_ack(cursor(5), false);
+        assert_eq!(acks.push_read_mark(read_mark(seq)), None);
+        assert_eq!(next_acked_seq(&mut acks).await, 5);
+        assert_eq!(
+            acks.next().await,
+            Frame::Read(read_response(read_mark(seq), None))
+        );
+        assert!(acks.is_idle());
+        assert_eq!(proposed_commands(&peers), expected);
     }
-    assert!(started.elapsed() < Linger::DELAY, "{:?}", started.elapsed());
 }
 
 /// Acks that are in flight or pending survive a lost connection. Otherwise senders would not see
@@ -238,15 +200,14 @@ async fn proposes_pending_acks_after_session_ends() {
     assert_eq!(proposed_commands(&peers), ["ack 1", "ack 2"]);
 }
 
-/// The queue stays bounded when a client alternates between acks, receipt acks and read marks while
-/// no response arrives.
+/// The queue stays bounded when a client alternates between acks and read marks while no response
+/// arrives.
 #[tokio::test(start_paused = true)]
 async fn queue_stays_bounded_with_alternating_frames() {
     let peers = committing_shard(10_000);
     let mut acks = acks(&peers);
     for seq in 1..=10_000 {
         acks.push_ack(cursor(seq), false);
-        acks.push_receipt_ack(seq);
         drop(acks.push_read_mark(read_mark(seq)));
     }
     assert!(acks.pending.len() <= PENDING_MAX, "{}", acks.pending.len());

@@ -93,7 +93,7 @@ impl<'a> Session<'a> {
                     }
                     None
                 }
-                response = self.acks.next() => response,
+                response = self.acks.next() => Some(response),
                 receive_event = next_push(&mut self.receive, self.outgoing) => match receive_event {
                     ReceiveEvent::Frame(frame) => Some(frame),
                     ReceiveEvent::Ephemeral(event) => {
@@ -134,7 +134,7 @@ impl<'a> Session<'a> {
         while !(self.outgoing.has_failed() || self.is_idle()) {
             let responses: Vec<Out> = tokio::select! {
                 responses = self.sends.next() => responses.into_iter().map(Out::Send).collect(),
-                response = self.acks.next() => response.into_iter().collect(),
+                response = self.acks.next() => vec![response],
             };
             for response in responses {
                 self.outgoing.send(response);
@@ -171,7 +171,7 @@ impl<'a> Session<'a> {
             Some(In::Read(mark)) => self.acks.push_read_mark(mark).map(Out::Read),
             Some(In::ReceiptAck(ack)) => {
                 if self.receive.receives_queue() {
-                    self.acks.push_receipt_ack(ack.revision);
+                    self.receive.on_receipt_ack(ack.revision);
                 }
                 None
             }

@@ -184,6 +184,7 @@ async fn commit_claimed_cursor(
             user: identity.user.to_string(),
             device: identity.device,
             cursor: Some(claimed_cursor),
+            read: None,
         };
         let outcome = router
             .propose(identity.shard, command::Command::Ack(ack), timeout)
@@ -291,6 +292,7 @@ mod tests {
         let peers = Arc::new(MockPeers::new(move |_, request| {
             match proposed_command(request)? {
                 command::Command::Ack(_) => outcome_response(outcome::Outcome::Ack(AckOutcome {
+                    is_read: false,
                     cursor: Some(cursor_at(3)),
                     more: false,
                 })),

@@ -77,6 +77,8 @@ pub(super) struct ReceiveState {
     /// The revision up to which receipts have been sent to the client. The next attachment resumes
     /// after it.
     receipts_after: Option<u64>,
+    /// The revision in the client's last receipt ack, or 0.
+    acked_revision: u64,
     /// Credits freed since the session attached that have not been granted to the leader yet.
     pending_credits: Credits,
 }
@@ -107,6 +109,7 @@ impl ReceiveState {
             watch: mode.watch,
             state: AttachState::Deferred,
             receipts_after: None,
+            acked_revision: 0,
             pending_credits: Credits::default(),
         };
         let is_deferred = |window: &Window| window.options.attach_on_first_frame;
@@ -170,6 +173,16 @@ impl ReceiveState {
             || window.should_grant(&window.outstanding());
         self.grant_credits();
         Ok((acked_cursor, has_backlog))
+    }
+
+    /// Forwards a client's receipt ack, at the latest when the session has attached.
+    pub(super) fn on_receipt_ack(&mut self, revision: u64) {
+        self.acked_revision = revision;
+        if revision > 0
+            && let AttachState::Attached(stream) = &self.state
+        {
+            stream.ack_receipts(revision);
+        }
     }
 
     /// Grants freed credits to the leader once enough have accumulated. Credits that are freed
@@ -266,6 +279,8 @@ impl ReceiveState {
                     .store(response.is_lookup_budget_exhausted, Ordering::Relaxed);
                 self.state = AttachState::Attached(stream);
                 self.grant_credits();
+                // The previous leader may not have committed it.
+                self.on_receipt_ack(self.acked_revision);
                 // Send `Watching` only once. A renewed attachment resumes after the last revision,
                 // and the client is notified of any receipts that it missed.
                 let is_first_attach = self.receipts_after.is_none();

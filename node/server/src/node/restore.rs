@@ -354,6 +354,7 @@ impl RestoredShard {
             commands: vec![storage::Command {
                 command: Some(command),
             }],
+            cleanup: None,
         };
         let mut txn = Txn::new(self.view.store().as_ref(), self.view.prefix());
         let outcome = self.machine.apply(&mut txn, &batch)?.outcomes.pop();

@@ -162,6 +162,7 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
         }),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands.collect(),
+        cleanup: None,
     })
 }
 

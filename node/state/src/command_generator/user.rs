@@ -65,10 +65,12 @@ impl Generator<'_> {
     }
 
     pub(super) fn ack(&mut self) -> Ack {
+        let read = self.read();
         Ack {
-            user: self.account(),
-            device: self.device(),
+            user: read.user.clone(),
+            device: read.device,
             cursor: self.own_cursor(self.user_row.next_seq.saturating_sub(1)),
+            read: self.flag().then(|| read.into()),
         }
     }
 

@@ -76,6 +76,7 @@ impl Shard {
                     command: Some(command),
                 })
                 .collect(),
+            cleanup: None,
         };
         let mut txn = Txn::new(&self.store, STATE_PREFIX);
         let BatchOutcome { outcomes, effects } = self.machine.apply(&mut txn, &batch).unwrap();
@@ -341,6 +342,7 @@ pub fn remove_account(user: &str) -> command::Command {
 
 pub fn ack(user: &str, device: u32, incarnation: u64, seq: u64) -> command::Command {
     command::Command::Ack(Ack {
+        read: None,
         user: user.into(),
         device,
         cursor: Some(Cursor { incarnation, seq }),

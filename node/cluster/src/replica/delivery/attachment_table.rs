@@ -190,6 +190,16 @@ impl Attachments {
         true
     }
 
+    pub(super) fn device_of(&self, link: LinkId, id: u64) -> Option<(UserId, DeviceId)> {
+        let user = self.user_by_id.get(&(link, id))?;
+        let attachment = self
+            .users
+            .get(user)?
+            .iter()
+            .find(|it| it.has_id(link, id))?;
+        Some((user.clone(), attachment.device))
+    }
+
     /// Marks a user as ready for delivery. Returns false if none of the user's sessions receives
     /// pushes, or if the user is already marked.
     pub(super) fn wake(&mut self, user: &UserId) -> bool {

@@ -132,6 +132,11 @@ impl Delivery {
         }
     }
 
+    /// Returns the device that an attachment belongs to.
+    pub fn device_of(&self, link: LinkId, attachment_id: u64) -> Option<(UserId, DeviceId)> {
+        self.table.lock().device_of(link, attachment_id)
+    }
+
     /// Removes the attachment of a session that has ended.
     pub fn detach(&self, link: LinkId, attachment_id: u64) {
         let mut table = self.table.lock();

@@ -438,6 +438,7 @@ async fn pushes_of_only_expired_entries_require_credit() {
     assert_eq!(receiver.seqs().await, [1, 2, 3, 4, 5]);
     propose(&group, vec![messages("bob", 6..=6)]).await;
     let ack = command::Command::Ack(Ack {
+        read: None,
         user: "bob".to_owned(),
         device: 1,
         cursor: Some(Cursor {

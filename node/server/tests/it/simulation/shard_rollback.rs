@@ -309,6 +309,7 @@ impl World {
             feature_level: roost_base::versions::FEATURE_LEVEL,
             time_ahead_ms: 0,
             shards: SHARDS,
+            cleanup: None,
         };
         let store = &self.stores[shard.0 as usize];
         let mut txn = Txn::new(store, STATE_PREFIX);

@@ -53,7 +53,7 @@ const NOTICE_LIMIT_FACTOR: u64 = 2;
 
 /// Maximum number of members in one group message row. The destination appends an entry for each of
 /// them within a single command.
-const GROUP_ROW_USERS_MAX: usize = 128;
+const GROUP_ROW_USERS_MAX: usize = 64;
 
 /// An outbox has a backlog from this fraction of its capacity. Until then, its rows are deleted so
 /// soon that indexing watermarks would cost more than merging them saves.

@@ -5,7 +5,7 @@ use roost_base::auth::ClusterSecret;
 use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::{ShardId, UserId};
 use roost_proto::storage::command::Command as Kind;
-use roost_proto::storage::{Batch, Command, Outcome};
+use roost_proto::storage::{Batch, Cleanup, Command, Outcome};
 use roost_proto::v1::Code;
 
 use super::apply_context::ApplyContext;
@@ -79,6 +79,9 @@ impl Machine for UserShard {
         let mut ctx = ApplyContext::begin(self.shard, &self.secret, txn, batch)?;
         split::learn_count(&mut ctx, batch.shards)?;
         prefetch::fetch(&mut ctx, batch)?;
+        if let Some(cleanup) = &batch.cleanup {
+            clean_up(&mut ctx, cleanup)?;
+        }
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
             let mut outcome = dispatch(&mut ctx, command)?;
@@ -97,6 +100,18 @@ impl Machine for UserShard {
     ) -> Result<Option<String>, Error> {
         advance_counters::renumber_batch(txn, self.shards, leap, after)
     }
+}
+
+fn clean_up(ctx: &mut ApplyContext<'_, '_>, cleanup: &Cleanup) -> Result<(), Error> {
+    for trim in &cleanup.outbox_trims {
+        outbox::trim(ctx, trim)?;
+    }
+    for ack in &cleanup.receipt_acks {
+        if ctx.owns(&ack.user) {
+            receipt_inbox::ack(ctx, ack)?;
+        }
+    }
+    Ok(())
 }
 
 fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome, Error> {

@@ -12,11 +12,11 @@ use roost_base::failpoints::Failpoint;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
-use super::{cleanup_schedule, delivery_tracking, entries, eviction, history};
+use super::{cleanup_schedule, delivery_tracking, entries, eviction, history, sent_copies};
 use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::rejected;
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 
@@ -71,9 +71,14 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     };
     let has_more = cursor.seq < requested_seq;
     ctx.txn.put_user(&ack.user, user);
+    let is_read = match ack.read.as_deref().filter(|read| read.user == ack.user) {
+        Some(read) => sent_copies::mark_read(ctx, read)? == done(false),
+        None => false,
+    };
     Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
         cursor: Some(cursor),
         more: has_more,
+        is_read,
     })))
 }
 

@@ -843,6 +843,7 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
         limits: Some(limits),
         feature_level: 1,
         commands: commands.collect(),
+        cleanup: None,
     })
 }
 

@@ -65,6 +65,7 @@ fn row_cache_does_not_affect_state() {
                 commands: commands
                     .map(|command| storage::Command { command })
                     .collect(),
+                cleanup: None,
             };
             cached.machine.apply(&mut txn, &batch).unwrap();
         }
