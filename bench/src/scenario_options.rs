@@ -85,8 +85,8 @@ pub(crate) struct ScenarioOptions {
     /// Messages in flight per sender in closed loop.
     #[arg(long, default_value_t = 50)]
     pub(crate) window: usize,
-    /// Number of shards in the cluster.
-    #[arg(long, default_value_t = 16)]
+    /// Number of shards in the cluster, or 0 for the server's default.
+    #[arg(long, default_value_t = 0)]
     pub(crate) shards: u32,
     /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
     #[arg(long, conflicts_with = "baselines")]
