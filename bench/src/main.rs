@@ -2,11 +2,12 @@
 //!
 //! `bench run` is the coordinator. For each scenario ([`scenarios`], configured by
 //! [`scenario_options`]), it starts an empty cluster of real node processes ([`roost`]), applies
-//! load from generator processes ([`generator_fleet`], [`load`]), and reads the nodes' OS counters
-//! ([`measurement_window`], [`procfs`]). [`flame_graph`] attributes resource usage to functions.
-//! [`baselines`] runs other systems under the same loads, each over its own protocol ([`wire`]).
-//! Results ([`measurements`]) are medians, stored with the value of each run; [`report`] displays
-//! them, and [`tables`] writes them into the documentation.
+//! load from generator processes ([`generator_fleet`], [`load`]) or from simulated users
+//! ([`workload`]), and reads the nodes' OS counters ([`measurement_window`], [`procfs`]).
+//! [`flame_graph`] attributes resource usage to functions. [`baselines`] runs other systems under
+//! the same loads, each over its own protocol ([`wire`]). Results ([`measurements`]) are medians,
+//! stored with the value of each run; [`report`] displays them, and [`tables`] writes them into the
+//! documentation.
 //!
 //! The benchmark does not link against the node's code, and runs nothing else on the machine while
 //! measuring. It also reports its own CPU time, because it shares the machine with the system under
@@ -29,6 +30,7 @@ mod tables;
 mod target;
 mod users;
 mod wire;
+mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -42,6 +44,7 @@ use roost_client::wire::crypto_provider;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario_options::{Scenario, ScenarioOptions};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::LocalSet;
 
 #[derive(Parser)]
 #[command(name = "bench", about = "Benchmark Roost under load")]
@@ -90,14 +93,11 @@ struct RunArgs {
 
 fn main() -> ExitCode {
     raise_open_file_limit();
-    let result = match Args::parse().command {
-        Command::Run(args) => {
-            coordinator_runtime().and_then(|runtime| runtime.block_on(run_until_signal(run(&args))))
-        }
-        Command::Worker => {
-            generator_runtime().and_then(|runtime| runtime.block_on(load::run_generator()))
-        }
-    };
+    let command = Args::parse().command;
+    let result = runtime().and_then(|runtime| match command {
+        Command::Run(args) => LocalSet::new().block_on(&runtime, run_until_signal(run(&args))),
+        Command::Worker => runtime.block_on(load::run_generator()),
+    });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -118,14 +118,8 @@ fn raise_open_file_limit() {
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-fn coordinator_runtime() -> Result<tokio::runtime::Runtime> {
-    Ok(tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()?)
-}
-
-fn generator_runtime() -> Result<tokio::runtime::Runtime> {
+/// Returns a single-threaded runtime, because the benchmark shares the CPUs with the servers.
+fn runtime() -> Result<tokio::runtime::Runtime> {
     // Use the same crypto provider as the client library.
     drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
     Ok(tokio::runtime::Builder::new_current_thread()

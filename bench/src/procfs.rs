@@ -20,6 +20,32 @@ pub(crate) struct Usage {
     pub(crate) written_bytes: u64,
 }
 
+/// CPU time of the whole machine since it booted, in ticks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MachineCpu {
+    busy: u64,
+    total: u64,
+}
+
+impl MachineCpu {
+    pub(crate) fn read() -> Result<Self> {
+        let stat = fs::read_to_string("/proc/stat")?;
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
+        let fields = stat.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks: Vec<u64> = fields
+            .collect::<Result<_, _>>()
+            .context("failed to parse /proc/stat")?;
+        let total = ticks.iter().sum();
+        let busy = total - ticks.iter().skip(3).take(2).sum::<u64>();
+        Ok(Self { busy, total })
+    }
+
+    /// Returns the utilization of all CPUs since an earlier reading.
+    pub(crate) fn percent_since(self, earlier: Self) -> f64 {
+        100.0 * (self.busy - earlier.busy) as f64 / (self.total - earlier.total) as f64
+    }
+}
+
 /// Returns the total usage of the given processes.
 ///
 /// # Errors

@@ -182,6 +182,18 @@ impl Roost {
         Ok(sum)
     }
 
+    /// Returns the current metrics of all nodes.
+    ///
+    /// # Errors
+    /// Fails if a node does not respond.
+    pub(crate) async fn metrics(&self) -> Result<Metrics> {
+        let mut text = String::new();
+        for node in self.running_nodes() {
+            text += &node.get("/metrics").await?.body;
+        }
+        Ok(Metrics(text))
+    }
+
     /// Returns the total size of all nodes' files, in bytes.
     ///
     /// # Errors
@@ -198,6 +210,19 @@ impl Roost {
         self.cluster.stop(STOP_GRACE_PERIOD).await?;
         fs::remove_dir_all(&self.directory)?;
         Ok(())
+    }
+}
+
+/// The metrics of all nodes, in the Prometheus text format.
+pub(crate) struct Metrics(String);
+
+impl Metrics {
+    /// Returns the sum of a metric across all nodes.
+    ///
+    /// # Errors
+    /// Fails if no node exports the metric.
+    pub(crate) fn sum(&self, name: &str) -> Result<f64> {
+        parse_metric(&self.0, name).with_context(|| format!("no node exports the metric {name}"))
     }
 }
 

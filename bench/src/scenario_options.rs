@@ -8,6 +8,8 @@ use crate::flame_graph::{FlameGraph, ProfileKind};
 /// The benchmark scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Scenario {
+    /// Many users who write rarely, go offline, and use two devices, read marks and groups.
+    Realistic,
     /// Accepting messages for offline users.
     OfflineAccept,
     /// Routing between nodes, with both sides online.
@@ -48,6 +50,7 @@ impl Scenario {
     /// Returns the name used on the command line and in results.
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Realistic => "realistic",
             Self::OfflineAccept => "offline-accept",
             Self::OnlineDelivery => "online-delivery",
             Self::LatencyCurve => "latency-curve",
@@ -88,6 +91,19 @@ pub(crate) struct ScenarioOptions {
     /// Number of shards in the cluster, or 0 for the server's default.
     #[arg(long, default_value_t = 0)]
     pub(crate) shards: u32,
+    /// Active users in the realistic workload. Defaults to 20,000.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(100..))]
+    users: Option<u32>,
+    /// Messages per second in the realistic workload. Defaults to 100.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// Seed of the realistic workload.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Duration of the paced phase of realistic (default 20), whose saturated phase sends 1,000
+    /// times as many messages.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) seconds: Option<u64>,
     /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
     #[arg(long, conflicts_with = "baselines")]
     pub(crate) tls: bool,
@@ -123,6 +139,14 @@ impl ScenarioOptions {
             _ => 3,
         };
         self.runs.unwrap_or(runs).max(1)
+    }
+
+    pub(crate) fn users(&self) -> u32 {
+        self.users.unwrap_or(if self.quick { 500 } else { 20_000 })
+    }
+
+    pub(crate) fn rate(&self) -> u32 {
+        self.rate.unwrap_or(if self.quick { 40 } else { 100 })
     }
 
     pub(crate) fn warm_up(&self) -> Duration {

@@ -68,7 +68,12 @@ pub(crate) fn number(name: &str) -> Option<u32> {
 /// Returns the user's device key. Not a secret: the cluster lives for one run and listens only on
 /// loopback.
 pub(crate) fn key(user: u32) -> Bytes {
-    let mut key = [0x5a; KEY_BYTES];
+    device_key(user, DEVICE)
+}
+
+/// Like [`key`], for any of the user's devices.
+pub(crate) fn device_key(user: u32, device: u32) -> Bytes {
+    let mut key = [device as u8; KEY_BYTES];
     key[..4].copy_from_slice(&user.to_be_bytes());
     Bytes::copy_from_slice(&key)
 }
@@ -78,7 +83,7 @@ pub(crate) fn credentials(user: u32) -> Credentials {
     Credentials {
         user: name(user),
         device: DEVICE,
-        device_name: "bench".to_owned(),
+        device_name: format!("bench{DEVICE}"),
         key: key(user),
     }
 }
@@ -95,6 +100,30 @@ pub(crate) async fn add_with(
     users: Users,
     account: impl Fn(u32) -> (String, Bytes),
 ) -> Result<()> {
+    add_devices(servers, token, users, DEVICE, account).await
+}
+
+/// Adds a second device to each of the existing accounts.
+pub(crate) async fn add_second_devices(
+    servers: &[String],
+    token: &str,
+    users: &[u32],
+) -> Result<()> {
+    let (indexes, device) = (Users::new(0, users.len().try_into()?), DEVICE + 1);
+    let account = |index: u32| {
+        let user = users[index as usize];
+        (name(user), device_key(user, device))
+    };
+    add_devices(servers, token, indexes, device, account).await
+}
+
+async fn add_devices(
+    servers: &[String],
+    token: &str,
+    users: Users,
+    device: u32,
+    account: impl Fn(u32) -> (String, Bytes),
+) -> Result<()> {
     let channels: Vec<Channel> = servers
         .iter()
         .cycle()
@@ -106,13 +135,13 @@ pub(crate) async fn add_with(
     // repeatedly is safe, because the call is idempotent.
     if let Some(first) = users.iter().next() {
         for channel in &channels {
-            add_one(channel, token, account(first)).await?;
+            add_one(channel, token, device, account(first)).await?;
         }
     }
     let mut results = stream::iter(users.iter())
         .map(|user| {
             let channel = &channels[user as usize % channels.len()];
-            add_one(channel, token, account(user))
+            add_one(channel, token, device, account(user))
         })
         .buffer_unordered(ADD_CONCURRENCY);
     for count in 1_u32.. {
@@ -127,10 +156,15 @@ pub(crate) async fn add_with(
     Ok(())
 }
 
-async fn add_one(channel: &Channel, token: &str, (user, key): (String, Bytes)) -> Result<()> {
+async fn add_one(
+    channel: &Channel,
+    token: &str,
+    expected_device: u32,
+    (user, key): (String, Bytes),
+) -> Result<()> {
     let mut request = Request::new(AddDeviceRequest {
         user: user.clone(),
-        name: "bench".to_owned(),
+        name: format!("bench{expected_device}"),
         key,
     });
     let bearer = format!("Bearer {token}").parse()?;
@@ -143,8 +177,8 @@ async fn add_one(channel: &Channel, token: &str, (user, key): (String, Bytes)) -
         .into_inner()
         .device;
     ensure!(
-        device == DEVICE,
-        "the first device of a new account has unexpected ID {device}"
+        device == expected_device,
+        "the new device of {user} has ID {device}, expected {expected_device}"
     );
     Ok(())
 }

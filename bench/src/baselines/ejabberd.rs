@@ -16,7 +16,11 @@ use crate::wire::xmpp;
 const NODES: u16 = 3;
 const ACCOUNTS_FILE: &str = "accounts";
 
-pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System> {
+pub(super) async fn start(
+    directory: &Path,
+    accounts: &[Users],
+    has_carbons: bool,
+) -> Result<System> {
     let mut system = System::new(directory)?;
     let base_port = free_base_port(NODES)?;
     let erlang = Erlang::start(&mut system, base_port + 100 + 1)?;
@@ -25,7 +29,7 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
         let node_dir = system.directory.join(&name);
         fs::create_dir_all(&node_dir)?;
         let config = node_dir.join("ejabberd.yml");
-        fs::write(&config, config_text(base_port + node_number))?;
+        fs::write(&config, config_text(base_port + node_number, has_carbons))?;
         let mut command = erlang.command("erl");
         command
             .env("ERL_LIBS", library_dir())
@@ -57,14 +61,19 @@ fn library_dir() -> String {
 }
 
 /// Returns the configuration: no encryption, no limits, and only the modules that the loads need.
-fn config_text(port: u16) -> String {
+fn config_text(port: u16, has_carbons: bool) -> String {
+    let carbons = if has_carbons {
+        "  mod_carboncopy: {}\n"
+    } else {
+        ""
+    };
     format!(
         "loglevel: warning\nhosts: [{}]\nauth_password_format: plain\nlisten:\n  - {{port: \
          {port}, ip: 127.0.0.1, module: ejabberd_c2s, shaper: none, backlog: \
          4096}}\naccess_rules: {{c2s: [{{allow: all}}]}}\nshaper_rules: \
          {{max_user_offline_messages: infinity}}\nmodules:\n  mod_offline: \
          {{access_max_user_messages: max_user_offline_messages}}\n\x20 mod_stream_mgmt: \
-         {{resume_timeout: 0}}\n",
+         {{resume_timeout: 0, resend_on_timeout: true}}\n{carbons}",
         xmpp::DOMAIN
     )
 }

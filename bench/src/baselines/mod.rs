@@ -23,14 +23,17 @@ use crate::load::{GeneratorCommand, Load, Pace, RecipientChoice, Sends};
 use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
 use crate::progress;
+use crate::roost::Roost;
 use crate::scenario_options::{Scenario, ScenarioOptions};
 use crate::scenarios::files::FileServers;
 use crate::scenarios::{
-    files, idle_sessions, latency_curve, offline_accept, online_delivery, reconnect_storm,
+    files, idle_sessions, latency_curve, offline_accept, online_delivery, realistic,
+    reconnect_storm,
 };
 use crate::target::Target;
 use crate::users::Users;
 use crate::wire::Protocol;
+use crate::workload::Mix;
 
 /// Warm-up time before sync calls are counted. They are then counted for `TRACE_DURATION`.
 const TRACE_WARM_UP: Duration = Duration::from_millis(100);
@@ -52,6 +55,9 @@ pub(crate) enum Baseline {
     Prosody,
     /// RabbitMQ with the given number of queues.
     RabbitMq(u32),
+    /// Roost with the realistic workload of the baselines: only direct messages, and one connection
+    /// (a WebSocket) per device.
+    RoostDirect,
     /// Roost over XMPP, measured like a baseline.
     RoostXmpp,
     /// Roost over XMPP with TLS.
@@ -59,7 +65,8 @@ pub(crate) enum Baseline {
 }
 
 impl Baseline {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
+        Self::RoostDirect,
         Self::RoostXmpp,
         Self::RoostXmppTls,
         Self::JetStream,
@@ -78,6 +85,7 @@ impl Baseline {
             Self::Prosody => "prosody",
             Self::RabbitMq(1) => "rabbitmq-r3-1-queue",
             Self::RabbitMq(_) => "rabbitmq-r3-64-queues",
+            Self::RoostDirect => "roost-direct",
             Self::RoostXmpp => "roost-xmpp",
             Self::RoostXmppTls => "roost-xmpp-tls",
         }
@@ -90,7 +98,10 @@ impl Baseline {
             Self::RabbitMq(_) => scenario == Scenario::OfflineAccept,
             Self::RoostXmppTls => scenario == Scenario::IdleSessions,
             Self::Nginx => scenario == Scenario::Files,
-            Self::Ejabberd if scenario == Scenario::LatencyCurve => true,
+            Self::RoostDirect => scenario == Scenario::Realistic,
+            Self::Ejabberd if matches!(scenario, Scenario::Realistic | Scenario::LatencyCurve) => {
+                true
+            }
             Self::Ejabberd | Self::Prosody | Self::RoostXmpp => {
                 matches!(
                     scenario,
@@ -112,6 +123,7 @@ impl Baseline {
                 "XEP-0198 ack: written to the tables on the sender's node, not synced"
             }
             Self::Prosody => "XEP-0198 ack: written to the recipient's file, not synced",
+            Self::RoostDirect => "send response: synced on a majority",
             Self::RabbitMq(_) => "publisher confirm: synced on a majority",
             Self::RoostXmpp | Self::RoostXmppTls => "XEP-0198 ack: synced on a majority",
         }
@@ -131,6 +143,9 @@ impl Baseline {
             pids: system.pids(),
         };
         match scenario {
+            Scenario::Realistic => {
+                realistic::measure(&target, system.roost.as_ref(), Mix::Direct, options).await
+            }
             Scenario::IdleSessions => idle_sessions::measure(&target, options).await,
             Scenario::LatencyCurve => latency_curve::measure(&target, options).await,
             Scenario::ReconnectStorm => reconnect_storm::measure(&target, options).await,
@@ -195,6 +210,7 @@ impl Baseline {
             _ => offline_accept::RECIPIENTS,
         };
         let accounts = match scenario {
+            Scenario::Realistic => vec![Users::new(0, options.users())],
             Scenario::LatencyCurve => vec![latency_curve::SENDERS, latency_curve::RECEIVERS],
             _ => vec![
                 online_delivery::SENDERS,
@@ -206,9 +222,18 @@ impl Baseline {
         match self {
             Self::JetStream => jetstream::start(directory).await,
             Self::Nginx => nginx::start(directory).await,
-            Self::Ejabberd => ejabberd::start(directory, &accounts).await,
+            Self::Ejabberd => {
+                ejabberd::start(directory, &accounts, scenario == Scenario::Realistic).await
+            }
             Self::Prosody => prosody::start(directory, &accounts).await,
             Self::RabbitMq(queues) => rabbitmq::start(directory, queues).await,
+            Self::RoostDirect => {
+                let mut system = System::new(directory)?;
+                let roost = Roost::start_with(options, options.shards, "").await?;
+                system.servers = roost.websocket_target().servers;
+                system.roost = Some(roost);
+                Ok(system)
+            }
             Self::RoostXmpp => roost_xmpp::start(directory, options, &accounts).await,
             Self::RoostXmppTls => {
                 let mut options = options.clone();
@@ -218,13 +243,13 @@ impl Baseline {
         }
     }
 
-    /// Returns the messaging protocol, or `None` if the system does not handle messages.
+    /// Returns the messaging protocol, or `None` for a file server and for Roost's own protocol.
     fn protocol(self) -> Option<Protocol> {
         Some(match self {
             Self::JetStream => Protocol::Nats,
             Self::Ejabberd | Self::Prosody | Self::RoostXmpp | Self::RoostXmppTls => Protocol::Xmpp,
             Self::RabbitMq(_) => Protocol::Amqp,
-            Self::Nginx => return None,
+            Self::Nginx | Self::RoostDirect => return None,
         })
     }
 

@@ -22,7 +22,7 @@ mod recipient_selection;
 mod reconnect_storm;
 mod recorder;
 mod sender;
-mod session;
+pub(crate) mod session;
 
 use std::rc::Rc;
 use std::time::Duration;

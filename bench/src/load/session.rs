@@ -47,7 +47,7 @@ pub(crate) enum Endpoint {
 ///
 /// # Errors
 /// Fails if a URL is invalid or the certificate is unusable.
-pub(super) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Result<Vec<Endpoint>> {
+pub(crate) fn endpoints(servers: &[String], certificate: Option<&Path>) -> Result<Vec<Endpoint>> {
     let pem = certificate
         .map(|file| fs::read(file).with_context(|| format!("failed to read {}", file.display())));
     let pem = pem.transpose()?;
@@ -86,7 +86,7 @@ pub(crate) struct Session {
     outbound: mpsc::UnboundedSender<ClientFrame>,
     inbound: Inbound,
     /// The device's previously acknowledged cursor.
-    pub(super) acked_seq: u64,
+    pub(crate) acked_seq: u64,
     clock: ServerClock,
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct Session {
     "the server closed the session: {}; check that nothing else is loading the machine",
     .0.error.as_ref().map_or("no reason given", |error| error.message.as_str())
 )]
-pub(super) struct Redirect(pub(super) Goodbye);
+pub(crate) struct Redirect(pub(crate) Goodbye);
 
 /// The server's clock, as reported in the handshake.
 #[derive(Clone, Copy)]
@@ -112,23 +112,33 @@ impl Session {
     /// # Errors
     /// Fails if the server does not accept the session.
     pub(crate) async fn open(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
-        let handshake = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
-        let result = handshake.await.context("timed out waiting for the server");
-        result
-            .flatten()
-            .with_context(|| format!("failed to open a session for user {user}"))
-    }
-
-    async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
-        let (outbound, frames) = mpsc::unbounded_channel();
-        outbound.send(frame(ClientFrameKind::Hello(Hello {
+        let hello = Hello {
             user: users::name(user),
             device: users::DEVICE,
             key: users::key(user),
             attach: attach.then(Attach::default),
             watch: false,
             client: "bench".to_owned(),
-        })))?;
+        };
+        Self::open_with(server, hello).await
+    }
+
+    /// Like [`Session::open`], but with the given first frame.
+    ///
+    /// # Errors
+    /// Same as [`Session::open`].
+    pub(crate) async fn open_with(server: &Endpoint, hello: Hello) -> Result<Self> {
+        let user = hello.user.clone();
+        let handshake = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, hello));
+        let result = handshake.await.context("timed out waiting for the server");
+        result
+            .flatten()
+            .with_context(|| format!("failed to open a session for user {user}"))
+    }
+
+    async fn handshake(server: &Endpoint, hello: Hello) -> Result<Self> {
+        let (outbound, frames) = mpsc::unbounded_channel();
+        outbound.send(frame(ClientFrameKind::Hello(hello)))?;
         let mut inbound = match server {
             Endpoint::Grpc(server) => start_grpc(server.connect().await?, frames).await?,
             Endpoint::SharedConnection(channel) => start_grpc(channel.clone(), frames).await?,

@@ -12,7 +12,7 @@ use super::connection::{Connection, InFlight, ServerEvent};
 /// The domain of all users.
 pub(crate) const DOMAIN: &str = "localhost";
 const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
-const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
+pub(crate) const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
 /// The stream error `<system-shutdown/>` (RFC 6120, section 4.9.3.20), after which a client should
 /// reconnect. Roost also uses it to redirect clients.
@@ -39,6 +39,11 @@ pub(crate) struct XmppClient {
 impl XmppClient {
     /// Connects and logs in. No messages are delivered until presence is sent.
     pub(super) async fn open(server: &str, user: u32) -> Result<Self> {
+        Self::open_as(server, user, "bench").await
+    }
+
+    /// Like [`XmppClient::open`], but binds the given resource.
+    pub(crate) async fn open_as(server: &str, user: u32, resource: &str) -> Result<Self> {
         let mut xmpp = Self {
             connection: Connection::open(server).await?,
             reader: StanzaReader::default(),
@@ -53,16 +58,16 @@ impl XmppClient {
         ));
         xmpp.expect("success").await?;
         xmpp.open_stream().await?;
-        xmpp.write(
+        xmpp.write(&format!(
             "<iq type='set' id='bind'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'>\
-             <resource>bench</resource></bind></iq>",
-        );
+             <resource>{resource}</resource></bind></iq>"
+        ));
         xmpp.expect("iq").await?;
         Ok(xmpp)
     }
 
     /// Enables server acknowledgments of accepted messages.
-    pub(super) async fn enable_acks(&mut self) -> Result<()> {
+    pub(crate) async fn enable_acks(&mut self) -> Result<()> {
         self.write(ENABLE_ACKS);
         self.expect("enabled").await?;
         self.acks_enabled = true;
@@ -131,21 +136,34 @@ impl XmppClient {
         self.expect("features").await
     }
 
-    async fn expect(&mut self, name: &str) -> Result<()> {
+    /// Receives the next stanza, which must have the given name.
+    pub(crate) async fn expect(&mut self, name: &str) -> Result<()> {
+        let actual = self.next_stanza().await?.name;
+        ensure!(
+            actual == name,
+            "received <{actual}> from the server, expected <{name}>"
+        );
+        Ok(())
+    }
+
+    /// Receives the next stanza, and flushes buffered output if it has to wait. Cancel-safe.
+    pub(crate) async fn next_stanza(&mut self) -> Result<Stanza> {
         loop {
             if let Some(stanza) = self.reader.next(&mut self.connection.input)? {
-                let actual = &stanza.name;
-                ensure!(
-                    actual == name,
-                    "received <{actual}> from the server, expected <{name}>"
-                );
-                return Ok(());
+                return Ok(stanza);
             }
             self.connection.flush_and_read().await?;
         }
     }
 
-    fn write(&mut self, text: &str) {
+    /// Ends the stream and disconnects.
+    pub(crate) async fn close(mut self) -> Result<()> {
+        self.write("</stream:stream>");
+        self.connection.flush().await
+    }
+
+    /// Buffers XML.
+    pub(crate) fn write(&mut self, text: &str) {
         self.connection.output.extend_from_slice(text.as_bytes());
     }
 }
@@ -173,9 +191,12 @@ struct StanzaReader {
 
 /// The parts of a stanza that are needed here.
 #[derive(Debug, Default, PartialEq)]
-struct Stanza {
-    name: String,
-    id: String,
+pub(crate) struct Stanza {
+    pub(crate) name: String,
+    pub(crate) id: String,
+    pub(crate) from: String,
+    /// For a carbon (XEP-0280), the id of the forwarded message.
+    pub(crate) carbon_id: Option<String>,
     is_request: bool,
     /// For an ack, the number of stanzas that the server has handled.
     handled_count: Option<u64>,
@@ -201,9 +222,14 @@ impl StanzaReader {
                         }
                         ("h", count) => self.stanza.handled_count = Some(count.parse()?),
                         ("type", "get") => self.stanza.is_request = true,
+                        ("from", from) => from.clone_into(&mut self.stanza.from),
                         ("id", id) => id.clone_into(&mut self.stanza.id),
                         _ => {}
                     }
+                }
+                // The path is stream, message, sent or received, forwarded, message.
+                RawEvent::Attribute(_, (None, name), id) if self.depth == 5 && name == "id" => {
+                    self.stanza.carbon_id = Some(id);
                 }
                 RawEvent::Text(_, text) if self.in_body => self.stanza.body.push_str(&text),
                 RawEvent::ElementFoot(_) => {
