@@ -24,7 +24,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Initial number of nodes in a cluster.
 pub(crate) const NODES: u16 = 3;
 /// Settings that disable rate limits, for loads sent by only a few users.
-const NO_RATE_LIMITS: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
+pub(crate) const NO_RATE_LIMITS: &str =
+    "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
 /// Validity period of the certificate presented to clients.
 const CERTIFICATE_DAYS: u32 = 30;
 
@@ -217,6 +218,11 @@ impl Roost {
 pub(crate) struct Metrics(String);
 
 impl Metrics {
+    /// Like [`Metrics::sum`], for a counter that is absent until its first event.
+    pub(crate) fn counter(&self, name: &str) -> f64 {
+        parse_metric(&self.0, name).unwrap_or_default()
+    }
+
     /// Returns the sum of a metric across all nodes.
     ///
     /// # Errors

@@ -10,6 +10,8 @@ use crate::flame_graph::{FlameGraph, ProfileKind};
 pub(crate) enum Scenario {
     /// Many users who write rarely, go offline, and use two devices, read marks and groups.
     Realistic,
+    /// One purge on a node with a million accounts and 2 GiB of queued messages.
+    Purge,
     /// Accepting messages for offline users.
     OfflineAccept,
     /// Routing between nodes, with both sides online.
@@ -51,6 +53,7 @@ impl Scenario {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Realistic => "realistic",
+            Self::Purge => "purge",
             Self::OfflineAccept => "offline-accept",
             Self::OnlineDelivery => "online-delivery",
             Self::LatencyCurve => "latency-curve",
@@ -101,9 +104,15 @@ pub(crate) struct ScenarioOptions {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// Duration of the paced phase of realistic (default 20), whose saturated phase sends 1,000
-    /// times as many messages.
+    /// times as many messages. For purge, the purge deadline (default 180).
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seconds: Option<u64>,
+    /// Accounts in purge. Defaults to a million.
+    #[arg(long)]
+    pub(crate) accounts: Option<u32>,
+    /// MiB of queued bodies in purge. Defaults to 2,048.
+    #[arg(long)]
+    pub(crate) queued_mib: Option<u64>,
     /// Connect clients over TLS. Results are recorded separately, as `roost-tls`.
     #[arg(long, conflicts_with = "baselines")]
     pub(crate) tls: bool,

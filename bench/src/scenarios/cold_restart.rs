@@ -20,7 +20,7 @@ const BODY_BYTES: usize = 64 << 10;
 /// Messages in flight per sender at this body size.
 const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
-const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
+pub(super) const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let mut roost = Roost::start(options, options.shards).await?;

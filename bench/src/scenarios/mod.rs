@@ -15,6 +15,7 @@ pub(crate) mod latency_curve;
 mod many_shards;
 pub(crate) mod offline_accept;
 pub(crate) mod online_delivery;
+mod purge;
 pub(crate) mod realistic;
 pub(crate) mod reconnect_storm;
 mod scale_out;
@@ -33,6 +34,7 @@ use crate::scenario_options::{Scenario, ScenarioOptions};
 pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result<Run> {
     match scenario {
         Scenario::Realistic => realistic::run(options).await,
+        Scenario::Purge => purge::run(options).await,
         Scenario::OfflineAccept => offline_accept::run(options).await,
         Scenario::OnlineDelivery => online_delivery::run(options).await,
         Scenario::LatencyCurve => latency_curve::run(options).await,

@@ -15,7 +15,7 @@ mod xmpp_device;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 pub(crate) use device::Shared;
 use device::{Device, LOGINS_MAX, OnlinePeriod, Outgoing};
 pub(crate) use ledger::Counts;
@@ -103,6 +103,24 @@ impl Workload {
             );
         }
         Ok(())
+    }
+
+    /// Like [`Workload::send_at_rate`], but sends until `task` completes, and returns its result.
+    ///
+    /// # Errors
+    /// Fails if the task or sending fails.
+    pub(crate) async fn send_during<T>(
+        &mut self,
+        per_second: u32,
+        task: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        tokio::select! {
+            result = task => result,
+            result = self.send_at_rate(per_second, u64::MAX) => {
+                result?;
+                bail!("the workload ended unexpectedly")
+            }
+        }
     }
 
     /// Sends messages in closed loop, as fast as the server delivers them.

@@ -35,6 +35,11 @@ impl Population {
         }
     }
 
+    /// Spreads the active users over a larger number of accounts.
+    pub(crate) fn spread_over(self, accounts: Users) -> Self {
+        Self { accounts, ..self }
+    }
+
     /// Creates the accounts, second devices and groups.
     ///
     /// # Errors
