@@ -64,7 +64,7 @@ enum Command {
 
 #[derive(clap::Args)]
 struct RunArgs {
-    /// Scenarios to run. Defaults to all.
+    /// Scenarios to run. Defaults to all except soak.
     #[arg(long = "scenario", value_delimiter = ',', ignore_case = true)]
     scenarios: Vec<Scenario>,
     /// Merge the results into this file.
@@ -142,9 +142,10 @@ async fn run(args: &RunArgs) -> Result<()> {
     if let Some(document) = &args.table {
         return tables::write(document);
     }
-    let all_scenarios = <Scenario as clap::ValueEnum>::value_variants();
+    let mut default_scenarios = <Scenario as clap::ValueEnum>::value_variants().to_vec();
+    default_scenarios.retain(|scenario| *scenario != Scenario::Soak);
     let selected_scenarios = if args.scenarios.is_empty() {
-        all_scenarios
+        &default_scenarios
     } else {
         &args.scenarios
     };
@@ -178,7 +179,8 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
                 None => scenarios::run(scenario, options).await?,
             });
             let measured = measurements::summarize(scenario.name(), name, runs_so_far);
-            if round == runs {
+            let verdict = runs_so_far.iter().try_for_each(Run::verdict);
+            if round == runs || verdict.is_err() {
                 report::print(&measured);
             }
             if let Some(file) = &args.json {
@@ -186,6 +188,7 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
                 let page = args.html.as_deref();
                 page.map_or(Ok(()), |page| report::write(page, &all_results))?;
             }
+            verdict?;
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 /// Roost's system name in the results.
@@ -32,27 +32,42 @@ pub(crate) struct Measurement {
 
 /// The metrics of one run of a scenario, in print order.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Run(Vec<(String, &'static str, f64)>);
+pub(crate) struct Run {
+    metrics: Vec<(String, &'static str, f64)>,
+    failures: Vec<String>,
+}
 
 impl Run {
     /// Adds a metric with its unit and value.
     pub(crate) fn add(&mut self, metric: impl Into<String>, unit: &'static str, value: f64) {
-        self.0.push((metric.into(), unit, value));
+        self.metrics.push((metric.into(), unit, value));
     }
 
     /// Returns the value of a metric.
     pub(crate) fn get(&self, metric: &str) -> Option<f64> {
-        let entry = self.0.iter().find(|(name, _, _)| name == metric);
+        let entry = self.metrics.iter().find(|(name, _, _)| name == metric);
         entry.map(|(_, _, value)| *value)
     }
 
     /// Adds all metrics of another run, prepending `prefix` to their names.
     pub(crate) fn extend(&mut self, prefix: &str, other: Self) {
         let prefixed = other
-            .0
+            .metrics
             .into_iter()
             .map(|(metric, unit, value)| (format!("{prefix}{metric}"), unit, value));
-        self.0.extend(prefixed);
+        self.metrics.extend(prefixed);
+        self.failures.extend(other.failures);
+    }
+
+    /// Records a failed check. The run's results are still reported.
+    pub(crate) fn fail(&mut self, reason: String) {
+        self.failures.push(reason);
+    }
+
+    /// Returns an error that lists the failed checks, if there are any.
+    pub(crate) fn verdict(&self) -> Result<()> {
+        ensure!(self.failures.is_empty(), "{}", self.failures.join("; "));
+        Ok(())
     }
 }
 
@@ -60,7 +75,7 @@ impl Run {
 pub(crate) fn summarize(scenario: &str, system: &str, runs: &[Run]) -> Vec<Measurement> {
     let mut order: Vec<(&str, &str)> = Vec::new();
     let mut values: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-    for (metric, unit, value) in runs.iter().flat_map(|run| &run.0) {
+    for (metric, unit, value) in runs.iter().flat_map(|run| &run.metrics) {
         let runs = values.entry(metric).or_default();
         if runs.is_empty() {
             order.push((metric, unit));

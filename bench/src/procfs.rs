@@ -62,6 +62,12 @@ pub(crate) fn usage(pids: &[u32]) -> Result<Usage> {
     })
 }
 
+/// Returns the total number of open file descriptors, including sockets.
+pub(crate) fn open_files(pids: &[u32]) -> Result<usize> {
+    let count = |pid| Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.count());
+    pids.iter().map(count).sum()
+}
+
 fn process_usage(pid: u32) -> Result<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

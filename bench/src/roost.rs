@@ -1,6 +1,8 @@
 //! Roost under test: three node processes with the default configuration, and their resource usage.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -33,7 +35,7 @@ const CERTIFICATE_DAYS: u32 = 30;
 /// debugging. The next run removes them.
 pub(crate) struct Roost {
     pub(crate) cluster: Cluster,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) certificate: Option<PathBuf>,
 }
 
@@ -55,7 +57,7 @@ impl Roost {
         shards: u32,
         toml: &str,
     ) -> Result<Self> {
-        Self::start_initial_nodes(options, shards, toml, NODES).await
+        Self::start_initial_nodes(options, shards, NODES, |config| config.toml(toml)).await
     }
 
     /// Like [`Roost::start`], but also prepares spare nodes, up to `nodes` in total, without
@@ -68,7 +70,8 @@ impl Roost {
         shards: u32,
         nodes: u16,
     ) -> Result<Self> {
-        Self::start_initial_nodes(options, shards, NO_RATE_LIMITS, nodes).await
+        Self::start_initial_nodes(options, shards, nodes, |config| config.toml(NO_RATE_LIMITS))
+            .await
     }
 
     /// Like [`Roost::start_with`], but the cluster has only one node.
@@ -76,14 +79,25 @@ impl Roost {
     /// # Errors
     /// Same as [`Roost::start`].
     pub(crate) async fn start_single_node(options: &ScenarioOptions, toml: &str) -> Result<Self> {
-        Self::start_initial_nodes(options, options.shards, toml, 1).await
+        Self::start_initial_nodes(options, options.shards, 1, |config| config.toml(toml)).await
+    }
+
+    /// Like [`Roost::start_with`], but `configure` can change any part of the configuration.
+    ///
+    /// # Errors
+    /// Same as [`Roost::start`].
+    pub(crate) async fn start_configured(
+        options: &ScenarioOptions,
+        configure: impl FnOnce(Config) -> Config,
+    ) -> Result<Self> {
+        Self::start_initial_nodes(options, options.shards, NODES, configure).await
     }
 
     async fn start_initial_nodes(
         options: &ScenarioOptions,
         shards: u32,
-        toml: &str,
         nodes: u16,
+        configure: impl FnOnce(Config) -> Config,
     ) -> Result<Self> {
         let directory = options.cluster_dir();
         let binary = std::env::var_os(BINARY_ENV)
@@ -92,13 +106,12 @@ impl Roost {
             fs::remove_dir_all(&directory)?;
         }
         let initial_nodes = nodes.min(NODES);
-        let mut config = Config::new(binary, &directory)
+        let mut config = configure(Config::new(binary, &directory))
             .nodes(nodes)
             .bootstrap_nodes(initial_nodes)
             .shards(shards)
             .ready_timeout(READY_TIMEOUT)
-            .base_port(free_base_port(nodes)?)
-            .toml(toml);
+            .base_port(free_base_port(nodes)?);
         let mut certificate = None;
         if options.tls {
             fs::create_dir_all(&directory)?;
@@ -240,19 +253,27 @@ fn parse_metric(text: &str, name: &str) -> Option<f64> {
     values.reduce(|sum, value| sum + value)
 }
 
-fn directory_bytes(path: &Path) -> Result<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => bytes += directory_bytes(&entry.path())?,
-            Ok(metadata) => bytes += metadata.len(),
-            // The store may remove files during the scan.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error.into()),
+/// Returns the total size of the files under a directory, in bytes.
+pub(crate) fn directory_bytes(directory: &Path) -> Result<u64> {
+    Ok(list_files(directory)?.values().sum())
+}
+
+/// Returns the path and size in bytes of each file under a directory.
+pub(crate) fn list_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let listed = match path.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => list_files(&path),
+            other => other.map(|metadata| [(path, metadata.len())].into()),
+        };
+        match listed {
+            // A node may remove files and directories during the scan.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            listed => files.extend(listed?),
         }
     }
-    Ok(bytes)
+    Ok(files)
 }
 
 #[cfg(test)]

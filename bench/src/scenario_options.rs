@@ -10,6 +10,8 @@ use crate::flame_graph::{FlameGraph, ProfileKind};
 pub(crate) enum Scenario {
     /// Many users who write rarely, go offline, and use two devices, read marks and groups.
     Realistic,
+    /// 45 minutes of realistic traffic, in which resource usage must level off; needs failpoints.
+    Soak,
     /// One purge on a node with a million accounts and 2 GiB of queued messages.
     Purge,
     /// Accepting messages for offline users.
@@ -53,6 +55,7 @@ impl Scenario {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Realistic => "realistic",
+            Self::Soak => "soak",
             Self::Purge => "purge",
             Self::OfflineAccept => "offline-accept",
             Self::OnlineDelivery => "online-delivery",
@@ -82,7 +85,7 @@ pub(crate) struct ScenarioOptions {
     #[arg(long)]
     pub(crate) quick: bool,
     /// Runs per scenario, each on an empty cluster; the result is the median. Defaults to 3, or 5
-    /// for fairness.
+    /// for fairness and 1 for soak.
     #[arg(long)]
     runs: Option<usize>,
     /// Number of generator processes.
@@ -104,7 +107,8 @@ pub(crate) struct ScenarioOptions {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// Duration of the paced phase of realistic (default 20), whose saturated phase sends 1,000
-    /// times as many messages. For purge, the purge deadline (default 180).
+    /// times as many messages. For purge, the purge deadline (default 180). For soak, the duration
+    /// (default 2,700).
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seconds: Option<u64>,
     /// Accounts in purge. Defaults to a million.
@@ -144,6 +148,7 @@ impl ScenarioOptions {
     pub(crate) fn runs(&self, scenario: Scenario) -> usize {
         let runs = match scenario {
             _ if self.quick => 1,
+            Scenario::Soak => 1,
             Scenario::Fairness => 5,
             _ => 3,
         };

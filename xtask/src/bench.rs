@@ -1,5 +1,5 @@
 //! `bench`: runs the benchmarks through the `bench` binary. Everything is built with release
-//! optimizations.
+//! optimizations, except for the soak, which needs a failpoint to advance the nodes' clocks.
 
 use std::path::Path;
 use std::process::Command;
@@ -53,10 +53,16 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         // OpenSSL generates the certificate.
         system_packages::ensure_openssl()?;
     }
-    let release = workspace.prepare(Profile::Release)?;
-    let mut build = release.compile("build");
-    run(build.args(["--package=roost-bench", "--bin=roost", "--bin=bench"]))?;
-    let binaries = release.binaries();
+    let binaries = if options.contains(&"soak") || options.contains(&"--scenario=soak") {
+        workspace
+            .prepare(Profile::Fast)?
+            .build(&["roost", "bench"])?
+    } else {
+        let release = workspace.prepare(Profile::Release)?;
+        let mut build = release.compile("build");
+        run(build.args(["--package=roost-bench", "--bin=roost", "--bin=bench"]))?;
+        release.binaries()
+    };
     let mut bench = Command::new(binaries.join("bench"));
     bench
         .arg("run")

@@ -48,13 +48,7 @@ pub(super) async fn start(
 ) -> Result<(Roost, Arc<FileServers>)> {
     let roost = Roost::start_with(options, options.shards, toml).await?;
     roost.add_users(TRANSFER_USERS).await?;
-    let address = |url: String| url.trim_start_matches("http://").to_owned();
-    let nodes = roost.cluster.nodes().iter();
-    let file_servers = FileServers {
-        servers: nodes.map(|node| address(node.web_url())).collect(),
-        pids: roost.target().pids,
-        requires_login: true,
-    };
+    let file_servers = FileServers::of(&roost);
     Ok((roost, Arc::new(file_servers)))
 }
 
@@ -182,6 +176,16 @@ impl Transfers {
 }
 
 impl FileServers {
+    pub(super) fn of(roost: &Roost) -> Self {
+        let address = |url: String| url.trim_start_matches("http://").to_owned();
+        let nodes = roost.cluster.nodes().iter();
+        Self {
+            servers: nodes.map(|node| address(node.web_url())).collect(),
+            pids: roost.target().pids,
+            requires_login: true,
+        }
+    }
+
     pub(super) async fn open(&self, number: usize) -> Result<HttpClient> {
         HttpClient::open(&self.servers[number % self.servers.len()]).await
     }
@@ -253,7 +257,7 @@ impl FileServers {
         format!("{append}\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream")
     }
 
-    fn request_head(&self, method: &str, path: &str, user: u32) -> String {
+    pub(super) fn request_head(&self, method: &str, path: &str, user: u32) -> String {
         let head = format!("{method} {path} HTTP/1.1");
         if !self.requires_login {
             return head;

@@ -21,6 +21,7 @@ pub(crate) mod reconnect_storm;
 mod scale_out;
 mod scaling;
 mod shard_split;
+pub(crate) mod soak;
 
 use anyhow::Result;
 
@@ -34,6 +35,7 @@ use crate::scenario_options::{Scenario, ScenarioOptions};
 pub(crate) async fn run(scenario: Scenario, options: &ScenarioOptions) -> Result<Run> {
     match scenario {
         Scenario::Realistic => realistic::run(options).await,
+        Scenario::Soak => soak::run(options).await,
         Scenario::Purge => purge::run(options).await,
         Scenario::OfflineAccept => offline_accept::run(options).await,
         Scenario::OnlineDelivery => online_delivery::run(options).await,

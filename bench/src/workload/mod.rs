@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-pub(crate) use device::Shared;
 use device::{Device, LOGINS_MAX, OnlinePeriod, Outgoing};
+pub(crate) use device::{Shared, random_body};
 pub(crate) use ledger::Counts;
 use ledger::{Delivery, DeviceId, Expected, Ledger};
 pub(crate) use population::Population;

@@ -13,7 +13,7 @@ use anyhow::Result;
 
 use crate::workspace::{Profile, Workspace, run};
 use crate::{
-    chaos, chart, dependency_checks, doc_checks, fuzz, help, instruction_counts,
+    bench, chaos, chart, dependency_checks, doc_checks, fuzz, help, instruction_counts,
     next_feature_level, system_packages, tools, web,
 };
 use cargo::{build, documentation_tests, lints, rustdoc};
@@ -182,6 +182,13 @@ const CHECKS: &[Check] = &[
         tier: Tier::Full,
         prerequisite: Prerequisite::RocksDb,
         run: long_chaos,
+    },
+    Check {
+        name: "soak",
+        description: "Resource usage levels off in a short run of realistic traffic",
+        tier: Tier::Full,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, _| bench::run_with(workspace, &["--scenario=soak", "--quick"]).map(passed),
     },
     Check {
         name: "fuzz",
