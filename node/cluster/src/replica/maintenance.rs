@@ -10,7 +10,7 @@ use std::time::Duration;
 use roost_proto::storage::{Expire, Outcome, SweepDedupEntries, Trim, command, outcome};
 use roost_state::shard::read::Reader;
 use roost_state::storage;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Interval, MissedTickBehavior};
 
 use super::due_time::DueTime;
 use super::{Error, Replica};
@@ -23,8 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// requests.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
 /// Interval between checks for a day that has left the dedup window. Such a day starts a sweep, which
-/// then advances by one command per round.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// then advances by one command per round. Like the window, it is measured in shard time.
+const SWEEP_INTERVAL_MS: u64 = 600_000;
 /// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
 /// Maximum number of pages of users that one maintenance task processes per round.
@@ -65,7 +65,7 @@ pub(super) fn staggered_ticker(replica: &Replica, period: Duration) -> Interval 
 
 async fn run_leader_tasks(replica: &Replica) {
     let mut ticker = staggered_ticker(replica, POLL_INTERVAL);
-    let (mut last_sweep, mut due_time) = (None::<Instant>, DueTime::default());
+    let (mut next_sweep_ms, mut due_time) = (0, DueTime::default());
     loop {
         replica.wait_until_leader().await;
         tokio::select! {
@@ -84,10 +84,11 @@ async fn run_leader_tasks(replica: &Replica) {
                 replica.propose_no_op().await?;
             }
             replica.last_seen.flush(replica).await?;
-            if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
+            if replica.clock.now_ms() >= next_sweep_ms {
                 let command = command::Command::SweepDedupEntries(SweepDedupEntries {});
-                let is_finished = !has_more(&replica.propose(command).await?);
-                last_sweep = is_finished.then(Instant::now);
+                if !has_more(&replica.propose(command).await?) {
+                    next_sweep_ms = replica.clock.now_ms().saturating_add(SWEEP_INTERVAL_MS);
+                }
             }
             Ok::<(), Error>(())
         };
