@@ -79,14 +79,14 @@ struct RunArgs {
     /// Measure only these systems, named as in the results (`roost` for Roost).
     #[arg(long = "system", value_delimiter = ',', requires = "baselines")]
     systems: Vec<String>,
-    /// Write the results in bench/measured.json into this document as tables, without measuring.
+    /// Write the results in bench/measured.json into these documents as tables, without measuring.
     #[arg(
         long,
         value_name = "DOCUMENT",
-        num_args = 0..=1,
-        default_missing_value = "docs/PERFORMANCE.md"
+        num_args = 0..,
+        default_missing_values = ["docs/PERFORMANCE.md", "README.md"]
     )]
-    table: Option<PathBuf>,
+    table: Vec<PathBuf>,
     #[command(flatten)]
     options: ScenarioOptions,
 }
@@ -139,8 +139,11 @@ async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
 }
 
 async fn run(args: &RunArgs) -> Result<()> {
-    if let Some(document) = &args.table {
-        return tables::write(document);
+    if !args.table.is_empty() {
+        return args
+            .table
+            .iter()
+            .try_for_each(|document| tables::write(document));
     }
     let mut default_scenarios = <Scenario as clap::ValueEnum>::value_variants().to_vec();
     default_scenarios.retain(|scenario| *scenario != Scenario::Soak);

@@ -1,7 +1,8 @@
-//! Generates the tables and charts in docs/PERFORMANCE.md from `measured.json`.
+//! Generates the tables and charts in docs/PERFORMANCE.md and README.md from `measured.json`.
 
 mod markdown_insertion;
 mod performance;
+mod realistic;
 mod table;
 
 use std::fs;
@@ -28,11 +29,14 @@ pub(crate) fn write(document: &Path) -> Result<()> {
 }
 
 /// Returns all tables in document order.
-fn blocks(root: &Path) -> Result<[Block; 6]> {
+fn blocks(root: &Path) -> Result<[Block; 9]> {
     let json = fs::read_to_string(root.join(MEASUREMENTS_FILE))
         .with_context(|| format!("failed to read {MEASUREMENTS_FILE}"))?;
     let measurements: Vec<Measurement> = serde_json::from_str(&json).context(MEASUREMENTS_FILE)?;
     Ok([
+        Block::new("realistic", realistic::table(&measurements)),
+        Block::new("realistic-plots", realistic::plots(&measurements)),
+        Block::new("soak-plots", realistic::soak_plots(&measurements)),
         Block::new("goals-reached", performance::goals(&measurements)?),
         Block::new("latency-curve", performance::latency_curve(&measurements)),
         Block::new("growth", performance::growth(&measurements)),
@@ -55,10 +59,12 @@ mod tests {
         let root = Path::new("..");
         let text = fs::read_to_string(root.join("docs/PERFORMANCE.md"))?;
         let blocks = blocks(root)?;
-        ensure!(
-            markdown_insertion::fill(&text, &blocks)? == text,
-            "the document's tables are out of date: run `cargo xtask bench --table`"
-        );
+        for document in [&text, &fs::read_to_string(root.join("README.md"))?] {
+            ensure!(
+                markdown_insertion::fill(document, &blocks)? == *document,
+                "the document's tables are out of date: run `cargo xtask bench --table`"
+            );
+        }
         for Block { name, .. } in blocks {
             ensure!(
                 text.contains(&markdown_insertion::begin_marker(name)),

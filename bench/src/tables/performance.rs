@@ -266,7 +266,7 @@ fn system_names(measurements: &[Measurement]) -> Vec<&str> {
 }
 
 /// Renders a bar chart as Mermaid text, which Markdown viewers display as an image.
-fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
+pub(super) fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
     let names: Vec<String> = steps
         .iter()
         .map(|(name, _)| format!("\"{name}\""))
@@ -288,7 +288,7 @@ fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
     plot
 }
 
-fn format_value(result: &Measurement) -> String {
+pub(super) fn format_value(result: &Measurement) -> String {
     let unit = match result.unit.as_str() {
         // The heading or the table row already names this unit.
         "msg/CPU-s" | "messages" | "per message" => "",
