@@ -119,7 +119,7 @@ config:
   canary_interval_ms: 5000
   cluster:
     # The initial shard count. Add shards later with `roost shard double`.
-    shards: 16
+    shards: 4
   log:
     format: json
 

@@ -20,7 +20,7 @@ use crate::exit_code::{Exit, Failure};
 use crate::signals::ShutdownSignal;
 
 const DEFAULT_NODES: u16 = 3;
-const DEFAULT_SHARDS: u32 = 16;
+const DEFAULT_SHARDS: u32 = 4;
 const DEFAULT_DATA_DIR: &str = ".roost";
 const DEFAULT_BASE_PORT: u16 = 7400;
 /// File that records the cluster's parameters. It also marks the directory as created by
@@ -45,7 +45,7 @@ pub(crate) struct Args {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX))
     )]
     nodes: Option<u16>,
-    /// Initial number of shards, a power of two; `roost shard double` adds more [default: 16].
+    /// Initial number of shards, a power of two; `roost shard double` adds more [default: 4].
     #[arg(long, value_parser = parse_shards)]
     shards: Option<u32>,
     /// Directory for all data. The next run resumes from it.
@@ -548,7 +548,7 @@ mod tests {
             created
         );
         assert_eq!(
-            load_or_create_manifest(dir.path(), Some(1), Some(16)).unwrap(),
+            load_or_create_manifest(dir.path(), Some(1), Some(DEFAULT_SHARDS)).unwrap(),
             created
         );
         let grown_manifest = load_or_create_manifest(dir.path(), Some(3), None).unwrap();

@@ -276,7 +276,7 @@ section! {
         /// `roost token`. A node presents the first token and accepts any of them, so tokens can be
         /// rotated with rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
-        /// Number of user shards at bootstrap: a power of two, or 0 for 16. To add shards later, use
+        /// Number of user shards at bootstrap: a power of two, or 0 for 4. To add shards later, use
         /// [`roost shard double`](OPERATIONS.md#add-shards).
         shards: u32 = 0, within 0..=65_536;
         /// Number of replicas per shard, each on a different node. If the cluster has fewer nodes

@@ -345,7 +345,7 @@ impl Cluster {
     pub fn bootstrap_params(&self) -> (u32, u32) {
         let or_default = |value, default| if value == 0 { default } else { value };
         (
-            or_default(self.shards, 16),
+            or_default(self.shards, 4),
             or_default(self.replication_factor, 3),
         )
     }
