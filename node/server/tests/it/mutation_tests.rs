@@ -118,10 +118,12 @@ fn selected_failpoints() -> Vec<Failpoint> {
 /// alter which seeds expose a failpoint.
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
-        Failpoint::AnyClock => 75,
+        Failpoint::AnyClock => 110,
         Failpoint::CommitAlone => 4,
-        Failpoint::StaleReads => 65,
-        Failpoint::OutboxNotCopied => 5,
+        Failpoint::StaleReads => 96,
+        Failpoint::OutboxNotCopied => 38,
+        Failpoint::RowUnchecked => 17,
+        Failpoint::ChildRepeatsRows => 11,
         _ => *SEEDS.start(),
     }
 }

@@ -26,7 +26,6 @@ use super::metrics_capture::Counters;
 use super::scenario_driver::Scenario;
 use super::{plan, run};
 
-const SHARDS: u32 = 16;
 const GROUP: &str = "group.counted";
 const LOAD_TIME: Duration = Duration::from_secs(20);
 /// Time before and after the load in which the cluster finishes its work, including followers.
@@ -44,6 +43,7 @@ const COUNT_NAMES: [&str; 5] = [
 
 #[derive(Clone, Copy)]
 struct Load {
+    shards: u32,
     users: usize,
     devices: u32,
     messages_per_second: f64,
@@ -53,6 +53,7 @@ struct Load {
 }
 
 const DIRECT: Load = Load {
+    shards: 16,
     users: 600,
     devices: 1,
     messages_per_second: 100.0,
@@ -63,7 +64,14 @@ const DIRECT: Load = Load {
 #[test]
 #[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn direct_messages() {
-    check(DIRECT, [4.88, 1.63, 15.13, 36.51, 4661.0]);
+    check(DIRECT, [2.98, 1.56, 14.51, 29.81, 4305.0]);
+    check(
+        Load {
+            shards: 4,
+            ..DIRECT
+        },
+        [2.83, 1.02, 11.9, 25.87, 3867.0],
+    );
 }
 
 #[test]
@@ -75,7 +83,11 @@ fn two_devices_with_read_marks() {
         has_read_marks: true,
         ..DIRECT
     };
-    check(load, [13.93, 2.73, 38.2, 82.45, 11002.0]);
+    check(load, [7.02, 3.1, 33.14, 65.38, 10065.0]);
+    check(
+        Load { shards: 4, ..load },
+        [6.89, 2.02, 27.99, 56.59, 9169.0],
+    );
 }
 
 #[test]
@@ -87,7 +99,11 @@ fn group_of_200() {
         is_group: true,
         ..DIRECT
     };
-    check(load, [1.31, 0.23, 4.54, 16.84, 1834.0]);
+    check(load, [1.15, 0.196, 4.28, 12.62, 1635.0]);
+    check(
+        Load { shards: 4, ..load },
+        [1.06, 0.084, 3.55, 10.25, 1303.0],
+    );
 }
 
 /// Compares the counts per delivery with `expected`, in the order of [`COUNT_NAMES`].
@@ -95,11 +111,11 @@ fn check(load: Load, expected: [f64; 5]) {
     let counters = Counters::default();
     let run = || run::runtime().block_on(measure(load, &counters));
     let actual = metrics::with_local_recorder(&counters, run);
-    println!("{COUNT_NAMES:?}: {actual:.2?}");
+    println!("{COUNT_NAMES:?}: {actual:.3?}");
     for (name, (actual, expected)) in COUNT_NAMES.iter().zip(actual.iter().zip(expected)) {
         assert!(
             (actual / expected - 1.0).abs() <= TOLERANCE,
-            "{name} per delivery changed from {expected} to {actual:.2}"
+            "{name} per delivery changed from {expected} to {actual:.3}"
         );
     }
 }
@@ -149,7 +165,7 @@ async fn measure(load: Load, counters: &Counters) -> [f64; 5] {
 async fn set_up(load: Load) -> (Scenario, Vec<Account>) {
     let layout = Layout {
         nodes: NODES,
-        shards: SHARDS,
+        shards: load.shards,
         zones: 0,
         announces_stores: false,
         has_short_logs: false,
@@ -175,7 +191,7 @@ async fn set_up(load: Load) -> (Scenario, Vec<Account>) {
             })),
         });
         let router = scenario.cluster.router(0).expect("the node is running");
-        let response = router.propose(ShardId::of_str(GROUP, SHARDS), create, SETTLE_TIME);
+        let response = router.propose(ShardId::of_str(GROUP, load.shards), create, SETTLE_TIME);
         response.await.expect("there are no faults");
         sleep(SETTLE_TIME).await;
     }
