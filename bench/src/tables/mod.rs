@@ -29,7 +29,7 @@ pub(crate) fn write(document: &Path) -> Result<()> {
 }
 
 /// Returns all tables in document order.
-fn blocks(root: &Path) -> Result<[Block; 9]> {
+fn blocks(root: &Path) -> Result<[Block; 7]> {
     let json = fs::read_to_string(root.join(MEASUREMENTS_FILE))
         .with_context(|| format!("failed to read {MEASUREMENTS_FILE}"))?;
     let measurements: Vec<Measurement> = serde_json::from_str(&json).context(MEASUREMENTS_FILE)?;
@@ -40,9 +40,7 @@ fn blocks(root: &Path) -> Result<[Block; 9]> {
         Block::new("goals-reached", performance::goals(&measurements)?),
         Block::new("latency-curve", performance::latency_curve(&measurements)),
         Block::new("growth", performance::growth(&measurements)),
-        Block::new("growth-plots", performance::growth_plots(&measurements)),
         Block::new("systems", performance::systems(&measurements)),
-        Block::new("systems-plots", performance::systems_plots(&measurements)),
     ])
 }
 

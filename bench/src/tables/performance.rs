@@ -105,17 +105,6 @@ pub(super) fn growth(measurements: &[Measurement]) -> String {
     table.finish()
 }
 
-/// Renders the growth data as charts.
-pub(super) fn growth_plots(measurements: &[Measurement]) -> String {
-    let plots = growth_series(measurements)
-        .into_iter()
-        .map(|(steps, axis)| {
-            let title = format!("Messages per server CPU-second, by {axis}");
-            plot(&title, &steps, "xychart-beta")
-        });
-    plots.collect::<Vec<_>>().join("\n")
-}
-
 /// Returns the steps of each dimension, in measurement order.
 fn growth_series(measurements: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
     let is_scaling = |result: &&Measurement| result.scenario == "scaling" && result.system == ROOST;
@@ -192,35 +181,13 @@ pub(super) fn systems(measurements: &[Measurement]) -> String {
     table.finish()
 }
 
-/// Renders the system comparison as charts, for offline-accept and online-delivery.
-pub(super) fn systems_plots(measurements: &[Measurement]) -> String {
-    let plots = ["offline-accept", "online-delivery"]
-        .into_iter()
-        .filter_map(|scenario| {
-            let rate = |system| {
-                Some((
-                    system,
-                    find(measurements, scenario, system, RATE_METRIC)?.value,
-                ))
-            };
-            let rates: Vec<(&str, f64)> = system_names(measurements)
-                .into_iter()
-                .filter_map(rate)
-                .collect();
-            let title = format!("{scenario}: messages per server CPU-second");
-            (rates.len() > 1).then(|| plot(&title, &rates, "xychart-beta horizontal"))
-        });
-    plots.collect::<Vec<_>>().join("\n")
-}
-
-/// Renders delivery latency by offered load, as a table and one chart per percentile.
+/// Renders delivery latency by offered load.
 pub(super) fn latency_curve(measurements: &[Measurement]) -> String {
     let rates = latency_curve::RATES.map(|rate| format!("{rate}/s"));
     let mut headings = vec!["delivery latency in ms"];
     headings.extend(rates.iter().map(String::as_str));
-    let (mut table, mut plots) = (Table::new(&headings), String::new());
+    let mut table = Table::new(&headings);
     for percentile in ["p50", "p99"] {
-        let (mut systems, mut lines) = (Vec::new(), String::new());
         for system in system_names(measurements) {
             let latencies = rates.iter().map(|rate| {
                 let metric = format!("{rate}: delivered {percentile}");
@@ -231,17 +198,9 @@ pub(super) fn latency_curve(measurements: &[Measurement]) -> String {
             };
             let cells = latencies.iter().copied().map(format_number);
             table.add_row(&format!("`{system}` {percentile}"), cells);
-            let _ = writeln!(lines, "    line {latencies:.1?}");
-            systems.push(system);
         }
-        let _ = write!(
-            plots,
-            "\n```mermaid\nxychart-beta\n    title \"{percentile} by offered load: {}\"\n    \
-             x-axis {rates:?}\n    y-axis \"ms\"\n{lines}```\n",
-            systems.join(" and ")
-        );
     }
-    table.finish() + &plots
+    table.finish()
 }
 
 /// Returns the median of the pairwise ratios of interleaved runs.
@@ -332,7 +291,6 @@ mod tests {
             lines[1].starts_with("| `other` | 2,500 (2,500) | 0.50 |"),
             "{table}"
         );
-        assert!(systems_plots(&all).contains("bar [5000, 2500]"));
     }
 
     #[test]
@@ -347,6 +305,5 @@ mod tests {
             table.contains("| shards | 8, 128 | 100, 90 | 90% |"),
             "{table}"
         );
-        assert_eq!(growth_plots(&all).matches("```mermaid").count(), 2);
     }
 }
