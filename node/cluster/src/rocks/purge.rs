@@ -27,7 +27,7 @@ use super::{Column, Engine, Error, Options, PurgeStats, engine_error, range_opti
 const FLUSHES_MAX: u32 = 3;
 /// Maximum number of polls for the deletion of obsolete files, which RocksDB deletes in the
 /// background once no reader uses them.
-const CHECKS_MAX: u32 = 50;
+const CHECKS_MAX: u32 = 25;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Size of the files between two ranges, as a multiple of L1, up to which the ranges are compacted
 /// together. Under load, each compaction also rewrites L1 and files at the edges of its range.
@@ -103,6 +103,7 @@ impl Purger {
         };
         let files = self.obsolete_files.insert(files);
         for _ in 0..CHECKS_MAX {
+            delete_unused_files(engine)?;
             files.retain(|file| file.exists());
             if files.is_empty() {
                 break;
@@ -157,6 +158,14 @@ impl Purger {
         }
         plan
     }
+}
+
+/// Makes RocksDB delete its obsolete files now. If a point read is the last to release a file,
+/// RocksDB would otherwise keep it until the next flush or compaction.
+fn delete_unused_files(engine: &Engine) -> Result<(), Error> {
+    let result = engine.db.disable_file_deletions();
+    let result = result.and_then(|()| engine.db.enable_file_deletions());
+    result.map_err(|error| engine_error("deleting obsolete files", error))
 }
 
 /// Returns false only if the store has no record at all in the range, live or deleted.

@@ -731,6 +731,27 @@ fn purge_of_any_deletions_is_complete_and_rewrites_files_about_once() {
     }
 }
 
+/// A point read that outlasts a compaction does not leave its input files on disk.
+#[test]
+fn purge_finishes_next_to_point_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).unwrap();
+    Bodies::random(20, 500).put(&store, Column::State, entry);
+    compact_all(&store);
+    let keys: Vec<Bytes> = (0..20_000).map(entry).collect();
+    std::thread::scope(|scope| {
+        let purges = scope.spawn(|| {
+            for index in 0..20 {
+                delete(&store, [index]);
+                assert!((0..5).any(|_| store.purge().unwrap().deferred == 0));
+            }
+        });
+        while !purges.is_finished() {
+            store.get_many(Column::State, &keys).unwrap();
+        }
+    });
+}
+
 /// Snapshots that overlap each other do not postpone the purge of a queue that stays busy.
 #[test]
 fn later_deletions_do_not_postpone_a_deferred_purge() {
