@@ -44,7 +44,7 @@ impl Background {
         *tick.insert(next)
     }
 
-    /// Sends a receipt ack on the next tick, unless a later one replaces it.
+    /// Sends a receipt ack on the next tick, unless a higher one replaces it.
     pub(super) fn queue_receipt_ack(self: &Arc<Self>, node: NodeId, ack: GrantCredits) {
         let mut acks = self.receipt_acks.lock();
         if acks.is_empty() {
@@ -58,7 +58,8 @@ impl Background {
                 }
             });
         }
-        acks.insert(ack.attachment, (node, ack));
+        let (_, queued) = acks.entry(ack.attachment).or_insert((node, ack));
+        queued.receipt_revision = queued.receipt_revision.max(ack.receipt_revision);
     }
 
     /// Sends the queued receipt ack of an attachment that is about to end.
