@@ -79,6 +79,8 @@ impl Options {
         options.set_db_write_buffer_size(self.write_buffer_bytes);
         options.set_max_open_files(self.open_files_max);
         options.set_max_background_jobs(self.background_jobs_max);
+        // Lets a purge's compactions use several cores.
+        options.set_max_subcompactions(self.background_jobs_max.unsigned_abs());
         // Spreads out writeback, so that a WAL sync does not wait for an entire table file.
         options.set_bytes_per_sync(MIB as u64);
         options.set_paranoid_checks(true);
