@@ -28,9 +28,10 @@ impl Backoff {
         self.failures = 0;
     }
 
-    /// Whether exactly one failure has occurred since the last success.
-    pub(crate) fn is_first_failure(&self) -> bool {
-        self.failures == 1
+    /// Returns the number of failures since the last success.
+    #[must_use]
+    pub fn failures(&self) -> u32 {
+        self.failures
     }
 
     /// Records a failure and returns the delay: a random value between 50% and 100% of the current

@@ -273,7 +273,7 @@ impl Conversation {
             let delay = self.backoff.next_delay();
             let delay = delay.max(rejection.retry_after.unwrap_or_default());
             stall.until =
-                (!is_position_error || !self.backoff.is_first_failure()).then(|| now + delay);
+                (!is_position_error || self.backoff.failures() != 1).then(|| now + delay);
         }
         if rejection.code == Code::ClockAhead {
             for pending in &mut self.pending {

@@ -1,6 +1,6 @@
 //! The state that the public handle and the workers share.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -18,6 +18,7 @@ use crate::database::Database;
 use crate::history::transfer::PartialPart;
 use crate::store::Store;
 use crate::store::device::Identity;
+use crate::store::files::TransferKey;
 use crate::{ConnectionState, Error, Event, Options, Result};
 
 /// Maximum number of unsent typing and presence events. The oldest are dropped.
@@ -47,6 +48,8 @@ pub(crate) struct Context {
     pub(crate) state: watch::Sender<ConnectionState>,
     /// Whether the session has nothing in flight in either direction. Only set during `sync`.
     pub(crate) is_caught_up: watch::Sender<bool>,
+    /// The transfers that keep failing without progress. `sync` does not wait for such downloads.
+    pub(crate) stalled_transfers: Mutex<HashSet<TransferKey>>,
     /// The epoch of this client's first session; see `Attach.client`.
     pub(crate) epoch: Mutex<Option<Epoch>>,
     pub(crate) ephemeral: broadcast::Sender<EphemeralEvent>,
@@ -130,6 +133,7 @@ impl Context {
             pause_requested: Notify::new(),
             state: watch::Sender::new(state),
             is_caught_up: watch::Sender::default(),
+            stalled_transfers: Mutex::default(),
             epoch: Mutex::default(),
             ephemeral: broadcast::Sender::new(EPHEMERAL_EVENTS_MAX),
             is_present: watch::Sender::default(),

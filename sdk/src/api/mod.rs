@@ -104,7 +104,8 @@ impl Roost {
     ///
     /// Returns false if `timeout_ms` elapses or `pause` is called first, or if another process has
     /// the session. That process then stores the messages, unless it was frozen without `pause`.
-    /// With `is_background`, it also returns false if downloads are left for the app.
+    /// It also returns false if downloads remain: those that keep failing, such as that of a file
+    /// which the server has lost, or with `is_background`, any.
     ///
     /// # Errors
     /// `Server` if the server has ended the session, for example with `REGISTERED_ELSEWHERE`.
@@ -244,11 +245,12 @@ async fn catch_up(context: &Context) -> Result<bool> {
             | ConnectionState::Offline { .. } => {}
         }
         if is_caught_up {
-            let work = |tx: &Transaction<'_>| Ok((tx.pending_count()?, tx.has_downloads()?));
-            let (pending_count, has_downloads) = context.database.transact(work).await?;
+            let work = |tx: &Transaction<'_>| Ok((tx.pending_count()?, tx.downloads()?));
+            let (pending_count, downloads) = context.database.transact(work).await?;
+            let is_stalled = |key| context.stalled_transfers.lock().contains(key);
             // A second process does not transfer files, so it may be unable to empty the outbox.
-            if context.is_background || pending_count == 0 && !has_downloads {
-                return Ok(!has_downloads);
+            if context.is_background || pending_count == 0 && downloads.iter().all(is_stalled) {
+                return Ok(downloads.is_empty());
             }
         }
         changes.changed().await.map_err(Error::internal)?;

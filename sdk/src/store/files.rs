@@ -23,6 +23,9 @@ const UNREAD_BYTES_MAX: i64 = 64 << 20;
 /// Number of recent messages whose files are downloaded when a message request is accepted.
 const WITHHELD_SCAN_MAX: u32 = 50;
 
+/// The chat and sort key of a transfer's message.
+pub(crate) type TransferKey = (String, i64);
+
 /// A pending operation on a message's file.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Transfer {
@@ -168,9 +171,9 @@ impl Transaction<'_> {
         self.documents(SQL, [limit])
     }
 
-    pub(crate) fn has_downloads(&self) -> Result<bool> {
-        const SQL: &str = "SELECT 1 FROM transfers WHERE data ->> 'kind' = 'Download'";
-        Ok(self.value::<i64>(SQL, [])?.is_some())
+    pub(crate) fn downloads(&self) -> Result<Vec<TransferKey>> {
+        const SQL: &str = "SELECT chat, sort_key FROM transfers WHERE data ->> 'kind' = 'Download'";
+        self.rows(SQL, [])
     }
 
     pub(crate) fn transfer(&self, chat: &str, sort_key: i64) -> Result<Option<Transfer>> {

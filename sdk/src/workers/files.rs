@@ -14,10 +14,13 @@ use super::BACKOFF;
 use super::media::{Media, permanent_code};
 use crate::context::{Context, Login};
 use crate::store::Transaction;
-use crate::store::files::{Transfer, TransferKind};
+use crate::store::files::{Transfer, TransferKey, TransferKind};
 use crate::{Error, Event, FileMetadata, Message, Result};
 
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
+/// Number of consecutive attempts without progress after which a transfer counts as stalled. Their
+/// backoff adds up to at least 3 s, which outlasts a failover.
+const STALLED_FAILURES_MIN: u32 = 5;
 /// Downloads wait rather than leave less space than this for messages.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 /// Delay before the list of transfers is read again after a failure of the store.
@@ -40,7 +43,8 @@ struct Retry {
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let mut written = login.database.notifier.written.subscribe();
     let (mut attempts, mut active) = (FuturesUnordered::new(), HashSet::new());
-    let mut retries: HashMap<(String, i64), Retry> = HashMap::new();
+    let mut retries: HashMap<TransferKey, Retry> = HashMap::new();
+    context.stalled_transfers.lock().clear();
     loop {
         if active.is_empty() {
             context.wait_until_online().await;
@@ -83,11 +87,22 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
         tokio::select! {
             Some((key, retry)) = attempts.next() => {
                 active.remove(&key);
+                record_outcome(context, &key, retry.as_ref());
                 retries.extend(retry.map(|retry| (key, retry)));
             }
             _ = written.changed() => {}
             () = sleep_until(retry_at.unwrap_or(now)), if retry_at.is_some() => {}
         }
+    }
+}
+
+/// Lets `sync` know whether a transfer has stalled.
+fn record_outcome(context: &Context, key: &TransferKey, retry: Option<&Retry>) {
+    if retry.is_some_and(|retry| retry.backoff.failures() >= STALLED_FAILURES_MIN) {
+        context.stalled_transfers.lock().insert(key.clone());
+        context.is_caught_up.send_modify(|_| {});
+    } else {
+        context.stalled_transfers.lock().remove(key);
     }
 }
 

@@ -1,9 +1,11 @@
 //! The features that depend on the server's account and file APIs.
 
 use anyhow::{Result, ensure};
+use roost_chaos_tests::test_cluster::with_timeout;
 use roost_sdk::{Attachment, ConnectionState, DeliveryStatus, Error, GroupPatch, ProfilePatch};
 
 use super::{ANN, BOB, Fixture, deliver, download, find, is_downloaded, texts, until};
+use crate::STEP_TIMEOUT;
 use crate::media::SAMPLE_MEDIA_DIR;
 use crate::mock_app_backend::Backend;
 
@@ -133,6 +135,24 @@ async fn uploads_fail_over_and_accepting_a_request_downloads_them() -> Result<()
     ensure!(!is_downloaded(&find(&bob, ANN, "0", |_| true).await?));
     bob.set_contact_name(ANN.into(), "Ann".into()).await?;
     find(&bob, ANN, "0", is_downloaded).await?;
+    fixture.cluster.finish().await
+}
+
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn lost_file_does_not_block_sync_and_arrives_once_restored() -> Result<()> {
+    let (fixture, ann, bob) = Fixture::start("").await?;
+    let bytes = fixture.send_file(&ann, 1_000).await?;
+    let message = find(&bob, ANN, "file", |_| true).await?;
+    let (media, hidden) = (
+        fixture.cluster.local.node(1).data_dir().join("media"),
+        fixture.path("media"),
+    );
+    std::fs::rename(&media, &hidden)?;
+    bob.download(message).await?;
+    ensure!(!with_timeout(STEP_TIMEOUT, "sync", bob.sync(u32::MAX)).await??);
+    std::fs::rename(&hidden, &media)?;
+    ensure!(bob.sync(u32::MAX).await? && download(&bob).await? == bytes);
     fixture.cluster.finish().await
 }
 
