@@ -18,8 +18,8 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::notices;
-use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
+use crate::storage::{Column, Error, value};
 
 /// Maximum number of contacts per user. Adding more fails with `QUEUE_FULL`.
 const CONTACTS_MAX: u32 = 2000;
@@ -50,11 +50,36 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Ou
         contact.is_listed = true;
         return commit_change(ctx, change, &[]);
     }
-    let final_actions = [Subscription::Unsubscribe, Subscription::Unsubscribed];
-    let mut final_actions = final_actions.to_vec();
-    final_actions.retain(|action| apply_outbound(&mut change.after, *action));
-    change.after = Contact::default();
-    commit_change(ctx, change, &final_actions)
+    let actions = final_actions(take(&mut change.after));
+    commit_change(ctx, change, &actions)
+}
+
+/// Removes all of a user's entries and ends their subscriptions, without notifying the user's
+/// devices. The limits on the entries bound the number of outbox rows.
+pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+    let mut row = settings::load(ctx, user_id)?;
+    if take(&mut row.contacts) + take(&mut row.subscription_requests) == 0 {
+        return Ok(());
+    }
+    settings::put(ctx, user_id, &row);
+    let range = keys::contacts_of(ctx.prefix(), user_id);
+    for (key, bytes) in ctx.txn.scan(range).collect::<Result<Vec<_>, _>>()? {
+        if let Key::Contact(_, _, peer) = Key::decode(Column::State, &key)? {
+            for action in final_actions(value::decode("contact", &key, bytes)?) {
+                let item = outbox::subscription_item(user_id, peer, action);
+                outbox::enqueue_item(ctx, ctx.shard_of(peer), item)?;
+            }
+        }
+        ctx.txn.delete(key);
+    }
+    Ok(())
+}
+
+/// Returns the actions that end an entry's subscriptions and requests.
+fn final_actions(mut contact: Contact) -> Vec<Subscription> {
+    let mut actions = vec![Subscription::Unsubscribe, Subscription::Unsubscribed];
+    actions.retain(|action| apply_outbound(&mut contact, *action));
+    actions
 }
 
 /// Requests, approves or cancels a presence subscription.

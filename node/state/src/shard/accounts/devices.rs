@@ -2,7 +2,7 @@
 //!
 //! A device that is added with a link code or by another device joins an existing account. An
 //! administrator's command also creates the account if needed. Registering a phone number replaces
-//! all devices, and the new device receives the queued messages.
+//! all devices, and the new device receives the undelivered messages.
 //!
 //! While a user has multiple devices, a job removes devices that have been offline for a long time.
 //! Without it, entries would be retained for those devices until the entries expire.
@@ -100,7 +100,8 @@ pub(crate) fn add_to_account(
 }
 
 /// Replaces all devices of a phone number's account with a new one, creating the account if needed.
-/// Queued entries go to the new device. `user` is the account's row.
+/// The number may have a new owner, so the new device receives only the incoming messages that no
+/// earlier device acknowledged. `user` is the account's row.
 pub(crate) fn replace_all(
     ctx: &mut ApplyContext<'_, '_>,
     register: &Register,
@@ -117,21 +118,20 @@ pub(crate) fn replace_all(
     settings::revoke_link_code(ctx, user_id)?;
     let mut device = new_device(ctx, &mut user, &register.name, &register.key_hash);
     device.server_key.clone_from(&register.server_key);
-    let revisions = old_devices.iter().map(|device| device.receipt_revision);
-    device.receipt_revision = revisions.min().unwrap_or(0);
-    let has_history = user.history_window.is_some() || user.history_entries > 0;
-    if has_history {
-        history::discard(&mut user, &mut device);
+    device.cursor_seq = user.delivered_seq.max(user.trimmable_seq);
+    device.receipt_revision = user.next_revision - 1;
+    user.discarded_copies_seq = user.next_seq - 1;
+    history::discard(&mut user);
+    // The first device has no predecessor, so its account needs no settings row.
+    if device.device > 1 {
         let mut account = settings::load(ctx, user_id)?;
         account.history_first_device = device.device;
         settings::put(ctx, user_id, &account);
     }
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
-    if has_history {
-        acks::trim_and_report(ctx, user_id, &mut user)?;
-        receipt_inbox::start_trim(ctx, user_id, &mut user)?;
-    }
+    acks::trim_and_report(ctx, user_id, &mut user)?;
+    receipt_inbox::start_trim(ctx, user_id, &mut user)?;
     for device in &old_devices {
         notices::notify_device_change(ctx, user_id, &mut user, device, DeviceChange::Removed)?;
     }

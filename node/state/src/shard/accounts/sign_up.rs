@@ -12,7 +12,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings::LockPurpose;
-use super::{devices, lifecycle, settings};
+use super::{contacts, devices, lifecycle, settings};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::engine::timers;
@@ -87,7 +87,8 @@ fn pin_outcome(requested_ms: u64) -> Outcome {
 
 /// Registers a phone number with a PIN. The new device replaces all other devices. If those devices
 /// have been offline for a long time, the new device gets a fresh account, because the number may
-/// have been reassigned. Retrying with the same key returns the same outcome.
+/// have been reassigned. The contact list is kept only if the registration lock was given. Retrying
+/// with the same key returns the same outcome.
 pub(crate) fn register(
     ctx: &mut ApplyContext<'_, '_>,
     command: &Register,
@@ -152,6 +153,8 @@ pub(crate) fn register(
             Code::RegisteredElsewhere,
         )?;
     }
+    let lock_hash = settings::load(ctx, &command.user)?.lock_hash;
+    let is_same_owner = !lock_hash.is_empty() && lock_hash == command.lock_hash;
     if let Err(rejection) = settings::verify_lock(
         ctx,
         &command.user,
@@ -162,6 +165,9 @@ pub(crate) fn register(
         return Ok(rejected_with(rejection));
     }
     put(ctx, phone_hash, &row);
+    if !is_same_owner {
+        contacts::remove_all(ctx, &command.user)?;
+    }
     let mut add_outcome = devices::replace_all(ctx, command, user)?;
     if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {
         device.is_pin_verified = true;

@@ -219,17 +219,21 @@ pub(crate) fn enqueue_subscription(
         return Ok(false);
     }
     for &action in actions {
-        let item = OutboxItem {
-            to: to.to_owned(),
-            content: Some(Content::Subscription(SubscriptionChange {
-                from: from.to_owned(),
-                action: action.into(),
-            })),
-        };
         let head = load_head(ctx, destination)?;
-        append_item(ctx, destination, head, item);
+        append_item(ctx, destination, head, subscription_item(from, to, action));
     }
     Ok(true)
+}
+
+/// Returns the item that carries a subscription action.
+pub(crate) fn subscription_item(from: &str, to: &str, action: Subscription) -> OutboxItem {
+    OutboxItem {
+        to: to.to_owned(),
+        content: Some(Content::Subscription(SubscriptionChange {
+            from: from.to_owned(),
+            action: action.into(),
+        })),
+    }
 }
 
 /// Appends an item to the copy outbox, so that it is ordered with the rows from

@@ -11,7 +11,7 @@
 //!
 //! Edits, deletions, expiry and account removal treat these entries like any others.
 
-use roost_proto::storage::{Device, HistoryWindow, User};
+use roost_proto::storage::{HistoryWindow, User};
 
 use super::cleanup_schedule;
 use crate::shard::engine::apply_context::ApplyContext;
@@ -52,14 +52,11 @@ pub(crate) fn release_due_ms(ctx: &ApplyContext<'_, '_>, user_id: &str, stored_m
     )
 }
 
-/// Releases the entire history, because the user's phone number may have a new owner. `device`,
-/// which replaces all other devices, receives only messages that were never delivered. The
-/// caller deletes the released rows and stores `user`.
-pub(crate) fn discard(user: &mut User, device: &mut Device) {
-    user.history_window = Some(empty_window(user));
-    user.discarded_copies_seq = user.next_seq - 1;
-    device.cursor_seq = user.delivered_seq.max(user.trimmable_seq);
-    device.receipt_revision = user.next_revision - 1;
+/// Releases the entire history. The caller deletes the released rows and stores `user`.
+pub(crate) fn discard(user: &mut User) {
+    if user.history_window.is_some() || user.history_entries > 0 {
+        user.history_window = Some(empty_window(user));
+    }
 }
 
 fn empty_window(user: &User) -> HistoryWindow {

@@ -5,7 +5,7 @@
 
 use roost_base::ids::DeviceId;
 use roost_proto::storage::{Device, Entry, ReceiptRow};
-use roost_proto::v1::{Range, Receipt, Receipts};
+use roost_proto::v1::{Kind, Range, Receipt, Receipts};
 
 use super::Reader;
 use crate::shard::engine::numbered_rows;
@@ -203,14 +203,16 @@ impl Slice {
     /// Removes the copies of messages that this device sent and appends their seqs to `own_seqs`,
     /// whose existing seqs must all be lower. Skipped ranges above `max_gap_seq` are also moved
     /// to `own_seqs`, because they are copies that were deleted once the other devices had
-    /// acknowledged them. So are discarded copies and gaps in the history, which the device was
-    /// never meant to receive.
+    /// acknowledged them. So are discarded copies and notices, and gaps in the history, which the
+    /// device was never meant to receive.
     pub fn remove_own_copies(&mut self, device: DeviceId, own_seqs: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
             let is_own = envelope.is_some_and(|message| {
-                !message.to.is_empty()
-                    && (message.device == device.0 || *seq <= self.discarded_copies_seq)
+                let is_copy = !message.to.is_empty();
+                let is_account_notice = message.kind() == Kind::Notice && message.group.is_empty();
+                is_copy && message.device == device.0
+                    || (is_copy || is_account_notice) && *seq <= self.discarded_copies_seq
             });
             if is_own {
                 delivery_tracking::push_seq(own_seqs, *seq);

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
+use roost_base::ids::DeviceId;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::notice::Notice as NoticeKind;
-use roost_proto::v1::{Code, Notice, Status};
+use roost_proto::v1::{Code, Notice, Status, Subscription};
 
 use crate::shard::PIN_TTL_MS;
 use crate::shard::accounts::settings::LOCK_ACTIVATION_DELAY_MS;
@@ -232,16 +233,54 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
     );
 
     let user = shard.user(PHONE);
-    assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 0));
+    assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 2));
     assert_eq!(user.idle_device_job, None);
-    // Three messages, plus one notice per replaced device.
-    assert_eq!(shard.seqs(PHONE), [1, 2, 3, 4, 5]);
+    // The message that no device acknowledged, plus one notice per replaced device.
+    assert_eq!(shard.seqs(PHONE), [3, 4, 5]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));
     assert_eq!(shard.ack(PHONE, 3, 5), Ok((5, false)));
     assert_eq!(
         pending_receipts(&shard),
         [2, 3].map(|seq| delivered("alice", seq))
     );
+}
+
+#[test]
+fn contacts_survive_registration_only_with_the_lock_code() {
+    for (mut shard, code) in [(registered_shard(), ""), (locked_shard(), "right")] {
+        for (user, peer, action) in [
+            (PHONE, "bob", Subscription::Subscribe),
+            ("bob", PHONE, Subscription::Subscribed),
+            ("alice", PHONE, Subscription::Subscribe),
+        ] {
+            let subscribe = Subscribe {
+                user: user.into(),
+                by_device: 0,
+                peer: peer.into(),
+                action: action.into(),
+            };
+            assert_eq!(shard.execute(Command::Subscribe(subscribe)), Ok(false));
+            shard.drain_outbox();
+        }
+        assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+        let command = Register {
+            lock_hash: Bytes::from_static(code.as_bytes()),
+            ..with_correct_pin(1, 9)
+        };
+        assert_eq!(register(&mut shard, command), Ok(2));
+        shard.drain_outbox();
+
+        let is_kept = !code.is_empty();
+        let contact = |user, peer| shard.reader().contact(user, peer).unwrap().unwrap();
+        assert_eq!(contact(PHONE, "bob").is_listed, is_kept);
+        assert_eq!(contact(PHONE, "alice").is_pending_in, is_kept);
+        assert_eq!(contact("bob", PHONE).is_subscriber, is_kept);
+        assert_eq!(contact("alice", PHONE).is_pending_out, is_kept);
+        // The queued notices would reveal the contacts. Only the replaced device is reported.
+        let mut slice = shard.reader().entries(PHONE, 1, 99, u64::MAX).unwrap();
+        slice.remove_own_copies(DeviceId(2), &mut Vec::new());
+        assert_eq!(slice.entries.len(), 1);
+    }
 }
 
 #[test]
@@ -417,13 +456,13 @@ fn registration_after_long_inactivity_resets_account() {
 
         let reader = shard.reader();
         let is_retained = [
-            !reader.contacts(PHONE).unwrap().is_empty(),
             !reader.blocked(PHONE).unwrap().is_empty(),
             !reader.profile(PHONE).unwrap().name.is_empty(),
             !reader.memberships(PHONE).unwrap().is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
-        assert_eq!(is_retained, [!is_reset; 5], "after {days} days");
+        assert_eq!(is_retained, [!is_reset; 4], "after {days} days");
+        assert_eq!(reader.contacts(PHONE).unwrap(), []);
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
         assert_eq!(user.incarnation, 1 + u64::from(is_reset));
