@@ -1,5 +1,6 @@
 //! Injects each fault once into a cluster under load. Every test runs the `chaos` binary in its own
 //! namespaces, so several can run at a time. Tests whose names start with `root_` require root.
+//! `ROOST_CHAOS_SEED` replaces the default seed.
 
 use std::path::Path;
 use std::process::Command;
@@ -57,11 +58,12 @@ fn scenarios_cover_every_fault() -> Result<()> {
 
 fn run(test: &str, scenario: &str) -> Result<()> {
     let reports = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("chaos");
+    let seed = std::env::var("ROOST_CHAOS_SEED").unwrap_or_else(|_| "1".to_owned());
     let status = Command::new(env!("CARGO_BIN_EXE_chaos"))
         .args([
             "--scenario",
             scenario,
-            "--seed=1",
+            &format!("--seed={seed}"),
             "--hold=2",
             RATE,
             "--out",
