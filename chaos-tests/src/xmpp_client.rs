@@ -58,7 +58,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 /// A connection and its buffer of unread input.
 pub struct XmppClient {
     stream: Box<dyn Duplex>,
-    buffer: String,
+    buffer: Vec<u8>,
 }
 
 impl XmppClient {
@@ -98,7 +98,7 @@ impl XmppClient {
         const SASL: &str = "urn:ietf:params:xml:ns:xmpp-sasl";
         let mut client = Self {
             stream,
-            buffer: String::new(),
+            buffer: Vec::new(),
         };
         client.open_stream().await?;
         let login = STANDARD.encode(format!("\0{}\0{}", account.user, account.password));
@@ -157,17 +157,18 @@ impl XmppClient {
     async fn read_frame(&mut self, find_end: impl Fn(&str) -> Option<usize>) -> Result<String> {
         let mut bytes = [0; 16 * 1024];
         loop {
-            if let Some(find_end) = find_end(&self.buffer) {
-                let rest = self.buffer.split_off(find_end);
-                return Ok(std::mem::replace(&mut self.buffer, rest));
+            // A read may end in the middle of a character.
+            let text = self.buffer.utf8_chunks().next().map_or("", |it| it.valid());
+            if let Some(end) = find_end(text) {
+                return Ok(String::from_utf8(self.buffer.drain(..end).collect())?);
             }
             let read = self.stream.read(&mut bytes);
             let count = with_timeout(READ_TIMEOUT, "data from the node", read).await??;
             if count == 0 {
-                bail!("the node closed the connection: {}", self.buffer);
+                let rest = String::from_utf8_lossy(&self.buffer);
+                bail!("the node closed the connection: {rest}");
             }
-            // The tests send only ASCII, so characters are never split across reads.
-            self.buffer.push_str(std::str::from_utf8(&bytes[..count])?);
+            self.buffer.extend_from_slice(&bytes[..count]);
         }
     }
 }

@@ -67,9 +67,10 @@ pub use message::{
     SendResult, message_file, message_text, notice_text, role_name,
 };
 pub use options::{AttachOptions, Options, SendOptions};
+pub use roost_api::content;
 pub use roost_api::v1::{
-    Code, Contact, Envelope, EphemeralEvent, File, Kind, Presence, Reference, Relation, Status,
-    Subscription, ephemeral_event,
+    Code, Contact, Custom, Envelope, EphemeralEvent, File, Kind, Presence, Reference, Relation,
+    Status, Subscription, ephemeral_event,
 };
 pub use streams::{Entries, EphemeralEvents, Events, Lagged, Receipts};
 pub use tls::Trust;

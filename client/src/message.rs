@@ -1,9 +1,8 @@
 //! Types that a client sends and receives: send results, queue entries, receipts and events.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use prost::Message as _;
+use roost_api::content::{Body, Content};
 use roost_api::v1::{self, Kind, Status};
 
 use crate::error::ServerError;
@@ -67,7 +66,7 @@ pub struct SendResult {
     /// - `QUEUE_FULL`: the recipient's queue is full.
     /// - `SENDER_QUOTA`: the sender has used up their share of the recipient's queue.
     /// - `TOO_LARGE`: the body exceeds the server's size limit.
-    /// - `INVALID`: the id, recipient, kind or TTL is malformed.
+    /// - `INVALID`: the id, recipient, content or TTL is malformed.
     /// - `FORBIDDEN`: the sender may not post to the group, or may not edit or delete the related
     ///   message.
     /// - `ID_TOO_OLD`: the id is too old to be deduplicated. An earlier attempt may have been
@@ -261,35 +260,33 @@ impl Delivery {
     }
 }
 
-/// Returns the display text of a message, or `None` for data messages, notices and bodies that
-/// cannot be decoded.
+/// Returns a message as one text, or `None` for data, notices and unsupported messages. For its
+/// full meaning, use [`Content::of`].
 #[must_use]
-pub fn message_text(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
-    match envelope.kind() {
-        Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok().map(Cow::from),
-        Kind::Stanza | Kind::File => Some(Cow::from(match message_file(envelope) {
-            Some(file) => {
-                let summary = format!("{} ({})", file.name, format_size(file.size));
-                match &file.caption[..] {
-                    "" => summary,
-                    text => format!("{summary}: {text}"),
-                }
-            }
-            None => v1::Stanza::decode(envelope.body.clone()).ok()?.text,
-        })),
-        Kind::Data | Kind::Notice => None,
+pub fn message_text(envelope: &v1::Envelope) -> Option<String> {
+    match Content::of(envelope) {
+        Content::Post {
+            body: Body::Data | Body::Unsupported,
+            ..
+        } => None,
+        Content::Post {
+            body: Body::File(file),
+            ..
+        } => {
+            let summary = format!("{} ({})", file.name, format_size(file.size));
+            Some(match &file.caption[..] {
+                "" => summary,
+                text => format!("{summary}: {text}"),
+            })
+        }
+        content => Some(content.text().to_owned()),
     }
 }
 
 /// Returns the file attached to a message, if any. Also handles messages from XMPP clients.
 #[must_use]
 pub fn message_file(envelope: &v1::Envelope) -> Option<v1::File> {
-    let body = envelope.body.clone();
-    match envelope.kind() {
-        Kind::File => v1::File::decode(body).ok(),
-        Kind::Stanza => v1::Stanza::decode(body).ok()?.file,
-        _ => None,
-    }
+    Content::of(envelope).file().cloned()
 }
 
 /// Formats a byte count for display.

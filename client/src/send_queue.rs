@@ -176,6 +176,7 @@ impl Conversation {
             relates_to: message.relates_to.clone(),
             status_of: None,
             last_removal: None,
+            excluded: Vec::new(),
         })
     }
 
@@ -272,8 +273,7 @@ impl Conversation {
             // A position error needs no backoff unless it repeats.
             let delay = self.backoff.next_delay();
             let delay = delay.max(rejection.retry_after.unwrap_or_default());
-            stall.until =
-                (!is_position_error || self.backoff.failures() != 1).then(|| now + delay);
+            stall.until = (!is_position_error || self.backoff.failures() != 1).then(|| now + delay);
         }
         if rejection.code == Code::ClockAhead {
             for pending in &mut self.pending {

@@ -73,6 +73,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         relates_to: None,
         status_of: None,
         last_removal: None,
+        excluded: Vec::new(),
     };
     let read = ReadMark {
         from: "bob".to_owned(),

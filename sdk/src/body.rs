@@ -1,44 +1,70 @@
-//! Encoding and decoding of message bodies. A sender can put any bytes into a body, so decoding
-//! never fails: an error would keep the device from getting past that entry.
+//! Converts between stored messages and the bodies that [`roost_api::content`] defines, and checks
+//! the images in them.
 
 use imagesize::ImageType;
 use prost::Message as _;
-use roost_api::v1::{self, Envelope, Kind};
+use roost_api::content::Body;
+use roost_api::v1::{self, Kind};
 
-use crate::text::safe_file_name;
 use crate::{Content, FileMetadata, Message, clamp};
 
 /// Maximum pixel counts. A small file can otherwise decode to gigabytes.
 const IMAGE_PIXELS_MAX: usize = 25_000_000;
 const THUMBNAIL_PIXELS_MAX: usize = 1024 * 1024;
-/// Larger declared dimensions are treated as unknown.
-const SIDE_PIXELS_MAX: u32 = 65_535;
-const WAVEFORM_LENGTH_MAX: usize = 64;
 
-/// Returns the content and text of a message, or `None` if it is malformed or not for display.
-pub(crate) fn decode(envelope: &Envelope) -> Option<(Content, String)> {
-    if envelope.is_redacted {
-        return Some((Content::Redacted, String::new()));
-    }
-    let body = &envelope.body[..];
-    match envelope.kind() {
-        Kind::Text => Some((Content::Text, String::from_utf8_lossy(body).into_owned())),
-        Kind::File => v1::File::decode(body).ok().map(decode_file),
-        Kind::Stanza => {
-            let v1::Stanza { text, file, .. } = v1::Stanza::decode(body).ok()?;
-            file.map(decode_file)
-                .or((!text.is_empty()).then_some((Content::Text, text)))
-        }
-        Kind::Data | Kind::Notice => None,
-        Kind::Unspecified => Some((Content::Unknown, String::new())),
-    }
+/// Returns the content and text of a message, or `None` if it is not for display.
+pub(crate) fn decode(body: Body) -> Option<(Content, String)> {
+    Some(match body {
+        Body::Text(text) => (Content::Text, text),
+        Body::File(file) => decode_file(file),
+        Body::Custom(custom) => (
+            Content::Custom {
+                custom_type: custom.r#type,
+                payload: custom.payload,
+            },
+            custom.text,
+        ),
+        Body::Data => return None,
+        Body::Redacted => (Content::Redacted, String::new()),
+        Body::Unsupported => (Content::Unsupported, String::new()),
+    })
 }
 
 pub(crate) fn encode(message: &Message) -> (Kind, Vec<u8>) {
-    match message.file() {
-        Some(file) => (Kind::File, encode_file(file, &message.text).encode_to_vec()),
-        None => (Kind::Text, message.text.clone().into_bytes()),
+    if let Some(file) = message.file() {
+        (Kind::File, encode_file(file, &message.text).encode_to_vec())
+    } else if let Some(custom) = encode_custom(message) {
+        (Kind::Custom, custom.encode_to_vec())
+    } else {
+        (Kind::Text, message.text.clone().into_bytes())
     }
+}
+
+/// Gives an outgoing message the content that its recipients will see.
+pub(crate) fn validate(message: &mut Message) -> crate::Result<()> {
+    let (kind, body) = encode(message);
+    let content = roost_api::content::Content::parse(kind, &body.into(), None)
+        .map_err(crate::Error::invalid)?;
+    if let (Some(file), Some(valid)) = (message.file_mut(), content.file()) {
+        file.name.clone_from(&valid.name);
+        (file.width, file.height) = (valid.width, valid.height);
+    }
+    Ok(())
+}
+
+pub(crate) fn encode_custom(message: &Message) -> Option<v1::Custom> {
+    let Content::Custom {
+        custom_type,
+        payload,
+    } = &message.content
+    else {
+        return None;
+    };
+    Some(v1::Custom {
+        r#type: custom_type.clone(),
+        payload: payload.clone(),
+        text: message.text.clone(),
+    })
 }
 
 pub(crate) fn encode_file(file: &FileMetadata, caption: &str) -> v1::File {
@@ -58,32 +84,20 @@ pub(crate) fn encode_file(file: &FileMetadata, caption: &str) -> v1::File {
     }
 }
 
-pub(crate) fn decode_file(file: v1::File) -> (Content, String) {
-    let has_size = [file.width, file.height]
-        .iter()
-        .all(|side| (1..=SIDE_PIXELS_MAX).contains(side));
-    let (width, height) = if has_size {
-        (file.width, file.height)
-    } else {
-        (0, 0)
-    };
+fn decode_file(file: v1::File) -> (Content, String) {
     let metadata = FileMetadata {
         is_expired: !is_file_id(&file.id),
         is_downloaded: false,
         id: file.id,
-        name: safe_file_name(&file.name),
+        name: file.name,
         mime_type: file.r#type,
         size_bytes: clamp(file.size),
         digest: file.digest.into(),
         thumbnail: safe_thumbnail(&file.thumbnail),
-        width,
-        height,
+        width: file.width,
+        height: file.height,
         duration_ms: file.duration_ms,
-        waveform: file
-            .waveform
-            .into_iter()
-            .take(WAVEFORM_LENGTH_MAX)
-            .collect(),
+        waveform: file.waveform.into(),
     };
     (Content::File { metadata }, file.caption)
 }

@@ -149,6 +149,7 @@ impl Sender {
             relates_to: None,
             status_of: None,
             last_removal: None,
+            excluded: Vec::new(),
         }));
     }
 

@@ -35,7 +35,7 @@ impl Conversation {
             to,
             producer_id: self.producer_id,
             position: self.position,
-            kind: Kind::Data.into(),
+            kind: Kind::Text.into(),
             body: random_body(if is_deletion { 0 } else { BODY_BYTES }).into(),
             sent_at_ms: now_ms,
             relates_to: relation.map(|relation| {

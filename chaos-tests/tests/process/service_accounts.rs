@@ -519,7 +519,7 @@ async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
             let body = if relation == Relation::Deletion {
                 ""
             } else {
-                "x"
+                "👍"
             };
             ann.send(to, body, relating_to(relation, ANN, message_ref))
                 .await?

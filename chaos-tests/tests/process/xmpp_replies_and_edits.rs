@@ -190,8 +190,8 @@ async fn check_direct_chat(pair: &mut ClientPair, a1: Cursor) -> Result<()> {
         default_options().kind(Kind::Data),
     )
     .await?;
-    let reaction = format!("<reactions {REACTIONS_XMLNS} id='a1'><reaction>+1</reaction>");
-    pair.send_from_native("+1", relating_to(Reaction, ANN, a1), &reaction)
+    let reaction = format!("<reactions {REACTIONS_XMLNS} id='a1'><reaction>👍</reaction>");
+    pair.send_from_native("👍", relating_to(Reaction, ANN, a1), &reaction)
         .await?;
     let reply = format!("<reply {REPLIES_XMLNS} id='a1' to='{ANN}@localhost'/>");
     let b1 = pair
@@ -207,7 +207,7 @@ async fn check_direct_chat(pair: &mut ClientPair, a1: Cursor) -> Result<()> {
     let reaction = reaction.replace("a1", "b1") + "</reactions>";
     check_delivery(
         &pair.send_from_app("a4", &reaction).await?,
-        "+1",
+        "👍",
         relating_to(Reaction, BOB, b1),
     )?;
     let retract = |id| format!("<retract {RETRACTIONS_XMLNS} id='{id}'/>");
@@ -255,12 +255,12 @@ async fn check_room(pair: &mut ClientPair) -> Result<()> {
     pair.send_from_native("No", relating_to(Edit, "", h1), &correction)
         .await?;
     let reaction = format!(
-        "<reactions {REACTIONS_XMLNS} {}><reaction>-1</reaction></reactions>",
+        "<reactions {REACTIONS_XMLNS} {}><reaction>👎</reaction></reactions>",
         id(h1)
     );
     check_delivery(
         &pair.send_from_app("g3", &reaction).await?,
-        "-1",
+        "👎",
         relating_to(Reaction, BOB, h1),
     )?;
 

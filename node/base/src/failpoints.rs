@@ -79,6 +79,8 @@ failpoints! {
     RecoveryIgnoresSplits = "recovery-ignores-splits",
     /// A replica counts as caught up, and its move as finished, before it has its files.
     MoveWithoutFiles = "move-without-files",
+    /// A message is accepted even if its content is invalid.
+    ContentUnchecked = "content-unchecked",
 }
 
 /// Returns the failpoint enabled in this process, if any.

@@ -65,10 +65,10 @@ pub(crate) struct Args {
     #[arg(long)]
     receipts: bool,
     /// Print one JSON object per line. Entries have the fields seq, id, from, device, kind, body or
-    /// body_base64, and sent_at_ms, plus `to` if sent by another of this user's devices, and
-    /// `group` if sent to a group. Receipts have the fields receipt, peer, incarnation, up_to_seq,
-    /// exactly and lost. For `roost send --reply` and similar options, use the entry's
-    /// `message_ref` if present, otherwise its `seq`.
+    /// body_base64, and sent_at_ms, plus `to` if sent by another of this user's devices, `group`
+    /// if sent to a group, and `custom` for a custom message. Receipts have the fields receipt,
+    /// peer, incarnation, up_to_seq, exactly and lost. For `roost send --reply` and similar
+    /// options, use the entry's `message_ref` if present, otherwise its `seq`.
     #[arg(long)]
     json: bool,
 }

@@ -4,9 +4,10 @@ use std::io::IsTerminal as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use roost_client::content::{Body, Content};
 use roost_client::{
-    Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Reference, Relation, SendResult,
-    Status, message_text,
+    Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Relation, SendResult, Status,
+    message_text,
 };
 use roost_state::shard::DROPPED_SEQ;
 use serde::Serialize;
@@ -142,16 +143,19 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
             envelope.device
         );
     }
+    let content = Content::of(envelope);
     let mut fields = json!({
         "seq": delivery.seq,
         "id": envelope.id,
         "from": envelope.from,
         "device": envelope.device,
         "kind": match envelope.kind() {
-            Kind::Data => "data",
             Kind::Notice => "notice",
+            _ if content == Content::UNSUPPORTED => "unsupported",
+            Kind::Data => "data",
             Kind::Stanza => "stanza",
             Kind::File => "file",
+            Kind::Custom => "custom",
             Kind::Text | Kind::Unspecified => "text",
         },
         "sent_at_ms": envelope.sent_at_ms,
@@ -165,12 +169,19 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
     if let Some(message_ref) = envelope.message_ref {
         fields["message_ref"] = message_ref.seq.into();
     }
-    if let Some(relates_to) = &envelope.relates_to {
+    if let Some((relation, target)) = content.relation() {
         fields["relates_to"] = json!({
-            "relation": relation_name(relates_to),
-            "author": relates_to.author,
-            "seq": relates_to.message_ref.unwrap_or_default().seq,
+            "relation": relation_name(relation),
+            "author": target.author,
+            "seq": target.message_ref.seq,
         });
+    }
+    if let Content::Post {
+        body: Body::Custom(custom),
+        ..
+    } = content
+    {
+        fields["custom"] = json!({"type": custom.r#type, "payload": custom.payload});
     }
     if envelope.is_redacted {
         fields["is_redacted"] = true.into();
@@ -184,22 +195,24 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
 
 /// Formats a message body for display.
 pub(crate) fn format_body(envelope: &Envelope) -> String {
+    let content = Content::of(envelope);
     let text = match message_text(envelope) {
         _ if envelope.is_redacted => "(edited or deleted)".to_owned(),
         Some(text) => sanitize(&text),
+        None if content == Content::UNSUPPORTED => "(unsupported message)".to_owned(),
         None => format!("({} bytes)", envelope.body.len()),
     };
-    match &envelope.relates_to {
-        Some(relates_to) => {
-            let seq = relates_to.message_ref.unwrap_or_default().seq;
-            format!("({} of {seq}) {text}", relation_name(relates_to))
+    match content.relation() {
+        Some((relation, target)) => {
+            let seq = target.message_ref.seq;
+            format!("({} of {seq}) {text}", relation_name(relation))
         }
         None => text,
     }
 }
 
-fn relation_name(relates_to: &Reference) -> &'static str {
-    match relates_to.relation() {
+fn relation_name(relation: Relation) -> &'static str {
+    match relation {
         Relation::Reply => "reply",
         Relation::Reaction => "reaction",
         Relation::Edit => "edit",

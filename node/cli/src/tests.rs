@@ -378,7 +378,7 @@ fn formats_entry_as_json() {
         "sent_at_ms": 5,
     });
     assert_eq!(line(Kind::Data, b"\xff"), expected);
-    assert_eq!(line(Kind::Text, b"\xff")["body_base64"], "/w==");
+    assert_eq!(line(Kind::Text, b"\xff")["body"], "\u{fffd}");
 }
 
 /// A message sent by another of the user's devices must not look like an incoming message.

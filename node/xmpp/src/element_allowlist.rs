@@ -6,6 +6,8 @@
 //! was sent earlier or by someone else. A new element is therefore forwarded only once it is listed
 //! here.
 
+use roost_proto::content::is_emoji;
+
 use crate::xml::Element;
 use crate::{ns, xml};
 
@@ -86,6 +88,7 @@ const SIGNED: &str = "jabber:x:signed";
 pub(crate) fn is_allowed_in_message(element: &Element) -> bool {
     match element.namespace() {
         ns::CLIENT => ["body", "subject", "thread"].contains(&element.name()),
+        ns::REACTIONS if element.name() == "reaction" => is_emoji(&element.text()),
         namespace => MESSAGE_NAMESPACES.contains(&namespace),
     }
 }

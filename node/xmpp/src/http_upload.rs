@@ -10,7 +10,8 @@ use roost_base::ids::UserId;
 use roost_client::Kind;
 use roost_messaging::accounts::Identity;
 use roost_messaging::media::{NewFile, Purpose, SignedUrl};
-use roost_proto::v1::{Envelope, File, Stanza};
+use roost_proto::content::Content;
+use roost_proto::v1::{Envelope, File, Reference, Relation, Stanza};
 
 use crate::context::{Failure, Xmpp, to_failure};
 use crate::message_translation::Outgoing;
@@ -84,6 +85,11 @@ pub(crate) async fn attach_file(
     else {
         return outgoing;
     };
+    // An edit replaces only the text of a message.
+    let relation = outgoing.relates_to.as_ref().map(Reference::relation);
+    if relation.is_some_and(|relation| relation != Relation::Reply) {
+        return outgoing;
+    }
     // Boxed, because most messages never need this large future.
     let share_future = Box::pin(share_upload(
         xmpp,
@@ -154,22 +160,22 @@ pub(crate) fn to_link_message(
     holder: (&UserId, u32),
     envelope: &Envelope,
 ) -> Option<Envelope> {
-    if envelope.file_id.is_empty() {
+    let content = Content::of(envelope);
+    let file = content.file()?;
+    let is_stanza = envelope.kind() == Kind::Stanza;
+    let sent = is_stanza.then(|| Stanza::decode(envelope.body.clone()).ok());
+    let sent = sent.flatten().unwrap_or_default();
+    let stanza = if is_stanza && envelope.from == holder.0.as_str() {
+        Stanza { file: None, ..sent }
+    } else if envelope.file_id.is_empty() {
         return None;
-    }
-    let media = xmpp.services.media()?;
-    let url = media.signed_url(holder, &envelope.from, &envelope.file_id, Purpose::Download);
-    let stanza = match envelope.kind() {
-        Kind::File => link_stanza(xmpp, &File::decode(envelope.body.clone()).ok()?, &url),
-        Kind::Stanza if envelope.from != holder.0.as_str() => {
-            let stanza = Stanza::decode(envelope.body.clone()).ok()?;
-            Stanza {
-                text: url.substitute_in(&stanza.text),
-                payload: url.substitute_in(&stanza.payload),
-                ..stanza
-            }
+    } else {
+        let media = xmpp.services.media()?;
+        let url = media.signed_url(holder, &envelope.from, &envelope.file_id, Purpose::Download);
+        Stanza {
+            id: sent.id,
+            ..link_stanza(xmpp, file, &url)
         }
-        Kind::Stanza | Kind::Text | Kind::Data | Kind::Notice | Kind::Unspecified => return None,
     };
     Some(Envelope {
         kind: Kind::Stanza.into(),

@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use roost_base::ids::{MESSAGE_ID_BYTES_MAX, UserId};
-use roost_client::{Cursor, message_file};
+use roost_client::Cursor;
+use roost_proto::content::Content;
 use roost_proto::v1::{Envelope, Reference, Relation};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -74,16 +75,14 @@ impl MessageIdMap {
         message_ref: Cursor,
         id: &str,
     ) {
-        let relates_to = envelope.relates_to.as_deref();
-        let (kind, message_ref) =
-            match relates_to.map(|relates_to| (relates_to.relation(), relates_to.message_ref)) {
-                Some((Relation::Reaction | Relation::Deletion, _)) => return,
-                Some((Relation::Edit, edited_ref)) => {
-                    (ContentKind::Edit, edited_ref.unwrap_or_default().into())
-                }
-                _ if message_file(envelope).is_some() => (ContentKind::File, message_ref),
-                _ => (ContentKind::Text, message_ref),
-            };
+        let (kind, message_ref) = match Content::of(envelope) {
+            Content::Reaction { .. } | Content::Deletion { .. } | Content::Superseded => return,
+            Content::Edit { target, .. } => (ContentKind::Edit, target.message_ref.into()),
+            post @ Content::Post { .. } if post.file().is_some() => {
+                (ContentKind::File, message_ref)
+            }
+            Content::Post { .. } => (ContentKind::Text, message_ref),
+        };
         if (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control) {
             self.changed_at.get_or_insert_with(Instant::now);
             self.insert(IdMapping {
@@ -266,6 +265,7 @@ mod tests {
 
     fn envelope_from(from: &str) -> Envelope {
         Envelope {
+            kind: Kind::Text.into(),
             from: from.to_owned(),
             message_ref: Some(cursor(99).into()),
             ..Envelope::default()

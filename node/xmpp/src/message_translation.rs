@@ -9,7 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use prost::Message as _;
 use roost_base::ids::MESSAGE_ID_BYTES_MAX;
 use roost_client::{Cursor, Kind, message_text};
-use roost_proto::v1::{Envelope, Reference, Relation, Stanza};
+use roost_proto::content::{Body, Content};
+use roost_proto::v1::{Envelope, Reference, Stanza};
 use uuid::Uuid;
 
 use crate::message_ids::format_stanza_id;
@@ -26,6 +27,7 @@ const DELAY_THRESHOLD: Duration = Duration::from_secs(10);
 /// Placeholder for message text that was redacted before the client received it. The correction or
 /// retraction that follows replaces the placeholder.
 const REDACTED_TEXT: &str = "(this message was edited or deleted)";
+const UNSUPPORTED_TEXT: &str = "(unsupported message)";
 
 /// The meaning of a client's message stanza.
 #[derive(Debug, PartialEq)]
@@ -132,24 +134,30 @@ fn extract_content(message: &Element, relates_to: Option<&Reference>) -> (Option
     (native_text.or(body.map(Element::text)), payload)
 }
 
-/// Returns the displayable content of an envelope, or `None` for data, unknown kinds and superseded
-/// edits.
+/// Returns the displayable content of an envelope, or `None` for data and superseded edits.
 fn decode_stanza(envelope: &Envelope) -> Option<Stanza> {
-    let relation = envelope.relates_to.as_deref().map(Reference::relation);
-    let text = match (envelope.kind(), envelope.is_redacted) {
-        (Kind::Data | Kind::Notice | Kind::Unspecified, _) => return None,
-        (_, true) => match relation {
-            Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => return None,
-            _ => REDACTED_TEXT.into(),
-        },
-        (Kind::Stanza, _) => return Stanza::decode(envelope.body.clone()).ok(),
-        (Kind::Text, _) => String::from_utf8_lossy(&envelope.body),
-        (Kind::File, _) => message_text(envelope)?,
-    };
-    Some(Stanza {
-        text: text.into_owned(),
+    let is_stanza = envelope.kind() == Kind::Stanza;
+    let text_only = |text: &str| Stanza {
+        text: text.to_owned(),
         ..Stanza::default()
-    })
+    };
+    match Content::of(envelope) {
+        Content::Superseded => return None,
+        Content::Post { body, .. } => match body {
+            Body::Data if !is_stanza => return None,
+            Body::Redacted => return Some(text_only(REDACTED_TEXT)),
+            Body::Unsupported => return Some(text_only(UNSUPPORTED_TEXT)),
+            // The file has no link; see `to_link_message`.
+            Body::File(_) => return Some(text_only(&message_text(envelope)?)),
+            Body::Text(_) | Body::Custom(_) | Body::Data => {}
+        },
+        Content::Reaction { .. } | Content::Edit { .. } | Content::Deletion { .. } => {}
+    }
+    if is_stanza {
+        Stanza::decode(envelope.body.clone()).ok()
+    } else {
+        Some(text_only(&message_text(envelope)?))
+    }
 }
 
 /// Converts an envelope to a message stanza, or returns `None` if it has no displayable content.
@@ -178,9 +186,7 @@ pub(crate) fn from_envelope(
         .with("from", from)
         .with("to", to);
     let payload = element_allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
-    let has_text = !stanza.text.is_empty() && !replies_and_edits::replaces_text(&payload);
-    let body = has_text.then(|| Element::new(ns::CLIENT, "body").with_text(stanza.text));
-    Some(message.with_children(body).with_children(payload))
+    Some(message.with_children(replies_and_edits::merge_text(stanza.text, payload)))
 }
 
 /// Adds the elements that the client needs to order, mark and timestamp a message from its own
@@ -359,7 +365,7 @@ mod tests {
         assert_eq!(message.attribute("id"), Some("7"));
         assert_ne!(envelope.id, "7");
         let names: Vec<&str> = message.children().map(Element::name).collect();
-        assert_eq!(names, ["body", "body", "x"]);
+        assert_eq!(names, ["body", "x"]);
         let link = message.child("jabber:x:oob", "x").unwrap();
         assert!(link.child("jabber:x:oob", "url").is_some());
     }

@@ -3,10 +3,11 @@
 //! retractions (XEP-0425). All functions are pure.
 //!
 //! An XMPP client's original elements are sent alongside the reference, so other XMPP clients
-//! receive them unchanged. If the earlier message is unknown (see
-//! [`message_ids`](crate::message_ids)), the recipient gets fallback text that describes what
-//! happened.
+//! receive them too, as far as they agree with the message's [`Content`]. If the earlier message is
+//! unknown (see [`message_ids`](crate::message_ids)), the recipient gets fallback text that
+//! describes what happened.
 
+use roost_proto::content::Content;
 use roost_proto::v1::{Envelope, Reference, Relation};
 
 use crate::message_ids::RelatedMessage;
@@ -58,24 +59,35 @@ pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> 
     }
 }
 
-/// Whether these elements replace the message's [`native_text`].
-pub(crate) fn replaces_text(elements: &[Element]) -> bool {
-    let has_element = |namespace, name| elements.iter().any(|element| element.is(namespace, name));
-    RELATION_ELEMENTS
-        .into_iter()
-        .any(|(relation, namespace, name)| {
-            let needs_body = matches!(relation, Relation::Edit | Relation::Reply);
-            has_element(namespace, name) && (!needs_body || has_element(ns::CLIENT, "body"))
-        })
+/// Returns the children of a message with this text and the sender's `elements`. Every client must
+/// show the same text, so the sender's own body is kept only if it adds nothing but a quote.
+pub(crate) fn merge_text(text: String, elements: Vec<Element>) -> Vec<Element> {
+    let sent = Element::new(ns::CLIENT, "message").with_children(elements);
+    // The text still has the quote if the earlier message was unknown.
+    let quoting_body = sent.child(ns::CLIENT, "body").filter(|body| {
+        let body = body.text();
+        strip_quote(&sent, &body).is_some_and(|rest| rest == text || body == text)
+    });
+    let is_reaction = matches!(parse_relation(&sent), Some((Relation::Reaction, _)))
+        && native_text(&sent, None).is_some_and(|emoji| emoji == text);
+    let body = match quoting_body {
+        Some(body) => Some(body.clone()),
+        None => (!text.is_empty() && !is_reaction).then(|| body(text)),
+    };
+    let others = sent.children().filter(|element| {
+        !element.is(ns::CLIENT, "body") && (quoting_body.is_some() || !is_quote(element))
+    });
+    body.into_iter().chain(others.cloned()).collect()
+}
+
+fn is_quote(element: &Element) -> bool {
+    element.is(ns::FALLBACK, "fallback") && element.attribute("for") == Some(ns::REPLIES)
 }
 
 /// Removes the fallback quote (XEP-0428) that a reply includes for clients without reply support.
 /// Returns `None` if there is no quote or if the body contains only the quote.
 fn strip_quote(message: &Element, body: &str) -> Option<String> {
-    let is_quote = |element: &&Element| {
-        element.is(ns::FALLBACK, "fallback") && element.attribute("for") == Some(ns::REPLIES)
-    };
-    let quote = message.children().find(is_quote)?;
+    let quote = message.children().find(|element| is_quote(element))?;
     let quote = quote.child(ns::FALLBACK, "body")?;
     let offset = |name| quote.attribute(name)?.parse::<usize>().ok();
     let quote_range = offset("start")?..offset("end")?;
@@ -94,19 +106,31 @@ pub(crate) fn apply_relation(
     related: Option<RelatedMessage>,
     address: impl Fn(&str) -> String,
 ) -> Option<Element> {
-    let relates_to = envelope.relates_to.as_deref();
-    let relation = relates_to.map_or(Relation::Unspecified, Reference::relation);
-    let text = || {
-        let body = message.child(ns::CLIENT, "body");
-        body.map(Element::text).unwrap_or_default()
+    let content = Content::of(envelope);
+    let Some((relation, _)) = content.relation() else {
+        return Some(message);
     };
-    let content = match (relation, related) {
+    let sent_id = parse_relation(&message)
+        .filter(|(sent_relation, _)| *sent_relation == relation)
+        .map(|(_, id)| id.to_owned());
+    let text = content.text();
+    // A reaction or deletion cannot be deleted, so none of the sender's other elements go with it.
+    let children = match (relation, related) {
         (Relation::Deletion, Some(RelatedMessage { id, author }))
             if !envelope.group.is_empty() && author != envelope.from =>
         {
             return Some(moderator_retraction(message, id, address(&envelope.from)));
         }
-        _ if parse_relation(&message).is_some() => return Some(message),
+        (Relation::Deletion, related) => match related.map(|related| related.id).or(sent_id) {
+            Some(id) => retraction(id, None),
+            None => vec![body(DELETED_TEXT)],
+        },
+        (Relation::Reaction, related) => match related.map(|related| related.id).or(sent_id) {
+            Some(id) => vec![reactions(&message, id, text)],
+            None if text.is_empty() => return None,
+            None => vec![body(format!("(reaction to an earlier message) {text}"))],
+        },
+        _ if sent_id.is_some() => return Some(message),
         (Relation::Unspecified, _) | (Relation::Reply, None) => return Some(message),
         (Relation::Reply, Some(RelatedMessage { id, author })) => {
             let reply = Element::new(ns::REPLIES, "reply").with("id", id);
@@ -120,16 +144,9 @@ pub(crate) fn apply_relation(
                 message.with_child(Element::new(ns::CORRECTIONS, "replace").with("id", id)),
             );
         }
-        (Relation::Edit, None) => vec![body(format!("(edited) {}", text()))],
-        (Relation::Reaction, Some(RelatedMessage { id, .. })) => vec![reactions(id, text())],
-        (Relation::Reaction, None) => {
-            let emoji = Some(text()).filter(|emoji| !emoji.is_empty())?;
-            vec![body(format!("(reaction to an earlier message) {emoji}"))]
-        }
-        (Relation::Deletion, Some(RelatedMessage { id, .. })) => retraction(id, None),
-        (Relation::Deletion, None) => vec![body(DELETED_TEXT)],
+        (Relation::Edit, None) => vec![body(format!("(edited) {text}"))],
     };
-    Some(replace_children(message, content))
+    Some(replace_children(message, children))
 }
 
 /// Builds the stanza for a message deleted by an admin. The stanza comes from the room itself,
@@ -152,12 +169,20 @@ fn retraction(id: String, moderated: Option<Element>) -> Vec<Element> {
     ]
 }
 
-fn reactions(id: String, emoji: String) -> Element {
-    let reaction = Some(emoji).filter(|emoji| !emoji.is_empty());
-    let reaction = reaction.map(|emoji| Element::new(ns::REACTIONS, "reaction").with_text(emoji));
+/// Returns the reactions of a message whose last reaction is `emoji`. XMPP allows several.
+fn reactions(message: &Element, id: String, emoji: &str) -> Element {
+    let sent = message.child(ns::REACTIONS, "reactions");
+    let sent = sent.into_iter().flat_map(Element::children);
+    let sent = sent.filter(|element| element.is(ns::REACTIONS, "reaction"));
+    let mut all: Vec<String> = sent.map(Element::text).collect();
+    if all.last().is_none_or(|last| last != emoji) {
+        all = vec![emoji.to_owned()];
+    }
+    all.retain(|emoji| !emoji.is_empty());
+    let reaction = |emoji| Element::new(ns::REACTIONS, "reaction").with_text(emoji);
     Element::new(ns::REACTIONS, "reactions")
         .with("id", id)
-        .with_children(reaction)
+        .with_children(all.into_iter().map(reaction))
 }
 
 fn body(text: impl Into<String>) -> Element {
@@ -185,6 +210,7 @@ mod tests {
     fn reference(relation: Relation) -> Reference {
         Reference {
             relation: relation.into(),
+            message_ref: Some(roost_proto::v1::Cursor::default()),
             ..Reference::default()
         }
     }
@@ -260,8 +286,13 @@ mod tests {
             for (is_known, text) in [(true, expected_if_known), (false, expected_if_unknown)] {
                 let envelope = xmpp_envelope(sent, is_known);
                 assert_eq!(message_text(&envelope).unwrap(), text);
-                assert_eq!(content(&envelope, Some("bob")), sent);
-                assert_eq!(content(&envelope, None), sent);
+                for received in [content(&envelope, Some("bob")), content(&envelope, None)] {
+                    if relation == Deletion {
+                        assert!(received.contains(RETRACT) && !received.contains("Gone"));
+                    } else {
+                        assert_eq!(received, sent);
+                    }
+                }
             }
         }
     }
@@ -321,18 +352,18 @@ mod tests {
 
     #[test]
     fn data_is_hidden_and_redacted_text_gets_placeholder() {
-        for kind in [Kind::Data.into(), 99] {
-            let data = Envelope {
-                kind,
-                ..native_envelope(Reply, "garbage")
-            };
-            assert_eq!(stanza(&data, None), None);
-        }
+        let with_kind = |kind| Envelope {
+            kind,
+            ..native_envelope(Reply, "garbage")
+        };
+        assert_eq!(stanza(&with_kind(Kind::Data.into()), None), None);
+        let text = content(&with_kind(99), None);
+        assert_eq!(text, "<body>(unsupported message)</body>");
         let redacted = |relation| Envelope {
             is_redacted: true,
             ..native_envelope(relation, "")
         };
-        let text = content(&redacted(Relation::Unspecified), None);
+        let text = content(&redacted(Reply), None);
         assert_eq!(text, "<body>(this message was edited or deleted)</body>");
         assert_eq!(stanza(&redacted(Edit), Some("bob")), None);
     }

@@ -1,8 +1,9 @@
 //! Roost's public protocol, generated from this package's `.proto` files: sessions ([`v1`]),
-//! accounts ([`accounts`]) and history archives ([`history`]).
+//! accounts ([`accounts`]) and history archives ([`history`]). [`content`] defines valid messages.
 
 pub mod app_ids;
 pub mod codec;
+pub mod content;
 pub mod status;
 
 pub use roost::accounts::v1 as accounts;

@@ -79,11 +79,37 @@ impl Roost {
         .await
     }
 
+    /// Like `send`, for a message of a type that your app defines, such as an order or a location.
+    /// Clients that do not know `custom_type` show `text`. Editing it turns it into a plain text.
+    ///
+    /// # Errors
+    /// As for `send`; `Invalid` if `text` is empty, or unless `custom_type` is 1 to 128 ASCII
+    /// letters, digits or characters from `._-:/`.
+    pub async fn send_custom(
+        &self,
+        chat: String,
+        custom_type: String,
+        payload: String,
+        text: String,
+        reply_to: Option<Message>,
+    ) -> Result<Message> {
+        self.write(move |tx| {
+            let content = Content::Custom {
+                custom_type,
+                payload,
+            };
+            let message = tx.enqueue(&chat, text, content, reply_to.as_ref())?;
+            Ok(tx.with_quotes(vec![message])?.remove(0))
+        })
+        .await
+    }
+
     /// Copies a file into the store, uploads it and sends it. Later messages in the chat wait for
     /// the upload, which `Progress` events report.
     ///
     /// # Errors
-    /// As for `send`; `Invalid` if the file cannot be opened or is empty.
+    /// As for `send`; `Invalid` if the file cannot be opened or is empty, or if a field of
+    /// `attachment` is too long.
     pub async fn send_file(
         &self,
         chat: String,
@@ -141,16 +167,18 @@ impl Roost {
             .await
     }
 
-    /// Replaces the text or caption of one of the user's own messages.
+    /// Replaces the text or caption of one of the user's own messages, even while it is queued.
     ///
     /// # Errors
-    /// `DeviceRemoved`; `NotSentYet`; `Invalid` if the message is deleted or is another user's.
+    /// `DeviceRemoved`; `NotSentYet` if its status is unknown; `Invalid` if the message is deleted
+    /// or is another user's.
     pub async fn edit(&self, message: Message, text: String) -> Result<()> {
         self.write(move |tx| tx.enqueue_revision(&message, Relation::Edit, text))
             .await
     }
 
-    /// Deletes a message on all devices. In a group, an admin can delete any message.
+    /// Deletes a message on all devices, or withdraws a queued one. In a group, an admin can delete
+    /// any message.
     ///
     /// # Errors
     /// As for `edit`.
@@ -159,7 +187,8 @@ impl Roost {
             .await
     }
 
-    /// Deletes a message on this device only. If it has not been sent yet, it never will be.
+    /// Deletes a message on this device only. A queued message is withdrawn: it is never sent, or
+    /// is deleted for everyone if the server turns out to have it.
     pub async fn delete_locally(&self, message: Message) -> Result<()> {
         self.write(move |tx| {
             tx.message(&message.chat, message.sort_key)?

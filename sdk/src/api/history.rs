@@ -32,12 +32,9 @@ pub(super) struct AtomicFile {
 impl Roost {
     /// Returns this device's history transfers, oldest first. A `History` event reports changes.
     pub async fn get_history_transfers(&self) -> Result<Vec<HistoryTransfer>> {
-        Ok(self
-            .read(TransferRow::all)
-            .await?
-            .into_iter()
-            .map(|row| row.view)
-            .collect())
+        let rows = self.read(TransferRow::all).await?;
+        let shown = rows.iter().filter(|row| !row.is_withheld(&rows));
+        Ok(shown.map(|row| row.view.clone()).collect())
     }
 
     /// Asks the user's other devices for their chats, replacing any earlier request. Without the

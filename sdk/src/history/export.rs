@@ -50,7 +50,7 @@ impl Exporter {
         }
         let limit = self.done_bytes + PART_BYTES;
         for chat in tx.chat_rows()? {
-            if chat.id < self.chat || chat.id == SYSTEM_CHAT {
+            if chat.id < self.chat || chat.id == SYSTEM_CHAT || tx.is_chat_deleted(&chat)? {
                 continue;
             }
             if chat.id != self.chat {
@@ -133,6 +133,7 @@ fn archived_chat(
 /// send the same message.
 fn archived_message(message: Message) -> Option<wire::Message> {
     let content = match message.content {
+        Content::Custom { .. } => body::encode_custom(&message).map(message::Content::Custom),
         Content::Text => Some(message::Content::Text(message.text)),
         Content::File { metadata: file } => Some(message::Content::File(body::encode_file(
             &file,
@@ -153,7 +154,7 @@ fn archived_message(message: Message) -> Option<wire::Message> {
             removed,
         })),
         Content::Redacted
-        | Content::Unknown
+        | Content::Unsupported
         | Content::Gap { .. }
         | Content::AccountChanged { .. } => None,
     };

@@ -1,6 +1,7 @@
 //! Merges archive parts into the store. Messages are identified by their refs, so an archive can
 //! overlap with the messages that this device has, and can be imported repeatedly.
 
+use roost_api::content::{Body, is_emoji, validate_custom, validate_file};
 use roost_api::history::{self as wire, Part, message};
 use roost_api::v1::{Relation, Status};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use crate::store::Transaction;
 use crate::store::chats::{ChatRow, ReadPosition};
 use crate::store::receipts::next_status;
 use crate::store::revisions::Revision;
-use crate::text::{is_address, is_emoji, is_group};
+use crate::text::{is_address, is_group};
 use crate::{ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, body, clamp};
 
 /// The progress of an import.
@@ -199,9 +200,13 @@ fn update(
 /// Returns the stored form of a message. Its sort key is still the exporting device's.
 fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message) -> Message {
     let status = next_status(DeliveryStatus::Accepted, archived.status());
+    let decode = |body: std::result::Result<_, _>| {
+        body::decode(body.unwrap_or(Body::Unsupported)).unwrap_or_default()
+    };
     let (content, text) = match archived.content {
         Some(message::Content::Text(text)) => (Content::Text, text),
-        Some(message::Content::File(file)) => body::decode_file(file),
+        Some(message::Content::File(file)) => decode(validate_file(file).map(Body::File)),
+        Some(message::Content::Custom(custom)) => decode(validate_custom(custom).map(Body::Custom)),
         Some(message::Content::Deleted(deleted)) => (
             Content::Deleted {
                 is_by_self: deleted.is_by_owner,
@@ -225,7 +230,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
                 String::new(),
             )
         }
-        None => (Content::Unknown, String::new()),
+        None => (Content::Unsupported, String::new()),
     };
     let is_own = archived.author == tx.me.user && archived.message_ref.is_some();
     archived.reactions.retain(|_, emoji| is_emoji(emoji));

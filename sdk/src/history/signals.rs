@@ -50,6 +50,17 @@ pub(crate) fn handle_entry(tx: &Transaction<'_>, envelope: &Envelope) -> Result<
 }
 
 impl TransferRow {
+    /// Whether a request must stay hidden until the user has closed this device's own request.
+    /// While they expect digits, a stranger could pass its device name off as the digits.
+    pub(crate) fn is_withheld(&self, all: &[Self]) -> bool {
+        let is_expecting = |own: &Self| {
+            !own.view.is_sender
+                && own.view.state != Done
+                && self.started_at_ms - own.started_at_ms < CONTEST_WINDOW_MS
+        };
+        self.view.is_sender && self.view.state == Requested && all.iter().any(is_expecting)
+    }
+
     fn handle_signal(&mut self, tx: &Transaction<'_>, from: u32, signal: Signal) -> Result<()> {
         let is_sender = self.view.is_sender;
         match (self.view.state, signal) {
@@ -172,11 +183,13 @@ fn handle_request(
     request: &wire::Request,
 ) -> Result<()> {
     let is_recent = |time_ms| tx.now_ms - time_ms < CONTEST_WINDOW_MS;
-    // On a device that is waiting for chats, a stranger could pass its name off as the digits.
-    if TransferRow::all(tx)?
-        .iter()
-        .any(|row| !row.view.is_sender && row.view.state != Done && is_recent(row.started_at_ms))
-    {
+    let label = request_label(&id, &request.device_name);
+    let link_secret = tx.update_secrets(|secrets| {
+        let is_proven = |(key, _): &mut (_, i64)| verify(Some(*key), &label, &request.proof);
+        secrets.link_secret.take_if(is_proven)
+    })?;
+    // The receiver accepts an offer only from the device whose QR code it has scanned.
+    if !request.proof.is_empty() && link_secret.is_none() {
         return Ok(());
     }
     let rival = tx
@@ -188,12 +201,6 @@ fn handle_request(
         device.history_requests = rival.into_iter().chain([(peer, tx.now_ms)]).collect()
     })?;
     make_room(tx, peer)?;
-    let label = request_label(&id, &request.device_name);
-    let link_secret = tx.update_secrets(|secrets| {
-        secrets.link_secret.take_if(|(key, expires_at_ms)| {
-            tx.now_ms < *expires_at_ms && verify(Some(*key), &label, &request.proof)
-        })
-    })?;
     let name = request
         .device_name
         .chars()
@@ -206,15 +213,17 @@ fn handle_request(
         is_contested: rival.is_some(),
         ..HistoryTransfer::default()
     };
-    let link_secret = link_secret.map(|(key, _)| key);
-    TransferRow {
+    let mut row = TransferRow {
         view,
         peer: Some(peer),
         started_at_ms: tx.now_ms,
-        link_secret,
+        link_secret: link_secret.map(|(key, _)| key),
         ..TransferRow::default()
+    };
+    match link_secret {
+        Some((_, expires_at_ms)) if expires_at_ms <= tx.now_ms => row.abort(tx, Failed),
+        Some(_) | None => row.save(tx),
     }
-    .save(tx)
 }
 
 /// Removes the earlier request of `peer` and the oldest transfers, and flags the other requests.

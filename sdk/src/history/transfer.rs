@@ -12,7 +12,7 @@ use super::import::Importer;
 use super::unseal_part;
 use crate::crypto::{Key, PrivateKey, fingerprint};
 use crate::store::Transaction;
-use crate::store::outbox::Payload;
+use crate::store::outbox::{OutboxRow, Payload};
 use crate::{HistoryState, HistoryTransfer, Result};
 
 /// Prefix of the ids of the messages that carry signals.
@@ -204,12 +204,11 @@ impl TransferRow {
             transfer: self.view.id.clone(),
             signal: Some(signal),
         };
-        tx.enqueue_hidden(
-            &tx.me.user,
-            SIGNAL_ID_PREFIX,
-            Payload::Data(signal.encode_to_vec()),
-            None,
-        )?;
+        let row = OutboxRow {
+            payload: Payload::Data(signal.encode_to_vec()),
+            ..OutboxRow::default()
+        };
+        tx.enqueue_hidden(&tx.me.user, SIGNAL_ID_PREFIX, row)?;
         self.save(tx)
     }
 

@@ -13,6 +13,8 @@ use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
 const CLEAR_STEP_BYTES: i64 = 2 << 20;
 /// Size that each message counts for in addition to its content.
 const MESSAGE_BYTES: i64 = 4 << 10;
+/// Maximum length of `Send.excluded`.
+const REMOVALS_MAX: usize = 1_024;
 
 /// The stored state of a chat; see [`Chat`]. An archive supplies the settings that are `None`.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -41,6 +43,19 @@ pub(crate) struct ChatRow {
     pub(crate) has_sent_message: bool,
     /// Whether the chat is listed even while it is empty.
     pub(crate) is_listed: Option<bool>,
+    /// The members whom someone has removed and nobody has added since, oldest first.
+    pub(crate) removals: Vec<Removal>,
+}
+
+/// The removal of a group member. See "After a restore" in `docs/PROTOCOL.md`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Removal {
+    pub(crate) user: String,
+    pub(crate) removed_at_ms: i64,
+    /// The user must not read what has a higher sort key.
+    pub(crate) sort_key: i64,
+    /// Whether a restore may have undone the removal.
+    pub(crate) is_in_doubt: bool,
 }
 
 /// The position of an incoming message, as needed to report it as read.
@@ -72,6 +87,29 @@ impl ChatRow {
         if std::mem::take(&mut self.unread) > 0 {
             (self.read_position, self.is_read_confirmed) = (self.last_incoming, false);
         }
+    }
+
+    /// Records that `user` was removed. An earlier removal that a restore has undone still counts.
+    pub(super) fn record_removal(&mut self, user: &str, removed_at_ms: i64) {
+        let earlier = self.removals.extract_if(.., |removal| removal.user == user);
+        let sort_key = earlier.last().map_or(self.sort_key_max, |old| old.sort_key);
+        self.removals.push(Removal {
+            user: user.to_owned(),
+            removed_at_ms,
+            sort_key,
+            is_in_doubt: false,
+        });
+        self.removals
+            .drain(..self.removals.len().saturating_sub(REMOVALS_MAX));
+    }
+
+    /// Returns `Send.excluded` for the send with this sort key.
+    pub(super) fn excluded(self, sort_key: i64) -> Vec<String> {
+        let removals = self.removals.into_iter();
+        removals
+            .filter(|removal| removal.is_in_doubt && removal.sort_key < sort_key)
+            .map(|removal| removal.user)
+            .collect()
     }
 
     /// Turns a previously unseen group into a message request.
@@ -194,6 +232,11 @@ impl Transaction<'_> {
             has_left: row.has_left == Some(true),
             only_admins_post: row.only_admins_post,
         })
+    }
+
+    /// Whether the user has deleted a chat, and nothing has happened in it since.
+    pub(crate) fn is_chat_deleted(&self, chat: &ChatRow) -> Result<bool> {
+        Ok(chat.is_listed == Some(false) && self.is_chat_empty(&chat.id)?)
     }
 
     pub(crate) fn is_chat_empty(&self, id: &str) -> Result<bool> {

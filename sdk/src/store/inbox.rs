@@ -1,11 +1,12 @@
 //! Applies queue entries to the store. Applying a frame again has no effect.
 
-use roost_api::v1::{Entries, Envelope, Kind, Relation, Status};
+use roost_api::content::{Content, Target};
+use roost_api::v1::{Entries, Envelope, Kind, Status};
 
 use super::Transaction;
 use super::chats::ReadPosition;
 use super::device::JUMP_SEQS_MIN;
-use super::revisions::{RelatesTo, Revision};
+use super::revisions::Revision;
 use crate::text::is_group;
 use crate::{Cursor, DeliveryStatus, Message, Quote, Result, body, clamp};
 
@@ -69,38 +70,28 @@ impl Transaction<'_> {
         let Some(chat) = chats.find(|chat| !chat.is_empty()) else {
             return Ok(());
         };
-        let decoded = body::decode(envelope);
-        let is_displayable = decoded.is_some();
-        (message.content, message.text) = decoded.unwrap_or_default();
-        let target = envelope
-            .relates_to
-            .as_deref()
-            .and_then(RelatesTo::from_wire);
-        if let Some(target) = target.as_ref().filter(|target| target.is_revision()) {
-            let relation = target.relation();
-            // A redacted edit is followed by the edit or deletion that replaces it.
-            if relation == Relation::Edit && !(is_displayable && message.has_text()) {
+        let content = Content::of(envelope);
+        let Content::Post { body, reply_to } = content else {
+            let Some((relation, target)) = content.relation() else {
                 return Ok(());
-            }
-            return self.handle_revision(
-                chat,
-                target,
-                &Revision {
-                    relation,
-                    by: &envelope.from,
-                    text: &message.text,
-                },
-            );
-        }
-        if !is_displayable {
+            };
+            let revision = Revision {
+                relation,
+                by: &envelope.from,
+                text: content.text(),
+            };
+            return self.handle_revision(chat, target, &revision);
+        };
+        let Some(decoded) = body::decode(body) else {
             return Ok(());
-        }
-        if let Some(RelatesTo {
+        };
+        (message.content, message.text) = decoded;
+        if let Some(Target {
             author,
             message_ref,
-            ..
-        }) = target.filter(|target| target.relation() == Relation::Reply)
+        }) = reply_to
         {
+            let message_ref = message_ref.into();
             // Prefer the stored author, because the sender can name anyone.
             let quoted = self.find_referenced(chat, &author, message_ref)?;
             message.reply = Some(Quote {

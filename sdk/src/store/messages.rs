@@ -32,9 +32,7 @@ impl Transaction<'_> {
             status,
             Some(DeliveryStatus::Accepted | DeliveryStatus::Delivered)
         );
-        let file = message
-            .file()
-            .filter(|file| !file.is_image() && !file.is_voice());
+        let file = message.file().filter(|file| !file.is_voice());
         let text = file.map_or_else(|| fold(text), |file| fold(&format!("{text} {}", file.name)));
         self.mark_changed(chat);
         self.execute(
@@ -123,11 +121,11 @@ impl Transaction<'_> {
         Ok(messages)
     }
 
-    /// Deletes a message on this device only. If it has not been sent yet, it never will be.
+    /// Deletes a message on this device only. A queued message is withdrawn.
     pub(crate) fn delete_locally(&self, message: &Message) -> Result<()> {
         let Message { chat, sort_key, .. } = message;
         self.delete_file(message)?;
-        self.delete_outbox_row(chat, *sort_key)?;
+        self.withdraw(message)?;
         self.unindex_message(message)?;
         self.mark_changed(chat);
         self.execute(

@@ -29,9 +29,14 @@ impl Transaction<'_> {
             Notice::ServiceEvent(_) => return Ok(()),
             Notice::ContactChanged(notice) => {
                 self.invalidate_contacts_fetch()?;
-                return notice
-                    .contact
-                    .map_or(Ok(()), |contact| self.store_contact(&contact));
+                let is_own_change = notice.action() == v1::Subscription::Unspecified;
+                let Some(contact) = notice.contact else {
+                    return Ok(());
+                };
+                if is_own_change && !contact.is_listed {
+                    self.update_profile(&contact.user, |profile| profile.is_contact = false)?;
+                }
+                return self.store_contact(&contact);
             }
             Notice::BlockChanged(notice) => {
                 self.invalidate_contacts_fetch()?;
@@ -125,6 +130,11 @@ impl Transaction<'_> {
             chat.is_archived.take_if(|_| had_left);
         }
         chat.has_left = Some(removed.contains(me) || had_left && !added.contains(me));
+        chat.removals
+            .retain(|removal| !added.contains(&removal.user));
+        for user in removed.iter().filter(|user| ![me, &by].contains(user)) {
+            chat.record_removal(user, message.timestamp_ms);
+        }
         let has_new_rule =
             std::mem::replace(&mut chat.only_admins_post, only_admins_post) != only_admins_post;
         let is_rename = added.len() + removed.len() + roles.len() == 0 && !has_new_avatar;

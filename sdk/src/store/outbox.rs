@@ -26,6 +26,8 @@ pub(crate) struct OutboxRow {
     pub(crate) is_resend: bool,
     /// See `Send.last_removal`.
     pub(crate) last_removal: Option<Cursor>,
+    /// The sort key of the send whose response will supply the ref in `relates_to`.
+    pub(crate) waits_for: Option<i64>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -79,6 +81,7 @@ impl Transaction<'_> {
             }),
             ..Message::default()
         };
+        body::validate(&mut message)?;
         let mut chat = self.chat_row(chat)?;
         chat.mark_read();
         chat.has_sent_message = true;
@@ -95,7 +98,8 @@ impl Transaction<'_> {
         Ok(message)
     }
 
-    /// Queues a reaction, edit or deletion, and applies it until the server rejects it.
+    /// Queues a reaction, edit or deletion, and applies it until the server rejects it. A message
+    /// that the server cannot have is simply changed or removed.
     pub(crate) fn enqueue_revision(
         &self,
         target: &Message,
@@ -104,7 +108,6 @@ impl Transaction<'_> {
     ) -> Result<()> {
         let target = self.reload(target)?;
         self.check_can_send(&target.chat)?;
-        let relates_to = reference(relation, &target)?;
         let revision = Revision {
             relation,
             by: &self.me.user,
@@ -117,27 +120,82 @@ impl Transaction<'_> {
                 _ => "only its author can change this message",
             }));
         }
+        let is_unsent = target.message_ref.is_none()
+            && relation != Relation::Reaction
+            && matches!(
+                target.status,
+                Some(DeliveryStatus::Queued | DeliveryStatus::Rejected)
+            );
+        let row = match relation {
+            _ if !is_unsent => OutboxRow {
+                relates_to: Some(reference(relation, &target)?),
+                ..OutboxRow::default()
+            },
+            _ if self.awaits_response(&target)? => OutboxRow::waiting_for(&target, relation),
+            Relation::Deletion => return self.delete_locally(&target),
+            _ => {
+                self.apply_reversibly(target.clone(), &revision)?;
+                return self.put_message(&Message {
+                    is_edited: false,
+                    ..self.reload(&target)?
+                });
+            }
+        };
         self.apply_reversibly(target.clone(), &revision)?;
         let chat = target.chat.clone();
-        self.enqueue_hidden(
-            &chat,
-            "",
-            Payload::Revision {
-                text,
-                original: Some(Box::new(target)),
-            },
-            Some(relates_to),
-        )
+        let original = Some(Box::new(target));
+        let payload = Payload::Revision { text, original };
+        self.enqueue_hidden(&chat, "", OutboxRow { payload, ..row })
     }
 
-    /// Queues a send that does not appear as a message.
-    pub(crate) fn enqueue_hidden(
+    /// Makes sure that a message that has no ref yet does not stay with its recipients.
+    pub(super) fn withdraw(&self, message: &Message) -> Result<()> {
+        if !self.awaits_response(message)? {
+            return self.delete_outbox_row(&message.chat, message.sort_key);
+        }
+        // Only the response to a retry, which will have no content, tells what to delete.
+        if message.is_deleted() {
+            return Ok(());
+        }
+        let row = OutboxRow {
+            payload: Payload::Revision {
+                text: String::new(),
+                original: None,
+            },
+            ..OutboxRow::waiting_for(message, Relation::Deletion)
+        };
+        self.enqueue_hidden(&message.chat, "", row)
+    }
+
+    /// Whether the server may have accepted a message that has no ref yet.
+    fn awaits_response(&self, message: &Message) -> Result<bool> {
+        let row = self.outbox_row(&message.chat, message.sort_key)?;
+        Ok(message.message_ref.is_none() && row.is_some_and(|row| row.sent_at_ms.is_some()))
+    }
+
+    /// Passes a message's ref to the rows that wait for it. Without a ref, they are rejected.
+    pub(super) fn release_waiting(
         &self,
         chat: &str,
-        id_prefix: &str,
-        payload: Payload,
-        relates_to: Option<RelatesTo>,
+        sort_key: i64,
+        message_ref: Option<Cursor>,
     ) -> Result<()> {
+        const SQL: &str = "SELECT data FROM outbox INDEXED BY waiting
+            WHERE chat = ? AND data ->> 'waits_for' = ? ORDER BY sort_key LIMIT 1";
+        while let Some(mut row) = self.documents::<OutboxRow>(SQL, (chat, sort_key))?.pop() {
+            match row.relates_to.as_mut().zip(message_ref) {
+                Some((relates_to, message_ref)) => {
+                    (relates_to.message_ref, row.waits_for) = (message_ref, None);
+                    self.put_outbox_row(&row)?;
+                }
+                None => self.reject(row, Code::NotFound)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues a send that does not appear as a message, and gives it a sort key and an id.
+    pub(crate) fn enqueue_hidden(&self, chat: &str, id_prefix: &str, row: OutboxRow) -> Result<()> {
         let mut chat = self.chat_row(chat)?;
         let (sort_key, id) = (
             chat.next_sort_key(self.now_ms),
@@ -148,9 +206,7 @@ impl Transaction<'_> {
             chat: chat.id,
             sort_key,
             id,
-            payload,
-            relates_to,
-            ..OutboxRow::default()
+            ..row
         })
     }
 
@@ -211,7 +267,8 @@ impl Transaction<'_> {
             .into_iter()
             .filter(|(key,)| !is_in_flight(*key))
         {
-            let Some(mut row) = self.outbox_row(chat, key)? else {
+            let row = self.outbox_row(chat, key)?;
+            let Some(mut row) = row.filter(|row| row.waits_for.is_none()) else {
                 continue;
             };
             if let Some(reference) = &mut row.relates_to
@@ -254,7 +311,13 @@ impl Transaction<'_> {
             author: target.author,
             message_ref: Some(target.message_ref.into()),
         });
+        let excluded = if is_group(&row.chat) {
+            self.chat_row(&row.chat)?.excluded(row.sort_key)
+        } else {
+            Vec::new()
+        };
         Ok(v1::Send {
+            excluded,
             id: row.id,
             to: row.chat,
             kind: kind.into(),
@@ -286,6 +349,7 @@ impl Transaction<'_> {
             );
         };
         self.delete_outbox_row(&row.chat, sort_key)?;
+        self.release_waiting(&row.chat, sort_key, Some(message_ref))?;
         if let Some(original) = row.take_deleted() {
             self.delete_file(&original)?;
         }
@@ -326,6 +390,7 @@ impl Transaction<'_> {
     /// Removes a row that can never be accepted, and shows the failure.
     pub(crate) fn reject(&self, row: OutboxRow, code: Code) -> Result<()> {
         self.delete_outbox_row(&row.chat, row.sort_key)?;
+        self.release_waiting(&row.chat, row.sort_key, None)?;
         match (
             row.payload,
             row.relates_to,
@@ -446,11 +511,16 @@ impl Transaction<'_> {
         } = original.clone();
         match relation {
             Relation::Deletion => {
-                (message.content, message.text) = (content, text);
+                (message.content, message.text, message.is_edited) = (content, text, is_edited);
                 (message.reply, message.reactions) = (reply, reactions);
             }
             _ if message.is_deleted() => {}
-            Relation::Edit => (message.text, message.is_edited) = (text, is_edited),
+            Relation::Edit => {
+                if message.file().is_none() {
+                    message.content = content;
+                }
+                (message.text, message.is_edited) = (text, is_edited);
+            }
             Relation::Reaction => {
                 message.reactions.remove(&self.me.user);
                 message
@@ -478,6 +548,19 @@ impl OutboxRow {
             chat: message.chat.clone(),
             sort_key: message.sort_key,
             id: message.id.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the relation of a row that refers to a message without a ref.
+    fn waiting_for(target: &Message, relation: Relation) -> Self {
+        Self {
+            relates_to: Some(RelatesTo {
+                relation: relation.into(),
+                author: target.author.clone(),
+                message_ref: Cursor::default(),
+            }),
+            waits_for: Some(target.sort_key),
             ..Self::default()
         }
     }

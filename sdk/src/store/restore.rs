@@ -54,11 +54,15 @@ impl Transaction<'_> {
         };
         // The restored cluster may reuse seqs, and has lost the newer read marks.
         self.execute("DELETE FROM receipts", [])?;
+        let since_ms = backup_ms - CLOCK_SKEW_MARGIN_MS;
         for mut chat in self.chat_rows()? {
             chat.is_read_confirmed = false;
+            for removal in &mut chat.removals {
+                removal.is_in_doubt |= removal.removed_at_ms >= since_ms;
+            }
             self.put_chat(&chat)?;
         }
-        self.resend_since(backup_ms - CLOCK_SKEW_MARGIN_MS)
+        self.resend_since(since_ms)
     }
 
     /// Abandons the sends of a removed device. The server deduplicates per device, so resending
@@ -82,6 +86,7 @@ impl Transaction<'_> {
                         status: Some(DeliveryStatus::Unknown),
                         ..message
                     })?;
+                    self.release_waiting(&row.chat, row.sort_key, None)?;
                 }
                 Some(_) => {}
                 None => self.reject(row, Code::IdTooOld)?,

@@ -1,10 +1,11 @@
 //! Lookup of messages by their refs, and revisions: reactions, edits and deletions.
 
-use roost_api::v1::{self, Relation};
+use roost_api::content::{Target, is_emoji};
+use roost_api::v1::Relation;
 use serde::{Deserialize, Serialize};
 
 use super::Transaction;
-use crate::text::{is_emoji, is_group};
+use crate::text::is_group;
 use crate::{Content, Cursor, Message, Result};
 
 /// Maximum number of early revisions per chat. The oldest are dropped.
@@ -39,23 +40,8 @@ enum Side {
 type RefKey<'a> = (&'a str, u8, i64, i64);
 
 impl RelatesTo {
-    pub(super) fn from_wire(reference: &v1::Reference) -> Option<Self> {
-        Some(Self {
-            relation: reference.relation,
-            author: reference.author.clone(),
-            message_ref: reference.message_ref?.into(),
-        })
-    }
-
     pub(super) fn relation(&self) -> Relation {
         self.relation.try_into().unwrap_or_default()
-    }
-
-    pub(super) fn is_revision(&self) -> bool {
-        match self.relation() {
-            Relation::Reaction | Relation::Edit | Relation::Deletion => true,
-            Relation::Reply | Relation::Unspecified => false,
-        }
     }
 }
 
@@ -137,10 +123,10 @@ impl Transaction<'_> {
     pub(super) fn handle_revision(
         &self,
         chat: &str,
-        target: &RelatesTo,
+        target: &Target,
         revision: &Revision<'_>,
     ) -> Result<()> {
-        let key = self.resolve(chat, &target.author, target.message_ref)?;
+        let key = self.resolve(chat, &target.author, target.message_ref.into())?;
         if let Some(message) = self.find_by_key(key)? {
             return self.apply_revision(message, revision);
         }
@@ -180,7 +166,7 @@ impl Transaction<'_> {
             Relation::Reaction if text.is_empty() => drop(message.reactions.remove(by)),
             Relation::Reaction => drop(message.reactions.insert(by.to_owned(), text.to_owned())),
             Relation::Edit => {
-                if !message.has_text() {
+                if message.file().is_none() {
                     message.content = Content::Text;
                 }
                 (message.text, message.is_edited) = (text.to_owned(), true);

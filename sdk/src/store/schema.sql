@@ -60,6 +60,7 @@ CREATE TABLE outbox (
   data TEXT NOT NULL,
   PRIMARY KEY (chat, sort_key)
 ) STRICT;
+CREATE INDEX waiting ON outbox (chat, data ->> 'waits_for', sort_key);
 
 -- Former outbox rows without their bodies, for resending after a restore.
 CREATE TABLE accepted (

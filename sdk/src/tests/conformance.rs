@@ -369,6 +369,8 @@ impl Model {
     }
 
     fn expect(&mut self, word: &str, offset: u64) {
+        let mut parts = word.split('!');
+        let (word, excluded) = (parts.next().unwrap(), Vec::from_iter(parts));
         let (word, target) = word.split_once('@').unwrap_or((word, ""));
         let (name, body) = word.split_once('=').unwrap_or((word, word));
         let send = self
@@ -380,6 +382,7 @@ impl Model {
             .insert(name.into(), send.clone())
             .unwrap_or(send.clone());
         assert_eq!((&send.body[..], &send.id), (body.as_bytes(), &previous.id));
+        assert_eq!(send.excluded, excluded);
         assert_eq!(
             send.relates_to.and_then(|target| target.message_ref),
             target.parse().ok().and_then(cursor)
@@ -400,7 +403,8 @@ fn describe(message: &Message) -> String {
         Content::File { .. } => "(file)",
         Content::Deleted { .. } => "(deleted)",
         Content::Redacted => "(redacted)",
-        Content::Unknown => "(unknown)",
+        Content::Custom { .. } => "(custom)",
+        Content::Unsupported => "(unsupported)",
         Content::GroupChanged { .. } => "(group)",
         Content::Gap { is_rollback: true } => "(rollback)",
         Content::Gap { is_rollback: false } => "(gap)",

@@ -22,7 +22,7 @@ pub struct Message {
     pub is_own: bool,
     /// Time at which the message was written, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// The text, or a file's caption. Empty for other content.
+    /// The text, a file's caption, or a custom message's fallback. Empty for other content.
     pub text: String,
     /// The kind of message, and its details.
     pub content: Content,
@@ -69,6 +69,14 @@ pub enum Content {
         /// The file's metadata.
         metadata: FileMetadata,
     },
+    /// A message of a type that an app defines. Show the message's `text` if you do not know the
+    /// type. Any user can send any payload, so validate it.
+    Custom {
+        /// The type, such as `com.example.order`.
+        custom_type: String,
+        /// The app's data, usually JSON.
+        payload: String,
+    },
     /// The message was deleted for everyone.
     Deleted {
         /// Whether this user deleted it.
@@ -76,8 +84,8 @@ pub enum Content {
     },
     /// The message was edited or deleted before it arrived. The edit or deletion follows.
     Redacted,
-    /// A kind of message that only a newer client can display.
-    Unknown,
+    /// A message that is invalid, or that only a newer client can display.
+    Unsupported,
     /// The message's author has changed the group.
     GroupChanged {
         /// The name, if the group was renamed.
@@ -241,7 +249,10 @@ impl Message {
     }
 
     pub(crate) fn has_text(&self) -> bool {
-        matches!(self.content, Content::Text | Content::File { .. })
+        matches!(
+            self.content,
+            Content::Text | Content::File { .. } | Content::Custom { .. }
+        )
     }
 
     pub(crate) fn is_deleted(&self) -> bool {

@@ -10,7 +10,7 @@ import { type AccountsClient, createAccountsClient, ServerError } from './accoun
 import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
 import { getText, isImage, mediaKind } from './core/body.js'
-import type { HistoryTransfer } from './core/history_state.js'
+import { type HistoryTransfer, isWithheld } from './core/history_state.js'
 import { addSignInNotice, storeContact } from './core/inbox.js'
 import { clearChatStep, deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
 import {
@@ -25,6 +25,7 @@ import {
   type Account,
   type CachedProfile,
   type Chat,
+  type Content,
   getMetadata,
   isGroup,
   type Message,
@@ -316,7 +317,10 @@ export class Roost {
   /** Returns this device's history transfers, oldest first. A `history` event reports changes. */
   async getHistoryTransfers(): Promise<HistoryTransfer[]> {
     const rows = await this.#options.store.read((tx) => tx.scan('historyTransfers'))
-    return rows.sort((a, b) => a.startedAtMs - b.startedAtMs).map(({ secrets: _, ...row }) => row)
+    return rows
+      .filter((row) => !isWithheld(row, rows))
+      .sort((a, b) => a.startedAtMs - b.startedAtMs)
+      .map(({ secrets: _, ...row }) => row)
   }
 
   /**
@@ -419,6 +423,19 @@ export class Roost {
       await this.updateChat(user, { isMessageRequest: false })
   }
 
+  /**
+   * Removes a user from the contact list on all devices, which also ends the sharing of presence.
+   * The chat stays. Writing to the user makes them a contact again.
+   *
+   * @throws {@link ServerError} if no node is reachable.
+   */
+  async removeContact(user: string): Promise<void> {
+    await this.accounts.setContact({ user, removed: true })
+    await this.#update([user], (tx) =>
+      updateProfile(tx, user, { contactName: '', isContact: false }),
+    )
+  }
+
   /** Returns the users in the contact list, and those that this user has chatted with. */
   async getContacts(): Promise<CachedProfile[]> {
     const profiles = await this.#options.store.read((tx) => tx.scan('profiles'))
@@ -487,8 +504,8 @@ export class Roost {
   }
 
   /**
-   * Returns the `max` most recent messages that contain every word of `query`, ignoring case and
-   * accents. Stops early if `signal` is aborted.
+   * Returns the `max` most recent messages whose text and file name contain every word of
+   * `query`, ignoring case and accents. Stops early if `signal` is aborted.
    *
    * @param chat Searches only this chat.
    */
@@ -502,7 +519,7 @@ export class Roost {
     const fold = (text: string): string =>
       text
         .replace(/\p{M}{8,}/gu, '')
-        .normalize('NFD')
+        .normalize('NFKD')
         .replace(/[\u0300-\u036f]/g, '')
         .toLocaleLowerCase()
     const terms = fold(query).split(/\s+/)
@@ -511,7 +528,7 @@ export class Roost {
     for (let first: [string, number] | undefined = [chat ?? '', 0]; first && !signal?.aborted; ) {
       const range = { first, last: chat ? [chat, Infinity] : undefined, limit: SEARCH_PAGE_SIZE }
       const page: Message[] = await this.#options.store.read((tx) => tx.scan('messages', range))
-      results.push(...page.filter(({ content }) => matches(fold(getText(content)))))
+      results.push(...page.filter(({ content }) => matches(fold(searchableText(content)))))
       results = results.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
       const last = page.at(-1)
       first = last && [last.chat, last.sortKey + 1]
@@ -525,8 +542,9 @@ export class Roost {
    *
    * @param options.clearDraft Also clears the chat's stored draft, in the same transaction.
    * @throws {@link DeviceRemovedError} if the device was removed from its account.
-   * @throws {@link NotSentYetError} if the draft refers to a message that the server has not
-   *   accepted yet.
+   * @throws {@link InvalidContentError} if a field of the draft is malformed or too long.
+   * @throws {@link NotSentYetError} if a reply or reaction refers to a message that the server has
+   *   not accepted yet. A queued message can be edited and deleted.
    * @throws Error if the device is not signed in, `chat` is `SYSTEM_CHAT`, or the store fails (see
    *   `isStoreFull`).
    */
@@ -617,7 +635,8 @@ export class Roost {
   }
 
   /**
-   * Deletes a message on this device only. If it has not been sent yet, it never will be.
+   * Deletes a message on this device only. A queued message is withdrawn: it is never sent, or is
+   * deleted for everyone if the server turns out to have it.
    *
    * @throws Error if the device is not signed in.
    */
@@ -981,6 +1000,11 @@ async function acceptRequest(tx: WriteTransaction, chat: Chat): Promise<void> {
   if (!chat.isMessageRequest) return
   chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
   chat.readUpTo = undefined
+}
+
+function searchableText(content: Content): string {
+  const hasName = content.type === 'file' && mediaKind(content.file) !== 'voice'
+  return hasName ? `${content.text} ${content.file.name}` : getText(content)
 }
 
 async function toChatView(tx: ReadTransaction, chat: Chat): Promise<ChatView> {

@@ -216,13 +216,12 @@ export class Connection {
   }
 
   async #handleSendResponse(message: OutgoingMessage, response: SendResponse): Promise<void> {
-    await this.#options.store.write((tx) =>
+    const wasAwaited = await this.#options.store.write((tx) =>
       applySendResponse(tx, message, response, this.#session.serverTimeMs(Date.now())),
     )
     this.#submittedIds.delete(message.id)
     this.#notifyChanged([message.to])
-    // Later messages may have been waiting for the new message ref.
-    if (message.isResend) this.flushChat(message.to)
+    if (wasAwaited) this.flushChat(message.to)
   }
 
   async #handleEntries(entries: Entries): Promise<void> {

@@ -6,8 +6,9 @@ import { openIndexedDb } from './indexeddb.js'
 import { tabLeaderElection } from './tab_leader.js'
 
 export * from './client.js'
-export { getText, isImage, mediaKind, WAVEFORM_LENGTH_MAX } from './core/body.js'
-export { isEmoji } from './core/messages.js'
+export { getText, isImage, mediaKind } from './core/body.js'
+export { InvalidContentError, isEmoji, WAVEFORM_LENGTH_MAX } from './core/content.js'
+export { imageName } from './core/image_headers.js'
 export { DeviceRemovedError, type Draft, NotSentYetError } from './core/outbox.js'
 export {
   type Account,
@@ -23,6 +24,7 @@ export {
   isStoreFull,
   type Message,
   needsConsent,
+  type Removal,
   SYSTEM_CHAT,
 } from './core/store.js'
 /** Protocol enums, documented in `proto/api/roost`. */

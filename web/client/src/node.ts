@@ -6,6 +6,7 @@ import { singleProcessElection } from './tab_leader.js'
 
 export * from './client.js'
 export { getText } from './core/body.js'
+export { InvalidContentError } from './core/content.js'
 export { DeviceRemovedError, NotSentYetError } from './core/outbox.js'
 export { isGroup, isServiceAccount, type Message, SYSTEM_CHAT } from './core/store.js'
 export { Code } from './gen/roost/v1/messaging_pb.js'

@@ -157,7 +157,8 @@ class ModelServer {
   }
 
   async #expectSend(word: string, positionOffset: bigint): Promise<void> {
-    const [message = '', target] = word.split('@')
+    const [reference = '', ...excluded] = word.split('!')
+    const [message = '', target] = reference.split('@')
     const [name = '', body = name] = message.split('=')
     while (this.sends.length === 0) await this.#serve()
     const send = this.sends.shift() as Send
@@ -168,6 +169,7 @@ class ModelServer {
     assert.equal(send.relatesTo?.messageRef?.seq.toString(), target)
     assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + positionOffset)
     assert.equal(send.id, previousAttempt.id)
+    assert.deepEqual(send.excluded, excluded)
     assert.ok(
       send.sentAtMs <= latestMs &&
         (send.sentAtMs === previousAttempt.sentAtMs || previousAttempt.sentAtMs > latestMs),

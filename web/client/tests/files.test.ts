@@ -379,8 +379,8 @@ const revisionCases: [steps: Step[], isKept: boolean][] = [
   [['deletion', 'remote deletion', 'reject'], false],
 ]
 
-function applyStep(target: Message, step: Step): Promise<void> {
-  return store.write(async (tx) => {
+function applyStep(target: Message, step: Step): Promise<unknown> {
+  return store.write(async (tx): Promise<unknown> => {
     if (step === 'edit' || step === 'deletion')
       return enqueueMessage(tx, account, BOB, { type: step, text: 'a', target }, `${nextId++}`, 0)
     if (step === 'local deletion') return deleteMessage(tx, BOB, target.sortKey)

@@ -81,15 +81,15 @@ test('an unknown notice is acknowledged but not shown', async (roost, socket) =>
 test('an unknown kind is shown as unknown, and data messages are hidden', async (roost, socket) => {
   assert.deepEqual(
     await deliverAndRead(roost, socket, { kind: UNKNOWN }, { kind: Kind.DATA }, {}),
-    ['unknown', '3'],
+    ['unsupported', '3'],
   )
 })
 
-test('a message with an unknown relation is shown as a plain message', async (roost, socket) => {
+test('a message with an unknown relation is unsupported', async (roost, socket) => {
   const { relatesTo } = create(EnvelopeSchema, {
     relatesTo: { relation: UNKNOWN as Relation, author: BOB, messageRef: messageRef(1n) },
   })
-  assert.deepEqual(await deliverAndRead(roost, socket, {}, { relatesTo }), ['1', '2'])
+  assert.deepEqual(await deliverAndRead(roost, socket, {}, { relatesTo }), ['1', 'unsupported'])
 })
 
 test('a send with an unknown error code is retried only if retryable', async (roost, socket) => {

@@ -1,6 +1,7 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
+import { isWithheld } from '../src/core/history_state.js'
 import { applyEntries } from '../src/core/inbox.js'
 import { deleteMessage } from '../src/core/messages.js'
 import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
@@ -196,7 +197,7 @@ test('a file can be imported twice and does not bring back a deleted message', a
   await deliver(entry(2n).envelope, [sender])
   const file = await sender.history.exportFile(PASSPHRASE)
   const relatesTo = { relation: Relation.DELETION, author: BOB, messageRef: messageRef(1n) }
-  await deliver({ ...entry(3n).envelope, relatesTo })
+  await deliver({ ...entry(3n).envelope, body: new Uint8Array(), relatesTo })
   for (const _ of [1, 2]) await receiver.history.importFile(file, PASSPHRASE)
   assert.deepEqual(await receiver.texts(), ['deleted', '2'])
   const [placeholder] = await sender.rows('messages')
@@ -260,7 +261,7 @@ test('server-side history is marked as imported, and its signals are ignored', a
   assert.deepEqual(await rows('historySignals'), [])
 })
 
-test("a stranger's request is flagged, and is not shown on the new device", async () => {
+test("a stranger's request is flagged, and waits on a device that has its own", async () => {
   const { sender, receiver, deliver, relay } = await setUp()
   await receiver.history.request()
   await relay()
@@ -275,5 +276,8 @@ test("a stranger's request is flagged, and is not shown on the new device", asyn
   await relay()
   const { id, isContested } = await sender.transfer()
   assert.deepEqual([id, isContested], ['other', true])
-  assert.equal((await receiver.rows('historyTransfers')).length, 1)
+  const rows = await receiver.rows('historyTransfers')
+  assert.equal(rows.filter((row) => !isWithheld(row, rows)).length, 1)
+  await receiver.history.dismiss(rows.find(({ role }) => role === 'receiver')?.id ?? '')
+  assert.equal((await receiver.transfer()).id, 'other')
 })

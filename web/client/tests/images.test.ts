@@ -1,9 +1,10 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { create, toBinary } from '@bufbuild/protobuf'
-import { decodeContent } from '../src/core/body.js'
+import { toContent } from '../src/core/body.js'
+import { parseContent } from '../src/core/content.js'
 import { PIXELS_MAX, readImageHeader } from '../src/core/image_headers.js'
-import { EnvelopeSchema, FileSchema, Kind } from '../src/gen/roost/v1/messaging_pb.js'
+import { FileSchema, Kind } from '../src/gen/roost/v1/messaging_pb.js'
 import { png } from './image_fixtures.js'
 
 const hex = (...parts: string[]): Uint8Array =>
@@ -39,7 +40,8 @@ test('an image is accepted only if its real dimensions are known and within the 
 test('a sender cannot disguise a file extension or attach a huge thumbnail', () => {
   const receiveFile = (name: string, thumbnail: Uint8Array) => {
     const body = toBinary(FileSchema, create(FileSchema, { id: 'a', name, thumbnail }))
-    const content = decodeContent(create(EnvelopeSchema, { kind: Kind.FILE, body }))
+    const meaning = parseContent(Kind.FILE, body)
+    const content = meaning.type === 'post' ? toContent(meaning.body, 'bob') : undefined
     return content?.type === 'file' && [content.file.name, content.file.thumbnail !== undefined]
   }
   assert.deepEqual(receiveFile('bill\u202efdp.exe', png(16_000, 16_000)), ['bill_fdp.exe', false])

@@ -361,6 +361,7 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   for (const [index, id] of ['one', 'deleted', 'removed'].entries())
     await scenario.push(BigInt(index + 1), id)
   await scenario.push(4n, 'deletion', {
+    body: new Uint8Array(),
     relatesTo: { relation: Relation.DELETION, author: BOB, messageRef: messageRef(2n) },
   })
   await scenario.roost.deleteLocally(await scenario.message(2))

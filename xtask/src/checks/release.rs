@@ -12,6 +12,7 @@ use crate::{chaos, dist, system_packages};
 /// The process tests that need failpoints.
 const FAILPOINT_TESTS: &str = "test(clock_skew::) \
     + test(upgrades::feature_level_is_not_raised_while_a_node_is_down) \
+    + test(message_content::unchecked_content_is_unsupported_everywhere) \
     + test(splits::cleaner_that_ignores_splits_is_detected)";
 /// Scenarios that do not need failpoints. Snapshot corruption does, for the TLS keys.
 const RELEASE_SCENARIOS: &str = "processes+partitions+disk-wipe+flipped-log+truncated-log+\

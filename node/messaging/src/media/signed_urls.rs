@@ -60,18 +60,6 @@ impl SignedUrl {
             path_segment(name)
         )
     }
-
-    /// Replaces the holder and signature in each URL of the same file in `text`.
-    #[must_use]
-    pub fn substitute_in(&self, text: &str) -> String {
-        let prefix = format!("/files/{}/{}/", self.owner, self.id);
-        let parts = text.split(&prefix).enumerate();
-        let parts = parts.map(|(index, part)| match part.splitn(3, '/').nth(2) {
-            Some(rest) if index > 0 => format!("{}/{}/{rest}", self.holder, self.signature),
-            _ => part.to_owned(),
-        });
-        parts.collect::<Vec<_>>().join(&prefix)
-    }
 }
 
 impl Media {
@@ -161,23 +149,6 @@ fn path_segment(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn substitution_changes_only_the_urls_of_its_file() {
-        let [owner, id, holder, signature] = ["ann", "1", "bob.2", "new"].map(str::to_owned);
-        let url = SignedUrl {
-            owner,
-            id,
-            holder,
-            signature,
-        };
-        assert_eq!(
-            url.substitute_in(
-                "//x/files/ann/1/ann.1/old/a.png /files/ann/2/ann.1/old/b /files/ann/1/"
-            ),
-            "//x/files/ann/1/bob.2/new/a.png /files/ann/2/ann.1/old/b /files/ann/1/"
-        );
-    }
 
     #[test]
     fn file_name_keeps_unicode_and_stays_one_path_segment() {

@@ -16,14 +16,14 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message as _;
+use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::{ShardId, UserId, validate_message_id};
 use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
+use roost_proto::content::{Content, Invalid};
 use roost_proto::storage::{self, SendItem, outcome};
-use roost_proto::v1::{
-    Code, Error, File, Kind, Reference, Relation, Send, SendResponse, Stanza, Status,
-};
+use roost_proto::v1::{Code, Error, Kind, Relation, Send, SendResponse, Status};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -33,6 +33,8 @@ use super::SessionContext;
 const ITEMS_PER_BATCH: usize = 128;
 /// Maximum size of one batch, unless a single message is larger.
 const BATCH_BYTES: usize = 512 * 1024;
+/// Maximum length of `Send.excluded`.
+const EXCLUDED_MAX: usize = 1_024;
 /// Interval between checks for unresponsive shards.
 const SHED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -63,12 +65,15 @@ struct Conversation {
 struct QueuedSend {
     item: SendItem,
     received_at: Instant,
+    violation: Option<Invalid>,
 }
 
 /// The state retained for a message while its batch is in flight.
 struct InFlightSend {
     id: String,
     received_at: Instant,
+    /// The reason why the shard will reject the message. The shard knows only the error code.
+    violation: Option<Invalid>,
 }
 
 struct BatchResult {
@@ -106,10 +111,7 @@ impl Sends {
             Ok(recipient) => recipient,
             Err(error) => return Some(reject(send.id, send.to, error)),
         };
-        let queued = QueuedSend {
-            item: self.to_item(send),
-            received_at: Instant::now(),
-        };
+        let queued = self.prepare(send);
         self.in_flight += 1;
         *self.in_flight_by_shard.entry(shard).or_default() += 1;
         metrics::IN_FLIGHT_SENDS.handle().increment(1.0);
@@ -152,13 +154,14 @@ impl Sends {
         let conversation = self.conversations.get_mut(&to);
         let conversation =
             conversation.expect("a conversation stays in the map until its batch completes");
-        let responses = responses.unwrap_or_else(|error| {
+        let mut responses = responses.unwrap_or_else(|error| {
             if error.retryable {
                 // Also reject the messages queued behind the failed batch. If they were proposed on
                 // their own, they would just fail with `POSITION_GAP`.
                 sent.extend(conversation.queued.drain(..).map(|queued| InFlightSend {
                     id: queued.item.id,
                     received_at: queued.received_at,
+                    violation: queued.violation,
                 }));
             }
             let reject =
@@ -177,7 +180,12 @@ impl Sends {
             .handle()
             .decrement(sent.len() as f64);
         self.send_next_batch(&to);
-        for (response, sent) in responses.iter().zip(&sent) {
+        for (response, sent) in responses.iter_mut().zip(&sent) {
+            if let (Some(error), Some(violation)) = (&mut response.error, sent.violation)
+                && error.code() == Code::Invalid
+            {
+                error.message = violation.to_string();
+            }
             record_metrics(response, sent.received_at);
         }
         responses
@@ -241,6 +249,7 @@ impl Sends {
             sent.push(InFlightSend {
                 id: next.item.id.clone(),
                 received_at: next.received_at,
+                violation: next.violation,
             });
             items.push(next.item);
         }
@@ -327,56 +336,46 @@ impl Sends {
     /// Converts a message to the form used in proposals. An out-of-range body or option is only
     /// flagged here, and rejected when the command is applied. That way the permanent rejection is
     /// recorded and consumes its position, so that later messages can be accepted.
-    fn to_item(&self, send: Send) -> SendItem {
+    fn prepare(&self, send: Send) -> QueuedSend {
         let queue = &self.context.settings.queue;
-        // The author may be empty, because in a group the message ref identifies the author.
-        let has_valid_author = |reference: &Reference| {
-            reference.author.is_empty() || UserId::is_valid(&reference.author)
+        let validation = validate(&send, queue.ttl_max_ms);
+        let rejection = match validation {
+            _ if send.body.len() as u64 > queue.body_bytes_max => Code::TooLarge,
+            Err(_) if !failpoints::is_enabled(Failpoint::ContentUnchecked) => Code::Invalid,
+            Ok(_) | Err(_) => Code::Unspecified,
         };
-        let is_valid = send.relates_to.as_deref().is_none_or(has_valid_author);
-        let rejection = if send.body.len() as u64 > queue.body_bytes_max {
-            Code::TooLarge
-        } else if matches!(send.kind(), Kind::Unspecified | Kind::Notice)
-            || send.ttl_ms > queue.ttl_max_ms
-            || !is_valid
-        {
-            Code::Invalid
-        } else {
-            Code::Unspecified
+        let (body, relates_to, excluded) = match rejection {
+            Code::Unspecified => (send.body, send.relates_to, send.excluded),
+            _ => Default::default(),
         };
         // If a deletion expired, it would redact the queued message but leave the delivered one.
-        let is_deletion = send
-            .relates_to
+        let is_deletion = relates_to
             .as_ref()
             .is_some_and(|target| target.relation() == Relation::Deletion);
-        let kind = send.kind();
-        let declared_file_id = Some(send.file_id).filter(|id| BlobId::parse(id).is_some());
-        let body = if rejection == Code::Unspecified {
-            send.body
-        } else {
-            bytes::Bytes::new()
-        };
-        SendItem {
-            producer_id: send.producer_id,
-            position: send.position,
-            kind: send.kind,
-            file_id: file_id(kind, &body)
-                .or(declared_file_id)
-                .unwrap_or_default(),
-            body,
-            sent_at_ms: send.sent_at_ms,
-            ttl_ms: if send.ttl_ms == 0 || is_deletion {
-                queue.ttl_max_ms
-            } else {
-                send.ttl_ms
+        QueuedSend {
+            received_at: Instant::now(),
+            violation: validation.as_ref().err().copied(),
+            item: SendItem {
+                producer_id: send.producer_id,
+                position: send.position,
+                kind: send.kind,
+                file_id: validation.ok().flatten().unwrap_or_default(),
+                body,
+                sent_at_ms: send.sent_at_ms,
+                ttl_ms: if send.ttl_ms == 0 || is_deletion {
+                    queue.ttl_max_ms
+                } else {
+                    send.ttl_ms
+                },
+                id: send.id,
+                rejection: rejection.into(),
+                content_hash: send.content_hash,
+                urgent: send.urgent,
+                relates_to,
+                status_of: send.status_of,
+                last_removal: send.last_removal,
+                excluded,
             },
-            id: send.id,
-            rejection: rejection.into(),
-            content_hash: send.content_hash,
-            urgent: send.urgent,
-            relates_to: send.relates_to.filter(|_| is_valid),
-            status_of: send.status_of,
-            last_removal: send.last_removal,
         }
     }
 }
@@ -472,14 +471,32 @@ fn record_metrics(response: &SendResponse, received_at: Instant) {
     }
 }
 
-/// Returns the id of the file that a message refers to, if the id is well-formed.
-fn file_id(kind: Kind, body: &bytes::Bytes) -> Option<String> {
-    let file = match kind {
-        Kind::File => File::decode(body.clone()).ok()?,
-        Kind::Stanza => Stanza::decode(body.clone()).ok()?.file?,
-        Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice => return None,
+/// Checks a message's content and options. Returns the id of its file, if that is well-formed.
+fn validate(send: &Send, ttl_max_ms: u64) -> Result<Option<String>, Invalid> {
+    let content = Content::parse(send.kind(), &send.body, send.relates_to.as_deref())?;
+    if send.ttl_ms > ttl_max_ms {
+        return Err(Invalid("the time to live exceeds Welcome.ttl_max_ms"));
+    }
+    let excluded = &send.excluded;
+    if excluded.len() > EXCLUDED_MAX || !excluded.iter().all(|user| UserId::is_valid(user)) {
+        return Err(Invalid("`excluded` must hold at most 1,024 user ids"));
+    }
+    // The author may be empty, because in a group the message ref identifies the author.
+    if let Some((_, target)) = content.relation()
+        && !target.author.is_empty()
+        && !UserId::is_valid(&target.author)
+    {
+        return Err(Invalid(
+            "the author of the earlier message is not a user id",
+        ));
+    }
+    let id = match send.kind() {
+        Kind::Data | Kind::Custom => Some(&send.file_id),
+        Kind::Text | Kind::File | Kind::Stanza | Kind::Notice | Kind::Unspecified => {
+            content.file().map(|file| &file.id)
+        }
     };
-    BlobId::parse(&file.id).map(|_| file.id)
+    Ok(id.filter(|id| BlobId::parse(id).is_some()).cloned())
 }
 
 #[cfg(test)]

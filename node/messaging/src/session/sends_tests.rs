@@ -506,7 +506,14 @@ fn file_id_is_extracted_from_files_and_stanzas() {
         id: id.to_owned(),
         ..File::default()
     };
-    let extract = |kind, body: Vec<u8>| super::file_id(kind, &body.into());
+    let extract = |kind: Kind, body: Vec<u8>| {
+        let send = Send {
+            kind: kind.into(),
+            body: body.into(),
+            ..Send::default()
+        };
+        super::validate(&send, 0).expect("the message is valid")
+    };
     let id = "ab".repeat(16);
     let stanza = Stanza {
         file: Some(file(&id)),

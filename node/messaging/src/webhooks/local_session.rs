@@ -33,7 +33,7 @@ const BROADCAST_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Content {
     /// The format of `body`.
     pub kind: Kind,
-    /// The encoded text or file.
+    /// The encoded text, file or custom message.
     pub body: Bytes,
     /// Time to live; 0 selects the maximum.
     pub ttl_ms: u64,

@@ -5,10 +5,11 @@ use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use prost::Message as _;
 use roost_base::app_id_mapping;
 use roost_base::ids::UserId;
-use roost_client::{message_file, message_text};
-use roost_proto::v1::{Envelope, Kind, Relation};
+use roost_proto::content::{Body, Content};
+use roost_proto::v1::{Envelope, Kind, Stanza};
 use roost_state::shard::message_id;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -52,12 +53,12 @@ struct RawReply {
 }
 
 impl Batch {
-    /// Returns the messages for the webhook, excluding those that were redacted while pending.
+    /// Returns the messages for the webhook.
     pub(super) fn messages(&self) -> Vec<Value> {
         let messages = self
             .envelopes
             .iter()
-            .filter(|envelope| !envelope.is_redacted && envelope.kind() != Kind::Notice);
+            .filter(|envelope| envelope.kind() != Kind::Notice);
         messages
             .filter_map(|envelope| message_json(public_id(envelope), envelope))
             .collect()
@@ -124,59 +125,68 @@ pub(super) fn chat_id(envelope: &Envelope) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Formats a message as JSON. Returns `None` for a message without content, such as an XMPP
-/// client's chat marker.
+/// Formats a message as JSON, with everything that any client may show, so that a content filter
+/// sees it too. Returns `None` for a message that is empty or was redacted while pending.
 fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
+    let content = Content::of(envelope);
     let mut message = json!({
         "id": id,
         "from": app_id_mapping::address(&envelope.from),
         "chat": app_id_mapping::address(&chat_id(envelope)?),
         "sent_at_ms": envelope.sent_at_ms,
+        "text": content.text(),
     });
     if let Some(message_ref) = envelope.message_ref {
         message["seq"] = message_ref.seq.into();
     }
-    let file = message_file(envelope);
-    let text = file.as_ref().map(|file| file.caption.as_str().into());
-    let text = text.or_else(|| match envelope.kind() {
-        // Devices display malformed text, so a content filter must see it too.
-        Kind::Text => Some(String::from_utf8_lossy(&envelope.body)),
-        _ => message_text(envelope),
-    });
-    let kind = match (
-        envelope
-            .relates_to
-            .as_ref()
-            .map(|reference| reference.relation()),
-        &text,
-    ) {
-        (Some(Relation::Reaction), _) => "reaction",
-        (Some(Relation::Edit), _) => "edit",
-        (Some(Relation::Deletion), _) => "deletion",
-        _ if file.is_some() => "file",
-        (_, Some(text)) if text.is_empty() => return None,
-        (_, Some(_)) => "text",
-        (_, None) => "data",
-    };
-    message["kind"] = kind.into();
-    message["text"] = text.as_deref().unwrap_or_default().into();
-    if let Some(reference) = &envelope.relates_to {
-        let (from, seq) = (
-            app_id_mapping::address(&reference.author),
-            i64::try_from(reference.message_ref.unwrap_or_default().seq).unwrap_or(0),
-        );
+    if let Some((_, target)) = content.relation() {
+        let from = app_id_mapping::address(&target.author);
+        let seq = i64::try_from(target.message_ref.seq).unwrap_or(0);
         let id = Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty());
         message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
     }
-    if kind == "data" {
-        message["data"] = STANDARD.encode(&envelope.body).into();
+    let xmpp_elements = xmpp_elements(envelope);
+    message["kind"] = match content {
+        Content::Reaction { .. } => "reaction",
+        Content::Edit { .. } => "edit",
+        Content::Deletion { .. } => "deletion",
+        Content::Superseded => return None,
+        Content::Post { body, .. } => match body {
+            Body::Redacted => return None,
+            Body::Text(text) if text.is_empty() => return None,
+            Body::Data if envelope.kind() == Kind::Stanza && xmpp_elements.is_none() => {
+                return None;
+            }
+            Body::Text(_) => "text",
+            Body::File(file) => {
+                message["file"] = json!({
+                    "id": envelope.file_id, "name": file.name, "type": file.r#type,
+                    "size": file.size,
+                });
+                "file"
+            }
+            Body::Custom(custom) => {
+                message["custom"] = json!({"type": custom.r#type, "payload": custom.payload});
+                "custom"
+            }
+            Body::Data => {
+                message["data"] = STANDARD.encode(&envelope.body).into();
+                "data"
+            }
+            Body::Unsupported => "unsupported",
+        },
     }
-    if let Some(file) = &file {
-        message["file"] = json!({
-            "id": envelope.file_id, "name": file.name, "type": file.r#type, "size": file.size,
-        });
+    .into();
+    if let Some(elements) = xmpp_elements {
+        message["xmpp"] = elements.into();
     }
     Some(message)
+}
+
+/// Returns the XML that only XMPP clients receive, if there is any.
+fn xmpp_elements(envelope: &Envelope) -> Option<String> {
+    let body = (envelope.kind() == Kind::Stanza).then(|| envelope.body.clone())?;
+    Some(Stanza::decode(body).ok()?.payload).filter(|payload| !payload.is_empty())
 }
 
 #[cfg(test)]

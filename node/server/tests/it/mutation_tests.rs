@@ -41,6 +41,8 @@ fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
         Failpoint::CleanerIgnoresSplits => return None,
         // See `recovery_that_ignores_splits_is_detected` in `roost-cluster`.
         Failpoint::RecoveryIgnoresSplits => return None,
+        // See `message_content` in the process tests.
+        Failpoint::ContentUnchecked => return None,
     })
 }
 

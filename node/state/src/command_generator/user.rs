@@ -49,6 +49,7 @@ impl Generator<'_> {
             content_hash: self.number_below(3),
             status_of: self.rarely_with(Self::cursor),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
+            excluded: self.rarely_with(Self::accounts),
         }
     }
 

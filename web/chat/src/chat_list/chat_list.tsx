@@ -194,7 +194,7 @@ const FILE_ICONS = { voice: 'mic', audio: 'sound', video: 'play', other: 'file' 
 function MessagePreview({ message }: { message: MessageView }): ReactNode {
   const { content, isOwn, status, chat, author } = message
   if (isSystemEvent(content)) return <EventPreview message={message} />
-  if (content.type === 'unknown') return strings.unknownKind
+  if (content.type === 'unsupported') return strings.unsupported
   if (content.type === 'deleted' || content.type === 'redacted')
     return content.type === 'deleted' && content.isBySelf ? strings.youDeleted : strings.deleted
   return (
@@ -239,7 +239,10 @@ function SearchResults({
   chats: ChatView[]
   current?: string
 }): ReactNode {
-  const matchingChats = chats.filter((chat) => matchesQuery(chat, query))
+  const contacts = (useQuery('contacts', (roost) => roost.getContacts()) ?? [])
+    .filter(({ id }) => !chats.some((chat) => chat.id === id))
+    .map((profile): ChatView => ({ id: profile.id, profile, timestampMs: 0, unread: 0 }))
+  const matchingChats = [...chats, ...contacts].filter((chat) => matchesQuery(chat, query))
   const messages = useQuery(`search ${query}`, (roost, signal) =>
     roost.search(query, SEARCH_RESULTS_MAX, signal),
   )

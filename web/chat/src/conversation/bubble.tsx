@@ -232,6 +232,7 @@ function Body(props: {
   const { content } = message
   switch (content.type) {
     case 'text':
+    case 'custom':
       return (
         <p dir="auto">
           <MessageText text={content.text} isExpanded={isExpanded} />
@@ -246,10 +247,10 @@ function Body(props: {
           {children}
         </p>
       )
-    case 'unknown':
+    case 'unsupported':
       return (
         <p className="tombstone">
-          {strings.unknownKind}
+          {strings.unsupported}
           {children}
         </p>
       )

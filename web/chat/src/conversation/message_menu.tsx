@@ -9,7 +9,7 @@ import { strings } from '../i18n'
 import { forwardPath, navigate, receiptsPath, reportPath } from '../routes'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { saveBlob } from './downloaded_files'
-import { canForward, SelectionContext } from './selection'
+import { canForward, canRevise, SelectionContext } from './selection'
 
 const QUICK_REACTIONS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
 
@@ -24,7 +24,8 @@ export function MessageMenu(props: {
   const roost = useRoost()
   const { toggle } = use(SelectionContext)
   const { chat, sortKey, content, isOwn, reactions } = message
-  const canRefer = use(CanSendContext) && message.messageRef !== undefined
+  const canSend = use(CanSendContext)
+  const canRefer = canSend && message.messageRef !== undefined
   const canReport = use(CanReportContext)
   const text = 'text' in content ? content.text : ''
   const ownReaction = reactions?.[roost.account?.user ?? '']
@@ -41,7 +42,7 @@ export function MessageMenu(props: {
       strings.save,
       () => void roost.getFile(message).then((blob) => blob && saveBlob(blob, content.file.name)),
     )
-  if (canRefer && isOwn && content.type === 'text')
+  if (canSend && isOwn && canRevise(message) && content.type === 'text')
     add('pencil', strings.edit, () => onComposerMode({ type: 'edit', message }))
   if (canRefer && isOwn && isGroup(chat))
     add('eye', strings.messageInfo, () => navigate(receiptsPath(chat, sortKey)))

@@ -30,7 +30,9 @@ export function useSelection(): Selection {
 }
 
 export const canForward = ({ content }: MessageView): boolean =>
-  content.type === 'text' || (content.type === 'file' && content.file.isDownloaded === true)
+  content.type === 'text' ||
+  content.type === 'custom' ||
+  (content.type === 'file' && content.file.isDownloaded === true)
 
 /** Covers the conversation's header while messages are selected. */
 export function SelectionBar({ chat }: { chat: string }): ReactNode {
@@ -93,13 +95,7 @@ export function DeleteDialog(props: {
     onPress: () => void Promise.all(messages.map(remove)).then(onDeleted),
   })
   const actions = [action(strings.deleteLocally, (message) => roost.deleteLocally(message))]
-  if (
-    canSend &&
-    messages.every(
-      ({ isOwn, messageRef, content }) =>
-        (isOwn || isAdmin) && messageRef && content.type !== 'deleted',
-    )
-  )
+  if (canSend && messages.every((message) => (message.isOwn || isAdmin) && canRevise(message)))
     actions.unshift(
       action(strings.deleteForEveryone, (target) => roost.send(chat, { type: 'deletion', target })),
     )
@@ -107,3 +103,7 @@ export function DeleteDialog(props: {
     messages.length > 1 ? strings.deleteSeveralQuestion(messages.length) : strings.deleteQuestion
   return <ConfirmDialog title={title} actions={actions} onClose={onClose} />
 }
+
+/** Whether a message is in a state in which it can be edited or deleted for everyone. */
+export const canRevise = ({ messageRef, status, content }: MessageView): boolean =>
+  content.type !== 'deleted' && (messageRef !== undefined || status?.type === 'queued')

@@ -2,7 +2,7 @@
  * Encoding and decoding of message bodies.
  *
  * This is the extension point for end-to-end encryption: every stored message reaches the session
- * through `toOutgoing`, and every body from another device is read by `decodeContent`. The session
+ * through `toOutgoing`, and every body from another device is read by `meaningOf`. The session
  * treats bodies as opaque.
  */
 
@@ -15,26 +15,17 @@ import {
 } from '@bufbuild/protobuf'
 import { getTextEncoding } from '@bufbuild/protobuf/wire'
 import {
-  type Envelope,
+  type Custom,
+  CustomSchema,
   type File,
   FileSchema,
   Kind,
   ReferenceSchema,
-  StanzaSchema,
 } from '../gen/roost/v1/messaging_pb.js'
+import { type Body, parseContent, validDimensions } from './content.js'
 import { IMAGE_TYPES, safeThumbnail } from './image_headers.js'
 import { type OutgoingMessage, toWire } from './session.js'
 import type { Content, FileInfo, OutboxRow } from './store.js'
-
-/** Maximum width or height of a JPEG or GIF, in pixels. Larger values are treated as unknown. */
-const SIDE_MAX = 65_535
-/**
- * Maximum length of a received file name, in UTF-16 code units. Longer names are truncated in the
- * middle.
- */
-const NAME_LENGTH_MAX = 255
-/** Maximum number of amplitudes in the waveform of a voice message. */
-export const WAVEFORM_LENGTH_MAX = 64
 
 /** Converts an outbox row to the message that the session sends. */
 export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): OutgoingMessage {
@@ -45,37 +36,50 @@ export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): O
   }
 }
 
-/**
- * Decodes a received message for display. Senders can send arbitrary bytes, so a malformed body
- * yields `undefined`.
- */
-export function decodeContent({ kind, body, from, isRedacted }: Envelope): Content | undefined {
-  if (isRedacted) return { type: 'redacted' }
-  switch (kind) {
-    case Kind.TEXT:
-      return { type: 'text', text: getTextEncoding().decodeUtf8(body) }
-    case Kind.FILE: {
-      const file = tryDecode(FileSchema, body)
-      return file && fromFileMessage(file, from)
+/** Returns the stored form of a body from `owner`, or `undefined` if it is not displayed. */
+export function toContent(body: Body, owner: string): Content | undefined {
+  switch (body.type) {
+    case 'text':
+      return body
+    case 'file':
+      return { type: 'file', file: toFileInfo(body.file, owner), text: body.file.caption }
+    case 'custom': {
+      const { type: customType, payload, text } = body.custom
+      return { type: 'custom', customType, payload, text }
     }
-    case Kind.STANZA: {
-      const { text, file } = tryDecode(StanzaSchema, body) ?? {}
-      if (file) return fromFileMessage(file, from)
-      return text ? { type: 'text', text } : undefined
-    }
-    // Data messages are meant for bots and are not displayed.
-    case Kind.DATA:
+    case 'data':
       return undefined
-    default:
-      return { type: 'unknown' }
+    case 'redacted':
+    case 'unsupported':
+      return { type: body.type }
   }
 }
 
 /** Encodes content for the outbox. */
 export function encodeBody(content: Content): { kind: Kind; body: Uint8Array } {
-  if (content.type !== 'file')
-    return { kind: Kind.TEXT, body: getTextEncoding().encodeUtf8(getText(content)) }
-  return { kind: Kind.FILE, body: toBinary(FileSchema, toFileMessage(content)) }
+  if (content.type === 'file')
+    return { kind: Kind.FILE, body: toBinary(FileSchema, toFileMessage(content)) }
+  if (content.type === 'custom')
+    return { kind: Kind.CUSTOM, body: toBinary(CustomSchema, toCustomMessage(content)) }
+  return { kind: Kind.TEXT, body: getTextEncoding().encodeUtf8(getText(content)) }
+}
+
+/**
+ * Returns outgoing content as its recipients will see it.
+ *
+ * @throws {@link InvalidContentError} if the server would reject it.
+ */
+export function validateContent(content: Content): Content {
+  const { kind, body } = encodeBody(content)
+  const meaning = parseContent(kind, body)
+  if (content.type !== 'file' || meaning.type !== 'post' || meaning.body.type !== 'file')
+    return content
+  return { ...content, file: { ...content.file, name: meaning.body.file.name } }
+}
+
+/** Converts a custom message to its wire format. */
+export function toCustomMessage(content: Extract<Content, { type: 'custom' }>): Custom {
+  return create(CustomSchema, { ...content, type: content.customType })
 }
 
 /** Converts a file and its caption to their wire format. */
@@ -96,17 +100,12 @@ export function toFileMessage(content: Extract<Content, { type: 'file' }>): File
   return create(FileSchema, file)
 }
 
-/** Converts an untrusted `File` to content. */
-export function fromFileMessage(file: File, owner: string): Content {
-  return { type: 'file', file: toFileInfo(file, owner), text: file.caption }
-}
-
 /**
- * Returns the text of a message, or the caption or name of its file. Returns an empty string for an
- * image or voice message without a caption, and for content that is neither text nor a file.
+ * Returns the text or fallback text of a message, or the caption or name of its file. Returns an
+ * empty string for an image or voice message without a caption, and for all other content.
  */
 export function getText(content: Content): string {
-  if (content.type === 'text') return content.text
+  if (content.type === 'text' || content.type === 'custom') return content.text
   if (content.type !== 'file') return ''
   const isUnnamed = isImage(content.file) || mediaKind(content.file) === 'voice'
   return content.text || (isUnnamed ? '' : content.file.name)
@@ -153,45 +152,18 @@ function toFileInfo(
   { id, name, type, size, digest, thumbnail, width, height, durationMs, waveform }: File,
   owner: string,
 ): FileInfo {
-  const sizeBytes = Math.min(Number(size), Number.MAX_SAFE_INTEGER)
   const file = {
     owner,
     id,
-    name: safeFileName(name),
+    name,
     mimeType: type,
-    sizeBytes,
+    sizeBytes: Number(size),
     digest: copyBytes(digest),
     thumbnail: safeThumbnail(thumbnail),
     ...(durationMs > 0 && { durationMs }),
-    ...(waveform.length > 0 && { waveform: copyBytes(waveform.subarray(0, WAVEFORM_LENGTH_MAX)) }),
+    ...(waveform.length > 0 && { waveform: copyBytes(waveform) }),
     ...validDimensions(width, height),
   }
   // In a URL, these ids would resolve to a different path.
   return ['', '.', '..'].includes(id) ? { ...file, isExpired: true } : file
-}
-
-const INVISIBLE = /[\s\u2800\p{Default_Ignorable_Code_Point}]+/gu
-/**
- * Replaces a run of invisible characters with a space. A single variation selector or joiner is
- * kept, because emoji and some scripts need them.
- */
-const collapseInvisible = (run: string): string =>
-  /^\ufe0f?[\u200c\u200d]?$/.test(run) ? run : ' '
-
-/** Strips the characters and padding that could disguise a file's extension. */
-function safeFileName(name: string): string {
-  const truncatedName =
-    name.length > NAME_LENGTH_MAX
-      ? `${name.slice(0, NAME_LENGTH_MAX - 41)}…${name.slice(-40)}`
-      : name
-  return truncatedName
-    .replace(/[\p{Cc}\p{Bidi_Control}/\\]/gu, '_')
-    .replace(INVISIBLE, collapseInvisible)
-    .replace(/(?<![ .])[ .]+$/, '')
-}
-
-function validDimensions(width = 0, height = 0): Pick<FileInfo, 'width' | 'height'> {
-  return [width, height].every((side) => Number.isInteger(side) && side > 0 && side <= SIDE_MAX)
-    ? { width, height }
-    : {}
 }

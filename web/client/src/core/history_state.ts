@@ -98,6 +98,23 @@ export const isHistorySignal = ({ kind, id, from, to, group }: Envelope, me: str
 export const isActive = ({ state }: HistoryTransfer): boolean =>
   state !== 'done' && state !== 'canceled' && state !== 'failed'
 
+/** Requests from different devices within this time are flagged. */
+export const CONTEST_WINDOW_MS = 15 * 60_000
+
+/**
+ * Whether a request must stay hidden until the user has closed this device's own request. While
+ * they expect digits, a stranger could pass its device name off as the digits.
+ */
+export const isWithheld = (request: HistoryTransferRow, all: HistoryTransferRow[]): boolean =>
+  request.role === 'sender' &&
+  request.state === 'requested' &&
+  all.some(
+    ({ role, state, startedAtMs }) =>
+      role === 'receiver' &&
+      state !== 'done' &&
+      request.startedAtMs - startedAtMs < CONTEST_WINDOW_MS,
+  )
+
 /** Whether there are unhandled signals or active transfers. */
 export async function hasHistoryWork(tx: ReadTransaction): Promise<boolean> {
   const signals = await tx.scan('historySignals', { limit: 1 })

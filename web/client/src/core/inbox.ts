@@ -14,11 +14,11 @@ import {
   type Notice,
   NoticeSchema,
   type ReadNotice,
-  Relation,
   Status,
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
-import { decodeContent, tryDecode } from './body.js'
+import { toContent, tryDecode } from './body.js'
+import { meaningOf } from './content.js'
 import { hasHistoryWork, isHistorySignal } from './history_state.js'
 import {
   findReferenced,
@@ -64,6 +64,8 @@ const UNDELIVERED_SCAN_MAX = 2_000
  * restore.
  */
 const JUMP_SEQS_MIN = 2n ** 31n
+/** Maximum length of `Send.excluded`. */
+const REMOVALS_MAX = 1_024
 /** Maximum number of jumps that a device remembers. */
 const JUMPS_MAX = 16
 /**
@@ -218,27 +220,22 @@ class EntryHandler {
   }
 
   async #handleMessage(chat: string): Promise<string | undefined> {
-    const { from: by, relatesTo: reference } = this.envelope
-    const content = decodeContent(this.envelope)
-    const relatesTo = reference?.messageRef && {
-      ...reference,
-      messageRef: fromWire(reference.messageRef),
+    const by = this.envelope.from
+    const meaning = meaningOf(this.envelope)
+    switch (meaning.type) {
+      case 'post': {
+        const content = toContent(meaning.body, by)
+        return content && this.#append(chat, content, meaning.replyTo)
+      }
+      case 'revision': {
+        const { target, text } = meaning
+        const revision = { relation: target.relation, by, text }
+        await handleRevision(this.tx, chat, this.account.user, target, revision)
+        return chat
+      }
+      case 'superseded':
+        return undefined
     }
-    if (
-      !relatesTo ||
-      ![Relation.REACTION, Relation.EDIT, Relation.DELETION].includes(relatesTo.relation)
-    ) {
-      return content && this.#append(chat, content, relatesTo)
-    }
-    const text = content && 'text' in content ? content.text : undefined
-    // This edit was redacted by a later edit or deletion, which follows in the queue.
-    if (relatesTo.relation === Relation.EDIT && text === undefined) return undefined
-    await handleRevision(this.tx, chat, this.account.user, relatesTo, {
-      relation: relatesTo.relation,
-      by,
-      text: relatesTo.relation === Relation.DELETION ? '' : (text ?? ''),
-    })
-    return chat
   }
 
   async #append(id: string, content: Content, relatesTo: RelatesTo | undefined): Promise<string> {
@@ -275,7 +272,7 @@ class EntryHandler {
     }
     if (this.isHistory) message.isImported = true
     tx.put('dedup', { ...dedupKey, sortKey: message.sortKey })
-    if (relatesTo?.relation === Relation.REPLY) {
+    if (relatesTo) {
       const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
       // Prefer the stored author, because the sender can name anyone in the reference.
       message.reply = quotedMessage
@@ -385,8 +382,11 @@ class EntryHandler {
     if (this.isHistory && !CHAT_NOTICES.includes(notice?.case)) return undefined
     switch (notice?.case) {
       case 'contactChanged': {
-        const { contact } = notice.value
+        const { contact, action } = notice.value
         const user = contact && (await storeContact(this.tx, contact))
+        // One of this user's devices has removed the contact.
+        if (user && !action && !contact.isListed)
+          await updateProfile(this.tx, user, { isContact: false })
         if (contact?.name) await markAmbiguousNames(this.tx)
         return user
       }
@@ -441,6 +441,15 @@ class EntryHandler {
     const noticePosition = this.queuePosition
     const message = { ...this.#buildMessage(chat, by, { type: 'group', change }), noticePosition }
     const { sortKey } = message
+    const removedAtMs = Number(this.envelope.sentAtMs) || this.nowMs
+    let removals = chat.removals?.filter(({ user }) => !added.includes(user)) ?? []
+    for (const user of removed.filter((user) => user !== by && user !== account.user)) {
+      // An earlier removal that a restore has undone still counts.
+      const earlier = removals.find((removal) => removal.user === user)
+      removals = removals.filter((removal) => removal !== earlier)
+      removals.push({ user, removedAtMs, sortKey: earlier?.sortKey ?? sortKey })
+    }
+    if (chat.removals || removals.length > 0) chat.removals = removals.slice(-REMOVALS_MAX)
     tx.put('messageRefs', { chat: group, side: NOTICE_SIDE, ...noticePosition, sortKey })
     return appendMessage(tx, chat, message)
   }

@@ -3,7 +3,8 @@
  * deletions).
  */
 
-import { Relation } from '../gen/roost/v1/messaging_pb.js'
+import { Kind, Relation } from '../gen/roost/v1/messaging_pb.js'
+import { isEmoji } from './content.js'
 import { isActive } from './history_state.js'
 import type { Cursor } from './session.js'
 import {
@@ -11,6 +12,7 @@ import {
   getMetadata,
   isGroup,
   type Message,
+  type OutboxRow,
   type ReadTransaction,
   type RelatesTo,
   type Revision,
@@ -21,22 +23,6 @@ import { deleteFile, stopTransfer } from './transfer_state.js'
 const PAGE_SIZE = 100
 /** Number of messages that one transaction deletes when a chat is cleared. */
 const CLEAR_STEP_SIZE = 500
-/**
- * Maximum length of a reaction, in UTF-16 code units; longer ones are ignored. The longest emoji
- * has 15 code units.
- */
-const EMOJI_LENGTH_MAX = 32
-/**
- * Matches pictographs, keycaps, flags and their modifiers (Unicode TS #51). Reactions are displayed
- * without their author, so they must not be able to carry text.
- */
-const EMOJI =
-  // biome-ignore lint/suspicious/noMisleadingCharacterClass: matches single code points on purpose
-  /^\p{Regional_Indicator}{2}$|^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
-
-/** Whether a text is valid as a reaction. An empty text removes a reaction. */
-export const isEmoji = (text: string): boolean =>
-  text.length <= EMOJI_LENGTH_MAX && EMOJI.test(text)
 
 /** Returns the stored chat, or a new one that is not stored yet. */
 export async function getOrCreateChat(
@@ -58,6 +44,7 @@ export function nextSortKey(chat: Chat, nowMs: number): number {
     chat.lastIncoming?.sortKey,
     chat.handledUpTo,
     chat.lastRevisionKey,
+    ...(chat.removals ?? []).map(({ sortKey }) => sortKey),
   ]
   return Math.max(nowMs * 1000, ...usedKeys.map((sortKey) => (sortKey ?? 0) + 1))
 }
@@ -82,7 +69,7 @@ export async function* newestFirst(
   }
 }
 
-/** Deletes a message on this device only. */
+/** Deletes a message on this device only. A queued message is withdrawn. */
 export async function deleteMessage(
   tx: WriteTransaction,
   chatId: string,
@@ -91,7 +78,7 @@ export async function deleteMessage(
   const message = await tx.get('messages', [chatId, sortKey])
   if (!message) return
   await deleteFile(tx, message)
-  tx.delete('outbox', [chatId, sortKey])
+  await withdraw(tx, message)
   tx.delete('messages', [chatId, sortKey])
   if (message.messageRef && message.content.type === 'deleted')
     tx.put('messageRefs', {
@@ -106,6 +93,39 @@ export async function deleteMessage(
   if (chat?.lastSortKey !== sortKey) return
   const { value: last } = await newestFirst(tx, chatId).next()
   tx.put('chats', { ...chat, lastSortKey: last?.sortKey })
+}
+
+/** Returns the outbox row of a message that has no ref yet, if the server may have accepted it. */
+export async function getUnansweredRow(
+  tx: ReadTransaction,
+  { chat, sortKey, messageRef }: Message,
+): Promise<OutboxRow | undefined> {
+  const row = await tx.get('outbox', [chat, sortKey])
+  return !messageRef && row?.sentAtMs ? row : undefined
+}
+
+/** Returns the fields of an outbox row that refers to a message without a ref. */
+export function waitingFor(
+  { author, sortKey }: Message,
+  relation: Relation,
+): Required<Pick<OutboxRow, 'relatesTo' | 'waitsFor'>> {
+  const messageRef = { incarnation: 0, seq: 0 }
+  return { relatesTo: { relation, author, messageRef }, waitsFor: sortKey }
+}
+
+/** Makes sure that a message that has no ref yet does not stay with its recipients. */
+async function withdraw(tx: WriteTransaction, message: Message): Promise<void> {
+  const row = await getUnansweredRow(tx, message)
+  if (!row) return tx.delete('outbox', [message.chat, message.sortKey])
+  // Only the response to a retry, which will have no content, tells what to delete.
+  if (message.content.type === 'deleted') return
+  const chat = await getOrCreateChat(tx, message.chat, message.timestampMs)
+  const sortKey = nextSortKey(chat, message.timestampMs)
+  const empty = { kind: Kind.TEXT, body: new Uint8Array() }
+  const key = { to: chat.id, sortKey, id: `${message.id}-withdrawn` }
+  tx.put('chats', { ...chat, lastRevisionKey: sortKey })
+  tx.put('outbox', { ...row, ...empty, isAwaited: true })
+  tx.put('outbox', { ...key, ...empty, ...waitingFor(message, Relation.DELETION) })
 }
 
 /**

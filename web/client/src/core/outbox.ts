@@ -1,16 +1,19 @@
 /** The outbox. A message is stored before it is sent, and its id never changes. */
 
 import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
-import { encodeBody } from './body.js'
+import { encodeBody, validateContent } from './body.js'
+import { InvalidContentError, isEmoji } from './content.js'
 import {
   applyRevision,
   deleteMessage,
   getOrCreateChat,
+  getUnansweredRow,
   indexMessageRef,
   nextSortKey,
+  waitingFor,
 } from './messages.js'
 import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
-import { fromWire, type OutgoingMessage } from './session.js'
+import { type Cursor, fromWire, type OutgoingMessage } from './session.js'
 import type { FileInfo } from './store.js'
 import {
   type Account,
@@ -26,14 +29,14 @@ import {
 } from './store.js'
 import { deleteFile, maybeAutoDownload } from './transfer_state.js'
 
-/** An outgoing text, reaction, edit or deletion. An empty `emoji` removes the reaction. */
+/** An outgoing message, reaction, edit or deletion. An empty `emoji` removes the reaction. */
 export type Draft =
-  | { type: 'text'; text: string; replyTo?: Message }
+  | (Extract<Content, { type: 'text' | 'custom' }> & { replyTo?: Message })
   | { type: 'reaction'; emoji: string; target: Message }
   | { type: 'edit'; text: string; target: Message }
   | { type: 'deletion'; target: Message }
 
-/** Thrown when a draft refers to a message that the server has not accepted yet. */
+/** Thrown when a reply or reaction refers to a message that the server has not accepted yet. */
 export class NotSentYetError extends Error {
   override name = 'NotSentYetError'
   constructor() {
@@ -86,12 +89,12 @@ export async function enqueueMessage(
   if (await getMetadata(tx, 'isRemoved')) throw new DeviceRemovedError()
   const chat = await getOrCreateChat(tx, to, nowMs)
   const sortKey = nextSortKey(chat, nowMs)
-  if (draft.type !== 'text' && draft.type !== 'file') {
+  if ('target' in draft) {
     tx.put('chats', { ...chat, lastRevisionKey: sortKey })
     return enqueueRevision(tx, account, { sortKey, id, to }, draft)
   }
   const relatesTo = draft.replyTo && referenceTo(Relation.REPLY, draft.replyTo)
-  const content = draftToContent(account, draft)
+  const content = validateContent(draftToContent(account, draft))
   const message: Message = {
     chat: to,
     sortKey,
@@ -104,7 +107,8 @@ export async function enqueueMessage(
   }
   if (draft.replyTo)
     message.reply = { author: draft.replyTo.author, sortKey: draft.replyTo.sortKey }
-  if (!chat.hasSentMessage && !isGroup(to)) await updateProfile(tx, to, { isContact: true })
+  if (!isGroup(to) && !(await tx.get('profiles', to))?.isContact)
+    await updateProfile(tx, to, { isContact: true })
   tx.put('messages', message)
   tx.put('chats', {
     ...chat,
@@ -114,7 +118,7 @@ export async function enqueueMessage(
     isMessageRequest: false,
     hasSentMessage: true,
   })
-  if (draft.type === 'text')
+  if (draft.type !== 'file')
     return tx.put('outbox', { sortKey, id, to, relatesTo, ...encodeBody(content) })
   tx.put('files', { chat: to, sortKey, bytes: draft.bytes })
   tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: account.user, relatesTo })
@@ -138,7 +142,7 @@ export async function enqueueResend(
   const file = await tx.get('files', [chat, sortKey])
   const replyTo =
     reply?.sortKey === undefined ? undefined : await tx.get('messages', [chat, reply.sortKey])
-  if (content?.type === 'text')
+  if (content?.type === 'text' || content?.type === 'custom')
     await enqueueMessage(tx, account, chat, { ...content, replyTo }, id, nowMs)
   else if (content?.type === 'file' && file)
     await enqueueMessage(
@@ -154,8 +158,8 @@ export async function enqueueResend(
 }
 
 /**
- * Stores the send times of messages. Returns the messages that the user has not deleted in the
- * meantime.
+ * Stores the send times of messages. Returns the messages as the user has edited them in the
+ * meantime, without the deleted ones.
  */
 export async function storeSendTimes(
   tx: WriteTransaction,
@@ -166,30 +170,44 @@ export async function storeSendTimes(
     const row = await tx.get('outbox', [message.to, message.sortKey])
     if (row?.id !== message.id) continue
     tx.put('outbox', { ...row, sentAtMs: message.sentAtMs })
-    remaining.push(message)
+    remaining.push({ ...message, kind: row.kind, body: row.body })
   }
   return remaining
 }
 
 /**
  * Stores the server's final response to a message or status query. `acceptedAtMs` is server time.
+ * Returns whether later rows may have been waiting for the message's ref.
  */
 export async function applySendResponse(
   tx: WriteTransaction,
   { to, sortKey, id }: Pick<OutgoingMessage, 'to' | 'sortKey' | 'id'>,
   response: SendResponse,
   acceptedAtMs: number,
-): Promise<void> {
+): Promise<boolean> {
   const row = await tx.get('outbox', [to, sortKey])
-  if (row?.id !== id) return
+  if (row?.id !== id) return false
   tx.delete('outbox', [to, sortKey])
-  if (response.status === Status.REJECTED)
-    return handleRejection(tx, row, response.error?.code ?? Code.INTERNAL)
+  const isRejected = response.status === Status.REJECTED
+  const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
+  const hadWaiting = await releaseWaiting(tx, row, isRejected ? undefined : messageRef)
+  if (isRejected) await handleRejection(tx, row, response.error?.code ?? Code.INTERNAL)
+  else await handleAcceptance(tx, row, messageRef, response, acceptedAtMs)
+  return hadWaiting || row.isResend === true
+}
+
+async function handleAcceptance(
+  tx: WriteTransaction,
+  row: OutboxRow,
+  messageRef: Cursor | undefined,
+  response: SendResponse,
+  acceptedAtMs: number,
+): Promise<void> {
+  const { to, sortKey, id } = row
   if (row.original && row.relatesTo?.relation === Relation.DELETION) {
     const target = await tx.get('messages', [to, row.original.sortKey])
     if (target?.content.type === 'deleted') await deleteFile(tx, row.original)
   }
-  const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
   const lastRemoval =
     messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
   if (!row.statusOf)
@@ -235,6 +253,7 @@ export async function abandonInFlight(
     // Undoing a revision changes the later rows.
     const row = (await tx.get('outbox', [sent.to, sent.sortKey])) ?? sent
     tx.delete('outbox', [row.to, row.sortKey])
+    await releaseWaiting(tx, row, undefined)
     const message = await tx.get('messages', [row.to, row.sortKey])
     if (message?.status?.type === 'queued')
       tx.put('messages', { ...message, status: { type: 'unknown' } })
@@ -242,20 +261,61 @@ export async function abandonInFlight(
   }
 }
 
-/** Queues a reaction, edit or deletion and applies it optimistically. */
+/**
+ * Passes a message's ref to the rows that wait for it. Without a ref, they are rejected. Returns
+ * whether there were any.
+ */
+async function releaseWaiting(
+  tx: WriteTransaction,
+  { to, sortKey, isAwaited }: OutboxRow,
+  messageRef: Cursor | undefined,
+): Promise<boolean> {
+  if (!isAwaited) return false
+  const rows = await tx.scan('outbox', { first: [to], last: [to, Infinity] })
+  for (const key of rows.filter(({ waitsFor }) => waitsFor === sortKey)) {
+    // Undoing a revision changes the later rows.
+    const { waitsFor: _, ...row } = (await tx.get('outbox', [to, key.sortKey])) ?? key
+    if (messageRef && row.relatesTo) {
+      tx.put('outbox', { ...row, relatesTo: { ...row.relatesTo, messageRef } })
+    } else {
+      tx.delete('outbox', [to, row.sortKey])
+      await handleRejection(tx, row, Code.NOT_FOUND)
+    }
+  }
+  return true
+}
+
+/**
+ * Queues a reaction, edit or deletion and applies it optimistically. A message that the server
+ * cannot have is simply changed or removed.
+ */
 async function enqueueRevision(
   tx: WriteTransaction,
   { user }: Account,
   key: Pick<OutboxRow, 'sortKey' | 'id' | 'to'>,
-  draft: Exclude<Draft, { type: 'text' }>,
+  draft: Extract<Draft, { target: Message }>,
 ): Promise<void> {
   const { target } = draft
   const text = draft.type === 'reaction' ? draft.emoji : draft.type === 'edit' ? draft.text : ''
+  if (draft.type === 'reaction' && !isEmoji(text))
+    throw new InvalidContentError('a reaction must be an emoji')
   const original = await tx.get('messages', [key.to, target.sortKey])
-  const relatesTo = referenceTo(RELATIONS[draft.type], original ?? target)
-  const revision = { relation: relatesTo.relation, by: user, text }
-  await applyRevision(tx, key.to, target.sortKey, revision, { isPending: true })
-  tx.put('outbox', { ...key, relatesTo, original, ...encodeBody({ type: 'text', text }) })
+  const revision = { relation: RELATIONS[draft.type], by: user, text }
+  const apply = () => applyRevision(tx, key.to, target.sortKey, revision, { isPending: true })
+  const row = { ...key, original, ...encodeBody({ type: 'text', text }) }
+  const status = original?.messageRef ? undefined : original?.status?.type
+  if (!original || draft.type === 'reaction' || (status !== 'queued' && status !== 'rejected')) {
+    tx.put('outbox', { ...row, relatesTo: referenceTo(revision.relation, original ?? target) })
+    return apply()
+  }
+  const isAwaited = (await getUnansweredRow(tx, original)) !== undefined
+  if (!isAwaited && draft.type === 'deletion') return deleteMessage(tx, key.to, target.sortKey)
+  await apply()
+  const revised = (await tx.get('messages', [key.to, target.sortKey])) ?? original
+  if (isAwaited) tx.put('outbox', { ...row, ...waitingFor(original, revision.relation) })
+  else tx.put('messages', { ...revised, isEdited: undefined })
+  const targetRow = await tx.get('outbox', [key.to, target.sortKey])
+  if (targetRow) tx.put('outbox', { ...targetRow, ...encodeBody(revised.content), isAwaited })
 }
 
 /** Handles a rejection. A message keeps its status if only a status query was rejected. */
@@ -295,7 +355,7 @@ function undo(
   me: string,
 ): Message {
   const { content, isEdited, reply, reactions } = original
-  if (relation === Relation.DELETION) return { ...message, content, reply, reactions }
+  if (relation === Relation.DELETION) return { ...message, content, isEdited, reply, reactions }
   const current = message.content
   if (current.type === 'deleted') return message
   if (relation === Relation.EDIT) {
@@ -309,9 +369,13 @@ function undo(
 
 function draftToContent(
   { user }: Account,
-  draft: Extract<Draft, { type: 'text' }> | FileDraft,
+  draft: Exclude<Draft, { target: Message }> | FileDraft,
 ): Content {
   if (draft.type === 'text') return { type: 'text', text: draft.text }
+  if (draft.type === 'custom') {
+    const { customType, payload, text } = draft
+    return { type: 'custom', customType, payload, text }
+  }
   const { bytes, mimeType, name, thumbnail, width, height, durationMs, waveform, text = '' } = draft
   return {
     type: 'file',

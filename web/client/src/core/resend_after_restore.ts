@@ -15,6 +15,7 @@ import {
   type AcceptedMessage,
   type Content,
   getMetadata,
+  isGroup,
   type KeyRange,
   type OutboxRow,
   PRIMARY_KEYS,
@@ -60,19 +61,20 @@ export async function applyWelcome(
   tx.delete('metadata', 'previousCursor')
   // This is the first session with the restored cluster, so every stored send response predates the
   // restore. There is no need to use `restoredMs` as an upper bound on what to resend.
-  await resendSince(
-    tx,
-    me,
-    Math.min(...changedRestores.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS,
-  )
+  const sinceMs =
+    Math.min(...changedRestores.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS
+  await resendSince(tx, me, sinceMs)
   // The restored cluster may reuse seqs that old receipts already cover, so discard those receipts.
   for (const range of await tx.scan('receiptRanges'))
     tx.delete(
       'receiptRanges',
       PRIMARY_KEYS.receiptRanges.map((name) => range[name]),
     )
-  // Read marks sent after the backup were lost too, so send them again.
-  for (const chat of await tx.scan('chats')) tx.put('chats', { ...chat, readUpTo: undefined })
+  for (const chat of await tx.scan('chats')) {
+    for (const removal of chat.removals ?? []) removal.isInDoubt ||= removal.removedAtMs >= sinceMs
+    // Read marks sent after the backup were lost too, so send them again.
+    tx.put('chats', { ...chat, readUpTo: undefined })
+  }
   return true
 }
 
@@ -91,7 +93,10 @@ export async function listSendable(
   const uploads = (await tx.scan('transfers', range)).filter(({ type }) => type === 'upload')
   for (const row of await tx.scan('outbox', range)) {
     const { to, sortKey, relatesTo, statusOf } = row
-    if (blockedChats.has(to)) continue
+    if (blockedChats.has(to) || row.waitsFor !== undefined) continue
+    const chat = isGroup(to) ? await tx.get('chats', to) : undefined
+    const removals = chat?.removals?.filter((other) => other.isInDoubt && other.sortKey < sortKey)
+    if (removals?.length) row.excluded = removals.map(({ user }) => user)
     const target = relatesTo && (await findReferenced(tx, to, me, relatesTo))
     const waitsForTarget =
       target && target.sortKey < sortKey && (await tx.get('outbox', [to, target.sortKey]))?.isResend

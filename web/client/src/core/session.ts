@@ -63,6 +63,8 @@ export interface OutgoingMessage {
    * was first accepted.
    */
   lastRemoval?: Cursor
+  /** For a group message after a restore: the removed members, who must not read it. */
+  excluded?: string[]
 }
 
 /** Credentials and stored state of the device that opens the session. */
@@ -409,7 +411,7 @@ export class Session {
   }
 
   #write(queue: SendQueue, message: OutgoingMessage): Effect {
-    const { id, to, kind, body, relatesTo, sentAtMs = 0, statusOf } = message
+    const { id, to, kind, body, relatesTo, sentAtMs = 0, statusOf, excluded } = message
     queue.inFlight.push(message)
     this.#inFlightCount += 1
     if (statusOf) return write({ case: 'send', value: { id, to, statusOf: toWire(statusOf) } })
@@ -424,6 +426,7 @@ export class Session {
         body,
         relatesTo,
         lastRemoval,
+        excluded,
         producerId: queue.producerId,
         position,
         sentAtMs: BigInt(sentAtMs),

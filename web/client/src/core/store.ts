@@ -53,6 +53,22 @@ export interface Chat {
   hasLeft?: boolean
   /** How the user last emptied this chat. A deleted chat is hidden until it has a new message. */
   emptiedAs?: 'cleared' | 'deleted'
+  /** The members whom someone has removed and nobody has added since, oldest first. */
+  removals?: Removal[]
+}
+
+/** The removal of a group member. See "After a restore" in `docs/PROTOCOL.md`. */
+export interface Removal {
+  user: string
+  /** In milliseconds since the Unix epoch on the server's clock. */
+  removedAtMs: number
+  /** The user must not read what has a higher sort key. */
+  sortKey: number
+  /**
+   * Whether a restore may have undone the removal. If the user is a member again, the server
+   * rejects this device's messages until they are removed again.
+   */
+  isInDoubt?: boolean
 }
 
 /** The position of an incoming message, as needed to report it as read. */
@@ -85,14 +101,19 @@ export type DeliveryStatus =
 export type Content =
   | { type: 'text'; text: string }
   | { type: 'file'; file: FileInfo; text: string }
+  /**
+   * A message of a type that an app defines. Show `text` if you do not know `customType`. Any user
+   * can send any payload, so validate it.
+   */
+  | { type: 'custom'; customType: string; payload: string; text: string }
   | { type: 'deleted'; isBySelf?: boolean }
   /**
    * The message was edited or deleted before this device received it. The edit or deletion follows
    * in the queue.
    */
   | { type: 'redacted' }
-  /** A message kind that only a newer client can display. */
-  | { type: 'unknown' }
+  /** A message that is invalid, or that only a newer client can display. */
+  | { type: 'unsupported' }
   /** A change to a group. */
   | { type: 'group'; change: GroupChange }
   /**
@@ -280,6 +301,10 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
    * can be rolled back if the server rejects it.
    */
   original?: Message
+  /** The sort key of the send whose response will supply the ref in `relatesTo`. */
+  waitsFor?: number
+  /** Whether another row's `waitsFor` refers to this one. */
+  isAwaited?: boolean
 }
 
 /**

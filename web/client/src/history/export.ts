@@ -17,6 +17,7 @@ import {
   type Chat as ArchivedChat,
   ChatSchema,
   ContactSchema,
+  MessageSchema,
   type Part,
   PartSchema,
 } from '../gen/roost/history/v1/history_pb.js'
@@ -65,7 +66,8 @@ async function fillPart(
 ): Promise<boolean> {
   const limit = position.doneBytes + PART_BYTES
   for (const chat of await tx.scan('chats', { first: position.chat })) {
-    if (chat.id === SYSTEM_CHAT) continue
+    const isDeleted = chat.emptiedAs === 'deleted' && chat.lastSortKey === undefined
+    if (chat.id === SYSTEM_CHAT || isDeleted) continue
     if (chat.id !== position.chat) Object.assign(position, { chat: chat.id, sortKey: Infinity })
     const archivedChat = await toArchivedChat(tx, chat)
     part.chats.push(archivedChat)
@@ -77,7 +79,7 @@ async function fillPart(
       const archived = await toArchived(tx, message)
       if (!archived) continue
       archivedChat.messages.push(archived)
-      position.doneBytes += messageBytes(message)
+      position.doneBytes += MESSAGE_BYTES + toBinary(MessageSchema, archived).length
       const file = content.type === 'file' && (await tx.get('files', [chat.id, sortKey]))
       if (!file) continue
       archived.fileOffset = BigInt(position.fileOffset)
@@ -96,6 +98,7 @@ async function toArchivedChat(tx: ReadTransaction, chat: Chat): Promise<Archived
   return create(ChatSchema, { ...chat, name, timestampMs: BigInt(chat.timestampMs) })
 }
 
+/** Estimates a message's share of the export, for reporting progress. */
 const messageBytes = ({ content }: Message): number =>
   MESSAGE_BYTES +
   getText(content).length +

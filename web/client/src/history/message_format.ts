@@ -1,8 +1,8 @@
 /** Conversion between stored messages and their form in an archive. */
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf'
-import { fromFileMessage, toFileMessage } from '../core/body.js'
-import { isEmoji } from '../core/messages.js'
+import { toContent, toCustomMessage, toFileMessage } from '../core/body.js'
+import { type Body, isEmoji, validateCustom, validateFile } from '../core/content.js'
 import { RECEIPT_TYPES } from '../core/receipts.js'
 import { type Cursor, fromWire, toWire } from '../core/session.js'
 import type { Content, DeliveryStatus, Message, ReadTransaction } from '../core/store.js'
@@ -97,12 +97,14 @@ function toArchivedContent(content: Content): MessageInitShape<typeof MessageSch
       return { case: 'text', value: content.text }
     case 'file':
       return { case: 'file', value: toFileMessage(content) }
+    case 'custom':
+      return { case: 'custom', value: toCustomMessage(content) }
     case 'deleted':
       return { case: 'deleted', value: { isByOwner: content.isBySelf } }
     case 'group':
       return { case: 'groupChange', value: content.change }
     case 'redacted':
-    case 'unknown':
+    case 'unsupported':
     case 'gap':
     case 'account':
       return { case: undefined }
@@ -114,7 +116,9 @@ function fromArchivedContent({ content, author }: ArchivedMessage): Content {
     case 'text':
       return { type: 'text', text: content.value }
     case 'file':
-      return fromFileMessage(content.value, author)
+      return validated(author, () => ({ type: 'file', file: validateFile(content.value) }))
+    case 'custom':
+      return validated(author, () => ({ type: 'custom', custom: validateCustom(content.value) }))
     case 'deleted':
       return { type: 'deleted', isBySelf: content.value.isByOwner }
     case 'groupChange': {
@@ -122,6 +126,14 @@ function fromArchivedContent({ content, author }: ArchivedMessage): Content {
       return { type: 'group', change: { by: author, name, onlyAdminsPost, added, removed } }
     }
     case undefined:
-      return { type: 'unknown' }
+      return { type: 'unsupported' }
+  }
+}
+
+function validated(author: string, validate: () => Body): Content {
+  try {
+    return toContent(validate(), author) ?? { type: 'unsupported' }
+  } catch {
+    return { type: 'unsupported' }
   }
 }

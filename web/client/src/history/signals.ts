@@ -4,7 +4,12 @@
  */
 
 import { tryDecode } from '../core/body.js'
-import { type HistorySignalRow, type HistoryTransferRow, isActive } from '../core/history_state.js'
+import {
+  CONTEST_WINDOW_MS,
+  type HistorySignalRow,
+  type HistoryTransferRow,
+  isActive,
+} from '../core/history_state.js'
 import { getMetadata, setMetadata } from '../core/store.js'
 import {
   type Offer,
@@ -30,8 +35,6 @@ export const PENDING_PARTS_MAX = 4
 /** Maximum number of unanswered or ended transfers. The oldest are dropped. */
 const TRANSFERS_MAX = 16
 const NAME_LENGTH_MAX = 64
-/** Requests from different devices within this time are flagged. */
-const CONTEST_WINDOW_MS = 15 * 60_000
 
 /** The statements that proofs authenticate. */
 export const labels = {
@@ -107,18 +110,13 @@ async function handleRequest(
   { deviceName, proof }: Request,
 ): Promise<void> {
   const stored = await context.store.read((tx) => getMetadata(tx, 'linkSecret'))
-  const secret = stored && Date.now() < stored.expiresAtMs ? stored.secret : undefined
-  const link = (await unseal(secret, labels.request(id, deviceName), proof)) && secret
+  const link =
+    (await unseal(stored?.secret, labels.request(id, deviceName), proof)) && stored?.secret
+  // The receiver accepts an offer only from the device whose QR code it has scanned.
+  if (proof.length > 0 && !link) return
   const receiverName = deviceName.replace(/[^\w.-]/g, '').slice(0, NAME_LENGTH_MAX)
   await commit(context, async (tx) => {
     const rows = await tx.scan('historyTransfers')
-    // On a device that is waiting for chats, a stranger could pass its name off as the digits.
-    if (
-      rows.some(
-        (row) => row.role === 'receiver' && row.state !== 'done' && isRecent(row.startedAtMs),
-      )
-    )
-      return
     const rivals = ((await getMetadata(tx, 'historyRequests')) ?? []).filter(
       (request) => request.peer !== peer && isRecent(request.atMs),
     )
@@ -138,11 +136,9 @@ async function handleRequest(
     for (const row of unapproved.slice(TRANSFERS_MAX - 1)) tx.delete('historyTransfers', row.id)
     if (link) tx.delete('metadata', 'linkSecret')
     const row = newTransfer({ id, role: 'sender', peer, receiverName, secrets: { link } })
-    tx.put('historyTransfers', {
-      ...row,
-      isAuthenticated: link !== undefined,
-      isContested: rivals.length > 0,
-    })
+    const transfer = new TransferTransaction(tx, context.account.user, row)
+    if (link && stored.expiresAtMs <= Date.now()) return transfer.abort('failed')
+    await transfer.set({ isAuthenticated: link !== undefined, isContested: rivals.length > 0 })
   })
 }
 

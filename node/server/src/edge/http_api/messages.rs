@@ -7,9 +7,10 @@ use roost_base::app_id_mapping::{self, address};
 use roost_base::ids::{UserId, validate_message_id};
 use roost_cluster::router::client_errors;
 use roost_messaging::webhooks::{Content, LocalSession};
-use roost_proto::v1::{Code, File, Kind, SendResponse};
+use roost_proto::content;
+use roost_proto::v1::{Code, Custom, File, Kind, SendResponse};
 use roost_state::shard::ANY_READER;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::files::Attachment;
@@ -28,8 +29,17 @@ struct NewMessage<To> {
     #[serde(default)]
     text: String,
     file: Option<Attachment>,
+    custom: Option<NewCustom>,
     #[serde(default)]
     ttl_ms: u64,
+}
+
+/// The type and payload of a custom message, whose `text` is the fallback.
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+struct NewCustom {
+    r#type: String,
+    payload: String,
 }
 
 pub(super) async fn send(caller: Caller<SEND>, body: Body) -> JsonResult {
@@ -113,6 +123,18 @@ impl<To> NewMessage<To> {
             };
             (content.kind, content.body) = (Kind::File, file.encode_to_vec().into());
         }
+        if let Some(custom) = &self.custom {
+            if self.file.is_some() {
+                return Err(invalid("a message cannot have both `file` and `custom`"));
+            }
+            let custom = Custom {
+                r#type: custom.r#type.clone(),
+                payload: custom.payload.clone(),
+                text: self.text.clone(),
+            };
+            (content.kind, content.body) = (Kind::Custom, custom.encode_to_vec().into());
+        }
+        content::Content::parse(content.kind, &content.body, None).map_err(invalid)?;
         let queue = &caller.sessions.router.context.config.queue;
         if content.body.is_empty() {
             Err(invalid("a message requires `text` or `file`"))
@@ -133,7 +155,7 @@ impl<To> NewMessage<To> {
     /// omits the file's id, so that a retry may upload the file again.
     fn hash(&self, caller: &Caller<SEND>) -> u64 {
         let file = self.file.as_ref().map(|file| (&file.name, &file.sha256));
-        let content = json!([self.text, file]).to_string();
+        let content = json!([self.text, file, self.custom]).to_string();
         let hash = caller
             .sessions
             .router

@@ -313,6 +313,7 @@ impl<'a> Sender<'a> {
             relates_to: None,
             status_of: None,
             last_removal: None,
+            excluded: Vec::new(),
         }
     }
 

@@ -6,12 +6,15 @@
 //! many members. Invited users are included, because only their own shard has a record of whether
 //! they have joined.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use prost::Message as _;
 use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, User,
+    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, SendItem,
+    User,
 };
 use roost_proto::v1::{
     Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice,
@@ -24,6 +27,7 @@ use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
 use crate::shard::queue::{entries, eviction, redaction};
+use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -85,6 +89,15 @@ impl GroupSender {
             recipients: recipients.collect(),
         })
     }
+
+    /// Whether a restore has undone a removal that the sender knew of when they wrote the message.
+    fn has_removed_member(&self, group: &User, item: &SendItem) -> bool {
+        let removal = item.last_removal.as_deref();
+        let excluded: BTreeSet<_> = item.excluded.iter().collect();
+        let is_excluded = |recipient: &Recipient| excluded.contains(&recipient.user);
+        removal.is_some_and(|&removal| seq_gaps::is_lost(group, removal))
+            || !excluded.is_empty() && self.recipients.iter().any(is_excluded)
+    }
 }
 
 /// Fans out a message to all members except the sender, or returns the rejection. The caller stores
@@ -95,12 +108,17 @@ pub(crate) fn post(
     user: &mut User,
     group_sender: &GroupSender,
     envelope: Envelope,
-    ttl_ms: u64,
+    item: &SendItem,
 ) -> Result<Result<(), Rejection>, Error> {
+    let ttl_ms = item.ttl_ms;
     let (number, sender) = match &group_sender.sender {
         Ok((number, sender)) => (*number, sender),
         Err(rejection) => return Ok(Err(rejection.clone())),
     };
+    if group_sender.has_removed_member(user, item) {
+        let reason = "a restore brought back a member who was removed before this message";
+        return Ok(Err(rejection(Code::Forbidden, reason)));
+    }
     let relates_to = envelope.relates_to.as_deref();
     if let Err(error) = redaction::authorize_in_group(
         ctx,

@@ -305,11 +305,6 @@ impl<'a> PairRows<'a> {
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(rejection(Code::NotFound, "no such user or group")));
         };
-        let removal = item.last_removal.as_deref();
-        if user.is_group && removal.is_some_and(|&removal| seq_gaps::is_lost(user, removal)) {
-            let reason = "a restore brought back a member who was removed before this message";
-            return Ok(Err(rejection(Code::Forbidden, reason)));
-        }
         let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?;
         let message_ref = Cursor {
             incarnation: user.incarnation,
@@ -346,7 +341,7 @@ impl<'a> PairRows<'a> {
             message_ref: Some(message_ref),
             ..envelope.clone()
         });
-        if !is_dropped && let Err(error) = self.append(ctx, envelope, item.ttl_ms)? {
+        if !is_dropped && let Err(error) = self.append(ctx, envelope, item)? {
             return Ok(Err(error));
         }
         if let Some(copy) = copy {
@@ -378,8 +373,9 @@ impl<'a> PairRows<'a> {
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
         envelope: Envelope,
-        ttl_ms: u64,
+        item: &SendItem,
     ) -> Result<Result<(), Rejection>, Error> {
+        let ttl_ms = item.ttl_ms;
         let user = self
             .recipient
             .as_mut()
@@ -389,7 +385,7 @@ impl<'a> PairRows<'a> {
                 Some(group_sender) => group_sender,
                 none => none.insert(fan_out::GroupSender::load(ctx, self.to, self.from)?),
             };
-            return fan_out::post(ctx, self.to, user, group_sender, envelope, ttl_ms);
+            return fan_out::post(ctx, self.to, user, group_sender, envelope, item);
         }
         let bytes = entries::entry_bytes(&envelope);
         let before = (user.entries, user.history_seq);

@@ -115,7 +115,7 @@ fn file_without_caption(message: &Envelope) -> Option<Vec<u8>> {
             let length = prost::decode_length_delimiter(&mut value).ok()?;
             filter_fields(value.get(..length)?, |number| number != CAPTION_FIELD)
         }
-        Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice => None,
+        Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice | Kind::Custom => None,
     }
 }
 

@@ -208,7 +208,7 @@ fn entry_json(seq: u64, entry: Entry) -> Value {
     }
     let text = match envelope.kind() {
         Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok(),
-        Kind::Data | Kind::Notice | Kind::Stanza | Kind::File => None,
+        Kind::Data | Kind::Notice | Kind::Stanza | Kind::File | Kind::Custom => None,
     };
     match text {
         Some(text) => fields["body"] = text.into(),

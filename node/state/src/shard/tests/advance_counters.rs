@@ -128,6 +128,16 @@ fn resent_group_message_is_rejected_if_member_removal_was_lost() {
         send_result(&send(&mut shard, 2, cursor_at(removal_seq_after))),
         Err(Code::Forbidden)
     );
+    for (number, user, expected) in [
+        (3, "carol", Err(Code::Forbidden)),
+        (4, "dave", Ok(Status::Accepted)),
+    ] {
+        let item = SendItem {
+            excluded: vec![user.into()],
+            ..item(number)
+        };
+        assert_eq!(shard.send_one("alice", GROUP, item), expected);
+    }
 }
 
 /// A single ack covers entries on both sides of the gap.
