@@ -50,6 +50,10 @@ await runTest(async () => {
   await ann.page.keyboard.type('please\n')
   await bob.waitForText('Bring maps, @You please')
   await ann.waitForStatus('Bring maps, @Uncle Robert please', 'Read')
+  // Bob's number starts with these digits, and the underscores are not markup.
+  const literal = `__init__.py @${bob.phone.slice(1, 3)}`
+  await ann.page.keyboard.type(`${literal}\n`)
+  await bob.waitForText(literal)
   await bob.page.type('textarea', 'Will do')
   await ann.waitForText('Uncle Robert is typing…')
   await ann.review('group-typing')

@@ -8,6 +8,7 @@ import { PrivacyNotice } from './components/privacy_notice'
 import { Conversation } from './conversation/conversation'
 import { CanReportContext, useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
+import { PlaybackProvider } from './media/playback'
 import { NameStep, Onboarding } from './onboarding/onboarding'
 import { ChatInfo } from './panels/chat_info'
 import { ForwardPanel } from './panels/forward'
@@ -56,7 +57,9 @@ export function MainLayout(): ReactNode {
   )
   return (
     <CanReportContext value={canReport ?? false}>
-      <Panes />
+      <PlaybackProvider>
+        <Panes />
+      </PlaybackProvider>
     </CanReportContext>
   )
 }

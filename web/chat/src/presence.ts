@@ -43,7 +43,7 @@ class PresenceSubscriptions {
   async sync(): Promise<void> {
     if (this.roost.connection.type !== 'online') return
     for (const { id, hasSentMessage, profile } of await this.roost.getChats()) {
-      if (!isDirectChat(id) || !hasSentMessage || profile?.isBlocked) continue
+      if (!isDirectChat(id) || !hasSentMessage || !profile?.isContact || profile.isBlocked) continue
       // Clear the sent flag so that we ask again if the subscription is revoked. The other user
       // cannot grant it again without a pending request.
       if (profile?.isSubscribed) this.#sentRequests.delete(`${id} ${Subscription.SUBSCRIBE}`)

@@ -53,7 +53,7 @@ export async function prepareImage(file: Blob): Promise<PreparedImage | undefine
     const thumbnail = await encode(bitmap, 'thumbnail', 'image/jpeg')
     const content = keepOriginal
       ? file.slice(0, file.size, header?.type)
-      : await encode(bitmap, 'content', outputType(file))
+      : await encode(bitmap, 'content', outputType(file, bitmap))
     const { width, height } = keepOriginal ? bitmap : scaledSize(bitmap, 'content')
     return {
       content,
@@ -114,8 +114,18 @@ export async function makeAvatar(file: Blob): Promise<Uint8Array<ArrayBuffer> | 
   return new Uint8Array(await avatar.arrayBuffer())
 }
 
-/** PNGs, such as screenshots, stay PNGs to preserve sharpness and transparency. */
-const outputType = ({ type }: Blob): string => (type === 'image/png' ? type : 'image/jpeg')
+/** PNG preserves the sharpness of screenshots and the transparency of stickers. */
+function outputType({ type }: Blob, bitmap: ImageBitmap): string {
+  const isPng = type === 'image/png' || (type !== 'image/jpeg' && hasTransparency(bitmap))
+  return isPng ? 'image/png' : 'image/jpeg'
+}
+
+function hasTransparency(bitmap: ImageBitmap): boolean {
+  const context = draw(bitmap, 'thumbnail', 'image/png')
+  const { data } = context.getImageData(0, 0, context.canvas.width, context.canvas.height)
+  // Scaling can round the alpha of an opaque pixel.
+  return data.some((value, index) => index % 4 === 3 && value < 250)
+}
 
 function scaledSize(
   { width, height }: ImageBitmap,
@@ -138,11 +148,19 @@ function scaledSize(
   }
 }
 
-async function encode(
+function encode(
   bitmap: ImageBitmap,
   variant: 'content' | 'thumbnail',
   type: string,
 ): Promise<Blob> {
+  return draw(bitmap, variant, type).canvas.convertToBlob({ type, quality: QUALITY[variant] })
+}
+
+function draw(
+  bitmap: ImageBitmap,
+  variant: 'content' | 'thumbnail',
+  type: string,
+): OffscreenCanvasRenderingContext2D {
   const { width, height } = scaledSize(bitmap, variant)
   const canvas = new OffscreenCanvas(width, height)
   const context = canvas.getContext('2d')
@@ -153,5 +171,5 @@ async function encode(
   }
   context.imageSmoothingQuality = 'high'
   context.drawImage(bitmap, 0, 0, width, height)
-  return canvas.convertToBlob({ type, quality: QUALITY[variant] })
+  return context
 }

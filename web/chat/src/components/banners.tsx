@@ -1,12 +1,13 @@
-/** Status banners: offline, storage errors, signed out, and update available. */
+/** Status banners: offline, storage errors, signed out, update available, and playback. */
 
-import { type ReactNode, useEffect, useState } from 'react'
+import { type ReactNode, use, useEffect, useState } from 'react'
 import { useUpdate } from '../app_update'
 import { storageName } from '../base_url'
 import { useConnection, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
+import { PlaybackContext } from '../media/playback'
 import { enableNotifications } from '../notifications'
-import { navigate, SIGN_IN_PATH } from '../routes'
+import { navigate, SIGN_IN_PATH, useRoute } from '../routes'
 import { withStorage } from '../web_storage'
 import { Icon, IconButton } from './icon'
 
@@ -14,6 +15,30 @@ import { Icon, IconButton } from './icon'
 const OFFLINE_BANNER_DELAY_MS = 2_000
 
 export function Banners(): ReactNode {
+  return (
+    <>
+      <StatusBanner />
+      <PlaybackBanner />
+    </>
+  )
+}
+
+/** Lets the user pause audio from a chat that is not open. */
+function PlaybackBanner(): ReactNode {
+  const { chat, audio, isPlaying } = use(PlaybackContext).playback ?? {}
+  const route = useRoute()
+  if (!isPlaying || ('chat' in route && route.chat === chat)) return null
+  return (
+    <Banner
+      icon="play"
+      title={strings.playing}
+      action={strings.pause}
+      onPress={() => audio?.pause()}
+    />
+  )
+}
+
+function StatusBanner(): ReactNode {
   const connection = useConnection()
   const update = useUpdate()
   switch (connection.type) {

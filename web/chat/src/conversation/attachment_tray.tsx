@@ -5,6 +5,7 @@
 
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
 import {
+  imageName,
   isImage,
   mayContainLocation,
   mediaKind,
@@ -29,10 +30,12 @@ export interface PendingAttachment {
    */
   isSending?: boolean
   /**
-   * The prepared content. `mayHaveLocation` is true if the file is sent with metadata that may
-   * include GPS coordinates.
+   * Whether the tray warns that the file is sent with metadata that may include GPS coordinates.
+   * For an image, that is known only once it is ready.
    */
-  ready: Promise<Partial<PreparedImage> & { content: Blob; mayHaveLocation: boolean }>
+  hasLocationWarning: boolean
+  /** The prepared content. It must not be sent while it `mayHaveLocation` without a warning. */
+  ready: Promise<Partial<PreparedImage> & { content: Blob; name: string; mayHaveLocation: boolean }>
 }
 
 let nextKey = 0
@@ -44,18 +47,27 @@ function prepareAttachment(file: File): PendingAttachment {
   // as a file.
   const plainFile = {
     content: isImage({ mimeType: file.type }) ? file.slice() : file,
+    name: file.name,
     mayHaveLocation,
   }
-  const image = file.type.startsWith('image/')
-    ? prepareImage(file).catch(() => undefined)
-    : Promise.resolve(undefined)
+  const mayBeImage = file.type.startsWith('image/')
+  const image = mayBeImage ? prepareImage(file).catch(() => undefined) : Promise.resolve(undefined)
   const ready = image.then(async (image) =>
     image
-      ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal }
+      ? {
+          ...image,
+          name: renameImage(file.name, image.content.type),
+          mayHaveLocation: mayHaveLocation && image.isOriginal,
+        }
       : { ...plainFile, ...(await describeMedia(file)) },
   )
-  return { key: nextKey++, name: file.name, bytes: file.size, ready }
+  const hasLocationWarning = mayHaveLocation && !mayBeImage
+  return { key: nextKey++, name: file.name, bytes: file.size, hasLocationWarning, ready }
 }
+
+/** Replaces the extension of an image that was converted to another format. */
+const renameImage = (name: string, type: string): string =>
+  imageName(name, type) === name ? name : imageName(name.replace(/\.[a-z]{3,4}$/i, ''), type)
 
 /** Reads the length and poster of audio or video. Without them, the file can still be sent. */
 export async function describeMedia(file: Blob): Promise<MediaInfo> {
@@ -91,22 +103,26 @@ export function useAttachments(chat: string): Attachments {
     unsentFiles.set(key, transform(unsentFiles.get(key) ?? []))
     for (const listener of listeners) listener()
   }
+  const patch = (changedFiles: PendingAttachment[], fields: Partial<PendingAttachment>): void =>
+    update((previous) =>
+      previous.map((file) => (includes(changedFiles, file) ? { ...file, ...fields } : file)),
+    )
   const add = (selection: Iterable<File>): void => {
     const selectedFiles = [...selection]
     setSkippedFiles(selectedFiles.some(({ size }) => size === 0))
-    update((previous) => [
-      ...previous,
-      ...selectedFiles.filter(({ size }) => size > 0).map(prepareAttachment),
-    ])
+    const added = selectedFiles.filter(({ size }) => size > 0).map(prepareAttachment)
+    update((previous) => [...previous, ...added])
+    for (const file of added)
+      void file.ready.then(({ mayHaveLocation }) =>
+        patch([file], { hasLocationWarning: mayHaveLocation }),
+      )
   }
   const remove = (removedFiles: PendingAttachment[]): void => {
     setSkippedFiles(false)
     update((previous) => previous.filter((file) => !includes(removedFiles, file)))
   }
   const setSending = (changedFiles: PendingAttachment[], isSending: boolean): void =>
-    update((previous) =>
-      previous.map((file) => (includes(changedFiles, file) ? { ...file, isSending } : file)),
-    )
+    patch(changedFiles, { isSending })
   return { files, hasSkippedFiles, add, remove, setSending }
 }
 
@@ -116,16 +132,6 @@ const includes = (files: PendingAttachment[], file: PendingAttachment): boolean 
 const NO_FILES: PendingAttachment[] = []
 
 export function AttachmentTray({ files, remove }: Attachments): ReactNode {
-  const [mayHaveLocation, setMayHaveLocation] = useState(false)
-  useEffect(() => {
-    let isCancelled = false
-    setMayHaveLocation(false)
-    for (const { ready } of files)
-      void ready.then((file) => !isCancelled && file.mayHaveLocation && setMayHaveLocation(true))
-    return () => {
-      isCancelled = true
-    }
-  }, [files])
   return (
     <>
       <ul className="attachment-tray">
@@ -133,7 +139,7 @@ export function AttachmentTray({ files, remove }: Attachments): ReactNode {
           <AttachmentItem key={file.key} file={file} onRemove={() => remove([file])} />
         ))}
       </ul>
-      {mayHaveLocation && (
+      {files.some(({ hasLocationWarning }) => hasLocationWarning) && (
         <p className="warning" role="status">
           <Icon name="info" />
           <span>{strings.locationWarning}</span>
@@ -151,7 +157,8 @@ function AttachmentItem({
   onRemove: () => void
 }): ReactNode {
   const [thumbnail, setThumbnail] = useState<Uint8Array>()
-  useEffect(() => void file.ready.then(({ thumbnail }) => setThumbnail(thumbnail)), [file])
+  const { ready } = file
+  useEffect(() => void ready.then(({ thumbnail }) => setThumbnail(thumbnail)), [ready])
   const url = useThumbnailUrl(thumbnail)
   return (
     <li title={file.name} aria-busy={file.isSending}>

@@ -110,6 +110,9 @@ export function Composer(props: {
   }
   const sendAll = async (): Promise<void> => {
     for (const submission of inFlight.current) {
+      // The submission stays in the composer, where the warning now appears.
+      for (const { ready, hasLocationWarning } of submission.files)
+        if ((await ready).mayHaveLocation && !hasLocationWarning) return saveDraft(submission.text)
       await sendSubmission(roost, chat.id, submission, attachments.remove)
       // Flush synchronously: a keystroke before the next render would bring the old text back.
       flushSync(() => setText((current) => stripPrefix(current, submission.text)))
@@ -261,7 +264,7 @@ async function sendSubmission(
   for (const file of files) {
     const caption = file === files.at(-1) ? text.trim() : ''
     const replyTo = file === files[0] ? mode?.message : undefined
-    const attachment = { ...(await file.ready), name: file.name, text: caption, replyTo }
+    const attachment = { ...(await file.ready), text: caption, replyTo }
     await roost.send(chat, { type: 'file', ...attachment }, options)
     onStored([file])
   }

@@ -1,6 +1,6 @@
 /** The conversation pane: header, timeline and composer. */
 
-import { type DragEvent, type ReactNode, useEffect, useState } from 'react'
+import { type DragEvent, type ReactNode, useEffect, useRef, useState } from 'react'
 import {
   type ChatView,
   GroupRole,
@@ -14,10 +14,19 @@ import { declineRequest, setBlocked } from '../chat_actions'
 import { TypingLabel } from '../chat_list/chat_list'
 import { Avatar } from '../components/avatar'
 import { Banners, NotificationOffer } from '../components/banners'
+import { useFocusFallback } from '../components/focus_fallback'
 import { BackButton, Icon, IconButton } from '../components/icon'
 import { ErrorMessage, useAsyncAction } from '../components/panel'
 import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
-import { affectsChat, useChat, useConnection, useMembers, useQuery, useRoost } from '../hooks'
+import {
+  affectsChat,
+  useChat,
+  useConnection,
+  useDisplayName,
+  useMembers,
+  useQuery,
+  useRoost,
+} from '../hooks'
 import { strings } from '../i18n'
 import { usePresenceLabel } from '../presence'
 import { chatInfoPath, navigate, navigateBack } from '../routes'
@@ -36,6 +45,10 @@ const PROFILE_REFRESH_INTERVAL_MS = 50_000
  * interleaved with the unread messages but are not included in the unread count.
  */
 const SYSTEM_EVENTS_MAX = 200
+/** On a touch screen, focusing the composer would open the keyboard. */
+const FOCUS_FALLBACKS = matchMedia('(pointer: coarse)').matches
+  ? ['.scroller']
+  : ['textarea', '.scroller']
 
 export function Conversation({
   chat,
@@ -86,8 +99,10 @@ export function Conversation({
     chat !== SYSTEM_CHAT
   const selection = useSelection()
   const drop = useFileDrop(attachments, canSend)
+  const section = useRef<HTMLElement>(null)
+  useFocusFallback(section, FOCUS_FALLBACKS)
   return (
-    <section className="conversation" aria-label={name} {...drop.handlers}>
+    <section ref={section} className="conversation" aria-label={name} {...drop.handlers}>
       <CanSendContext value={canSend}>
         <SelectionContext value={selection}>
           {selection.sortKeys.length > 0 ? (
@@ -109,6 +124,9 @@ export function Conversation({
           )}
         </SelectionContext>
       </CanSendContext>
+      {canSend && view.removals?.some(({ isInDoubt }) => isInDoubt) && (
+        <ReturnedMembers chat={view} />
+      )}
       {view?.hasLeft ? (
         <p className="hint">{strings.leftGroup}</p>
       ) : isSessionEnded ? (
@@ -140,6 +158,16 @@ export function Conversation({
       )}
     </section>
   )
+}
+
+/** Explains why messages are rejected after a restore has undone the removal of a member. */
+function ReturnedMembers({ chat: { id, removals = [] } }: { chat: ChatView }): ReactNode {
+  const members = useMembers(id) ?? []
+  const returned = removals.find(
+    ({ user, isInDoubt }) => isInDoubt && members.some((member) => member.user === user),
+  )
+  const name = useDisplayName(returned?.user ?? id)
+  return returned && <p className="hint">{strings.memberReturned(name)}</p>
 }
 
 function Header({

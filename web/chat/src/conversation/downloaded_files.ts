@@ -5,12 +5,10 @@ import type { MessageView } from 'roost-client'
 import { useRoost } from '../hooks'
 
 /** Returns an object URL for a message's file, if it is needed and on this device. */
-export function useFileUrl(
-  { chat, sortKey, content }: MessageView,
-  isNeeded = true,
-): string | undefined {
+export function useFileUrl(message: MessageView | undefined, isNeeded = true): string | undefined {
   const roost = useRoost()
-  const isDownloaded = isNeeded && content.type === 'file' && content.file.isDownloaded
+  const { chat = '', sortKey = 0, content } = message ?? {}
+  const isDownloaded = isNeeded && content?.type === 'file' && content.file.isDownloaded
   const [url, setUrl] = useState<string>()
   useEffect(() => {
     if (!isDownloaded) return

@@ -8,7 +8,8 @@ import { strings } from '../i18n'
 
 /**
  * Matches one span of markup. A span cannot contain its own delimiter, so matching takes linear
- * time. Links exclude invisible characters, which could reorder or hide part of them.
+ * time. Doubled delimiters, as in `__init__.py`, are text. Links exclude invisible characters,
+ * which could reorder or hide part of them.
  */
 export const MARKUP = new RegExp(
   [
@@ -16,7 +17,7 @@ export const MARKUP = new RegExp(
     /`(?<code>[^`\n]+)`/u,
     /(?<link>(?:https?:\/\/|(?<![\p{L}\p{N}@./-])www\.(?=[\p{L}\p{N}]))[^\s<>"\p{C}]+)/u,
     /(?<![\p{L}\p{N}])@(?<mention>\+\d{7,15}|user\.[\w.-]{0,58}\w)\b/u,
-    /(?<![\p{L}\p{N}\\])(?<styled>\*(?!\s)[^*\n]+\*|_(?!\s)[^_\n]+_|~(?!\s)[^~\n]+~)(?<!\s.)(?![\p{L}\p{N}])/u,
+    /(?<![\p{L}\p{N}\\])(?<styled>(?<!\*)\*(?!\s)[^*\n]+\*(?!\*)|(?<!_)_(?!\s)[^_\n]+_(?!_)|(?<!~)~(?!\s)[^~\n]+~(?!~))(?<!\s.)(?![\p{L}\p{N}])/u,
   ]
     .map(({ source }) => source)
     .join('|'),

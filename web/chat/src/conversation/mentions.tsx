@@ -6,7 +6,7 @@
 import { type KeyboardEvent, type ReactNode, useState } from 'react'
 import { type ChatView, isGroup, isServiceAccount, type Roost } from 'roost-client'
 import { Avatar } from '../components/avatar'
-import { displayName, matchesQuery } from '../display_names'
+import { displayName } from '../display_names'
 import { useQuery } from '../hooks'
 import { strings } from '../i18n'
 
@@ -42,13 +42,7 @@ export function useMentions(
   const matches =
     query === undefined || index < 0
       ? []
-      : members
-          .filter(
-            (member) =>
-              matchesQuery(member, query) ||
-              member.label.toLowerCase().startsWith(query.toLowerCase()),
-          )
-          .slice(0, SUGGESTIONS_MAX)
+      : members.filter((member) => isSuggested(member, query)).slice(0, SUGGESTIONS_MAX)
   const choose = ({ label }: Member): void => insert(`${label} `, query?.length ?? 0)
   const handleKey = (event: KeyboardEvent): boolean => {
     const step = { ArrowUp: matches.length - 1, ArrowDown: 1 }[event.key]
@@ -82,6 +76,12 @@ export function useMentions(
   return { suggestions, handleKey, encode: (text) => encodeMentions(text, members) }
 }
 
+/** Enter chooses a suggestion, so text such as "@5" must not match a part of a name or number. */
+function isSuggested({ id, profile, label }: Member, query: string): boolean {
+  const words = /^\p{N}/u.test(query) ? [] : [label, ...displayName(id, profile).split(' ')]
+  return words.some((word) => word.toLowerCase().startsWith(query.toLowerCase()))
+}
+
 function useMentionable(group: string): Member[] {
   const fetchIds = async (roost: Roost) =>
     group ? (await roost.accounts.getGroup({ group })).members.map(({ user }) => user) : []
@@ -94,11 +94,12 @@ function useMentionable(group: string): Member[] {
     )
     return people.map(({ id, profile }, index) => {
       const name = profile?.name || ''
-      // A name that starts like a user id could redirect another member's mentions.
+      // A name that starts like a user id could redirect another member's mentions, and one that
+      // starts with a digit could capture a time.
       const isUnique =
         names.indexOf(name) === index &&
         names.lastIndexOf(name) === index &&
-        !/^(\+|user\b)/.test(name)
+        !/^(\+|\p{N}|user\b)/u.test(name)
       return { id, profile, label: isUnique ? name : id }
     })
   }

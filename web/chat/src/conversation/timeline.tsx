@@ -24,6 +24,8 @@ const GROUP_GAP_MS = 5 * 60_000
 
 /** Consecutive messages from one author. */
 interface MessageGroup {
+  /** The React key. It stays the same when the first message leaves the window. */
+  key: number
   author: string
   isOwn: boolean
   messages: MessageView[]
@@ -60,6 +62,8 @@ export function Timeline(props: {
     if (lastOwnKey !== undefined && lastOwnKey !== previousOwnKey.current) scrollToEnd()
     previousOwnKey.current = lastOwnKey
   }, [lastOwnKey, scrollToEnd])
+  const days = groupByDay(messages ?? [], firstUnread)
+  useStableKeys(days.flatMap(({ groups }) => groups))
   const last = messages?.at(-1)
   const isNewest = last?.sortKey === chat.lastSortKey
   const isAwaitingDelivery =
@@ -86,26 +90,25 @@ export function Timeline(props: {
             {chat.id === SYSTEM_CHAT ? strings.systemChatHint : <PrivacyNotice />}
           </p>
         )}
-        {messages &&
-          groupByDay(messages, firstUnread).map(({ day, groups }) => (
-            <section key={day}>
-              <h2 className="day">
-                <span>{formatDay(day)}</span>
-              </h2>
-              {groups.map((group) => (
-                <MessageGroupView
-                  key={group.messages[0]?.sortKey}
-                  group={group}
-                  day={day}
-                  unreadCount={firstUnread.count}
-                  name={name}
-                  isGroup={isGroup(chat.id)}
-                  highlightedKey={focusSortKey}
-                  onComposerMode={onComposerMode}
-                />
-              ))}
-            </section>
-          ))}
+        {days.map(({ day, groups }) => (
+          <section key={day}>
+            <h2 className="day">
+              <span>{formatDay(day)}</span>
+            </h2>
+            {groups.map((group) => (
+              <MessageGroupView
+                key={group.key}
+                group={group}
+                day={day}
+                unreadCount={firstUnread.count}
+                name={name}
+                isGroup={isGroup(chat.id)}
+                highlightedKey={focusSortKey}
+                onComposerMode={onComposerMode}
+              />
+            ))}
+          </section>
+        ))}
         {isAwaitingDelivery && <DeliveryHint name={name} sentAtMs={last.timestampMs} />}
         {isTyping && (
           <div className="message-group">
@@ -237,6 +240,20 @@ function Announcer({ message }: { message?: MessageView }): ReactNode {
 const Announcement = ({ message }: { message: MessageView }): ReactNode =>
   `${useDisplayName(message.author)}: ${previewText(message.content)}`
 
+/** Gives each group the key that its messages had before, so that a playing video is not reset. */
+function useStableKeys(groups: MessageGroup[]): void {
+  const state = useRef({ keys: new Map<number, number>(), nextKey: 0 }).current
+  const usedKeys = new Set<number>()
+  for (const group of groups) {
+    const oldKeys = group.messages.map(({ sortKey }) => state.keys.get(sortKey))
+    group.key = oldKeys.find((key) => key !== undefined && !usedKeys.has(key)) ?? state.nextKey++
+    usedKeys.add(group.key)
+  }
+  state.keys = new Map(
+    groups.flatMap(({ key, messages }) => messages.map(({ sortKey }) => [sortKey, key])),
+  )
+}
+
 function groupByDay(
   messages: MessageView[],
   firstUnread: { count: number; sortKey: number },
@@ -260,6 +277,7 @@ function groupByDay(
       group.messages.push(message)
     else
       current.groups.push({
+        key: 0,
         author: message.author,
         isOwn: message.isOwn,
         messages: [message],

@@ -1,6 +1,6 @@
 /** Plays voice messages, audio and video in place. A file is decoded only when it is played. */
 
-import { type ReactNode, type SyntheticEvent, useEffect, useRef, useState } from 'react'
+import { type ReactNode, use, useEffect, useState } from 'react'
 import { type FileInfo, type MessageView, mediaKind } from 'roost-client'
 import { IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
@@ -9,28 +9,23 @@ import { imageBoxStyle } from '../conversation/image_box'
 import { isUploadPending, ProgressRing, useProgress } from '../conversation/transfer_progress'
 import { useRoost } from '../hooks'
 import { formatBytes, formatDuration, language, strings } from '../i18n'
+import { PlaybackContext, pauseOthers } from './playback'
 import { resample, Waveform } from './waveform'
 
 const BAR_COUNT = 32
 const SPEED = { step: 0.5, max: 2 }
 
 interface ViewProps {
+  message: MessageView
   file: FileInfo
-  /** Set once the user has pressed play and the content is on this device. */
-  url?: string
+  /** Whether the user has pressed play. */
+  isStarted: boolean
   /** Replaces the play button during a transfer. */
   progressRing: ReactNode
   /** The timestamp and tick. */
   meta: ReactNode
   onStart: () => void
   onError: () => void
-}
-
-let lastPlayed: HTMLMediaElement | undefined
-
-function pauseOthers({ currentTarget }: SyntheticEvent<HTMLMediaElement>): void {
-  if (lastPlayed !== currentTarget) lastPlayed?.pause()
-  lastPlayed = currentTarget
 }
 
 /** `fallback` is shown if the browser cannot play the file. */
@@ -43,7 +38,6 @@ export function Player(props: {
   const { message, file, meta, fallback } = props
   const roost = useRoost()
   const [state, setState] = useState<'idle' | 'started' | 'failed'>('idle')
-  const url = useFileUrl(message, state === 'started')
   const progress = useProgress(message) ?? 0
   if (state === 'failed')
     return (
@@ -70,8 +64,9 @@ export function Player(props: {
   const View = mediaKind(file) === 'video' ? VideoView : AudioView
   return (
     <View
+      message={message}
       file={file}
-      url={url}
+      isStarted={state === 'started'}
       progressRing={progressRing}
       meta={meta}
       onStart={start}
@@ -86,7 +81,9 @@ const describe = ({ isDownloaded, sizeBytes }: FileInfo, timeMs = 0): string =>
     .filter(Boolean)
     .join(' · ')
 
-function VideoView({ file, url, progressRing, meta, onStart, onError }: ViewProps): ReactNode {
+function VideoView(props: ViewProps): ReactNode {
+  const { message, file, isStarted, progressRing, meta, onStart, onError } = props
+  const url = useFileUrl(message, isStarted)
   const poster = useThumbnailUrl(file.thumbnail)
   return (
     <div className="image-frame video" style={imageBoxStyle(file)}>
@@ -100,6 +97,8 @@ function VideoView({ file, url, progressRing, meta, onStart, onError }: ViewProp
           autoPlay
           playsInline
           onPlay={pauseOthers}
+          // A browser that lacks the video codec plays only the sound.
+          onLoadedData={({ currentTarget }) => currentTarget.videoWidth === 0 && onError()}
           onError={onError}
         />
       ) : (
@@ -116,23 +115,40 @@ function VideoView({ file, url, progressRing, meta, onStart, onError }: ViewProp
   )
 }
 
-function AudioView({ file, url, progressRing, meta, onStart, onError }: ViewProps): ReactNode {
-  const audio = useRef<HTMLAudioElement>(null)
-  const [isPlaying, setPlaying] = useState(false)
+function AudioView({ message, file, progressRing, meta, onStart, onError }: ViewProps): ReactNode {
+  const { chat, sortKey } = message
+  const { playback, play } = use(PlaybackContext)
+  const isCurrent = playback?.chat === chat && playback.sortKey === sortKey
+  const { audio, isPlaying } = isCurrent ? playback : {}
   const [positionMs, setPositionMs] = useState(0)
   const [durationMs, setDurationMs] = useState(file.durationMs ?? 0)
   const [speed, setSpeed] = useState(1)
   useEffect(() => {
-    if (audio.current) audio.current.playbackRate = audio.current.defaultPlaybackRate = speed
-  }, [speed])
+    if (!audio) return
+    const update = (): void => {
+      if (audio.error) onError()
+      if (audio.readyState > 0) setPositionMs(audio.ended ? 0 : audio.currentTime * 1000)
+      // Some browsers do not store the length in their recordings.
+      if (Number.isFinite(audio.duration)) setDurationMs(audio.duration * 1000)
+      setSpeed(audio.playbackRate)
+    }
+    const listeners = new AbortController()
+    for (const type of ['timeupdate', 'durationchange', 'ratechange', 'error'])
+      audio.addEventListener(type, update, { signal: listeners.signal })
+    update()
+    return () => listeners.abort()
+  }, [audio, onError])
   const toggle = (): void => {
-    if (!url) onStart()
-    else if (isPlaying) audio.current?.pause()
-    else void audio.current?.play().catch(console.warn)
+    if (isPlaying) audio?.pause()
+    else if (audio) void audio.play().catch(console.warn)
+    else {
+      onStart()
+      play({ chat, sortKey, startMs: positionMs })
+    }
   }
   const seek = (ms: number): void => {
     setPositionMs(ms)
-    if (audio.current) audio.current.currentTime = ms / 1000
+    if (audio) audio.currentTime = ms / 1000
   }
   return (
     <div className="file audio">
@@ -167,12 +183,14 @@ function AudioView({ file, url, progressRing, meta, onStart, onError }: ViewProp
         </span>
         <span className="file-footer">
           <small className="numeric">{describe(file, positionMs || durationMs)}</small>
-          {url && (
+          {audio && (
             <button
               type="button"
               className="speed"
               title={strings.speed}
-              onClick={() => setSpeed(speed < SPEED.max ? speed + SPEED.step : 1)}
+              onClick={() => {
+                audio.playbackRate = speed < SPEED.max ? speed + SPEED.step : 1
+              }}
             >
               {speed.toLocaleString(language)}×
             </button>
@@ -180,24 +198,6 @@ function AudioView({ file, url, progressRing, meta, onStart, onError }: ViewProp
           {meta}
         </span>
       </span>
-      {/* biome-ignore lint/a11y/useMediaCaption: users do not send captions with their audio */}
-      <audio
-        ref={audio}
-        src={url}
-        autoPlay
-        onPlay={pauseOthers}
-        onPlaying={() => setPlaying(true)}
-        onPause={() => setPlaying(false)}
-        onLoadedMetadata={() => positionMs > 0 && seek(positionMs)}
-        onTimeUpdate={({ currentTarget: { ended, currentTime } }) =>
-          setPositionMs(ended ? 0 : currentTime * 1000)
-        }
-        // Some browsers do not store the length in their recordings.
-        onDurationChange={({ currentTarget: { duration } }) =>
-          Number.isFinite(duration) && setDurationMs(duration * 1000)
-        }
-        onError={onError}
-      />
     </div>
   )
 }

@@ -1,4 +1,4 @@
-/** Records a voice message. The microphone is on only while this component is mounted. */
+/** Records a voice message. The microphone is on only while the user can see this component. */
 
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 import { type Attachment, WAVEFORM_LENGTH_MAX } from 'roost-client'
@@ -23,16 +23,22 @@ export interface RecorderProps {
 interface Progress {
   levels: number[]
   durationMs: number
+  isStopped?: boolean
 }
 
 export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
   const action = useAsyncAction()
-  const [{ levels, durationMs }, setProgress] = useState<Progress>({ levels: [], durationMs: 0 })
+  const section = useRef<HTMLElement>(null)
+  const [{ levels, durationMs, isStopped }, setProgress] = useState<Progress>({
+    levels: [],
+    durationMs: 0,
+  })
   const finish = useRef<() => Promise<Attachment>>(undefined)
   // biome-ignore lint/correctness/useExhaustiveDependencies: records once, on mount
   useEffect(() => {
     const stop = new AbortController()
-    const recording = record(stop.signal, setProgress)
+    section.current?.focus()
+    const recording = record(stop.signal, () => isSeen(section.current), setProgress)
     recording.catch(({ name }: Error) => {
       if (!stop.signal.aborted)
         onClose(name === 'NotAllowedError' ? strings.microphoneBlocked : strings.noMicrophone)
@@ -51,7 +57,7 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
     })
   return (
     <section
-      ref={focus}
+      ref={section}
       tabIndex={-1}
       className="composer recorder"
       aria-label={strings.recording}
@@ -67,7 +73,9 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
           isDisabled={action.isBusy}
           onPress={() => onClose()}
         />
-        <time role="timer">{formatDuration(durationMs)}</time>
+        <time role="timer" className={isStopped ? 'stopped' : undefined}>
+          {formatDuration(durationMs)}
+        </time>
         {action.error ? (
           <ErrorMessage text={action.error} />
         ) : (
@@ -85,11 +93,19 @@ export function Recorder({ onSend, onClose }: RecorderProps): ReactNode {
   )
 }
 
-const focus = (element: HTMLElement | null): void => element?.focus()
+/** Whether an element is rendered in a visible tab, and no dialog covers the page. */
+function isSeen(element: HTMLElement | null): boolean {
+  if (document.hidden || !element?.offsetParent) return false
+  return !(element.getRootNode() as Document).querySelector('dialog:modal')
+}
 
-/** Records until `stop` is aborted, the time limit is reached or the microphone is unplugged. */
+/**
+ * Records until `stop` is aborted, `isVisible` returns false, the time limit is reached or the
+ * microphone is unplugged.
+ */
 async function record(
   stop: AbortSignal,
+  isVisible: () => boolean,
   onProgress: (progress: Progress) => void,
 ): Promise<Attachment> {
   const stream = await navigator.mediaDevices.getUserMedia({ audio: true })
@@ -109,12 +125,13 @@ async function record(
     const timer = setInterval(() => {
       levels.push(readLevel(analyser))
       onProgress({ levels, durationMs: elapsedMs() })
-      if (elapsedMs() >= DURATION_MAX_MS) recorder.stop()
+      if (elapsedMs() >= DURATION_MAX_MS || !isVisible()) recorder.stop()
     }, SAMPLE_INTERVAL_MS)
     const { data } = await new Promise<BlobEvent>((resolve) =>
       recorder.addEventListener('dataavailable', resolve),
     )
     clearInterval(timer)
+    onProgress({ levels, durationMs: elapsedMs(), isStopped: true })
     const [type = ''] = (mimeType ?? data.type).split(';')
     return {
       type: 'file',

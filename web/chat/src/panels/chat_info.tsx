@@ -88,6 +88,14 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
         </ul>
       )}
       <ul className="rows">
+        {profile?.isContact && (
+          <Row
+            icon="person"
+            name={strings.removeContact}
+            isDestructive
+            onPress={() => action.run(() => roost.removeContact(id))}
+          />
+        )}
         <Row
           icon="block"
           name={isBlocked ? strings.unblock : strings.block}

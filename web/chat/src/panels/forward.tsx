@@ -12,17 +12,17 @@ import {
 import { isListed } from '../chat_list/chat_list'
 import { hueFor } from '../components/avatar'
 import { IconButton } from '../components/icon'
-import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
+import { ErrorMessage, Field, Panel, useAsyncAction } from '../components/panel'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { describeMedia } from '../conversation/attachment_tray'
 import { FormattedText } from '../conversation/formatted_text'
 import { canForward } from '../conversation/selection'
-import { displayName } from '../display_names'
+import { displayName, matchesQuery } from '../display_names'
 import { previewText } from '../excerpt'
 import { useChats, useDisplayName, useMessagesByKey, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack, replaceRoute } from '../routes'
-import { ChatPicker } from './new_chat'
+import { ChatPicker, usePeople } from './new_chat'
 
 export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: number[] }): ReactNode {
   const roost = useRoost()
@@ -36,7 +36,7 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
     (roost) => filterAdminGroups(roost, restrictedGroups),
     () => false,
   )
-  const chats =
+  const openChats =
     allChats
       ?.filter(isListed)
       .filter(
@@ -47,6 +47,13 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
           (!onlyAdminsPost || adminGroups?.includes(id)) &&
           !profile?.isBlocked,
       ) ?? []
+  const contacts = usePeople().filter(
+    ({ id, profile }) =>
+      profile?.isContact && !profile.isBlocked && !openChats.some((chat) => chat.id === id),
+  )
+  const chats = [...openChats, ...contacts]
+  const [query, setQuery] = useState('')
+  const matches = chats.filter((chat) => matchesQuery(chat, query.trim()))
   const messages = useMessagesByKey(chat, sortKeys) ?? []
   const submit = (): void =>
     action.run(async () => {
@@ -77,7 +84,14 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
         ))}
       </div>
       <ErrorMessage text={action.error} />
-      <ChatPicker chats={chats} selected={selected} onChange={setSelected} />
+      <Field
+        label={strings.search}
+        value={query}
+        onChange={setQuery}
+        input={{ autoComplete: 'off' }}
+      />
+      {query && matches.length === 0 && <p className="hint">{strings.noResults}</p>}
+      <ChatPicker chats={matches} selected={selected} onChange={setSelected} />
     </Panel>
   )
 }
@@ -119,7 +133,7 @@ async function filterAdminGroups(roost: Roost, groups: string[]): Promise<string
 
 async function forward(roost: Roost, message: MessageView, to: string): Promise<void> {
   const { content } = message
-  if (content.type === 'text') return roost.send(to, content.text)
+  if (content.type === 'text' || content.type === 'custom') return roost.send(to, content)
   const file = await roost.getFile(message)
   if (content.type !== 'file' || !file) return
   const { width, height, durationMs, waveform } = content.file

@@ -36,7 +36,7 @@ function isExistingUser({ id, lastMessage }: ChatView): boolean {
 type Person = Pick<ChatView, 'id' | 'profile'>
 
 /** Returns the contacts and the users with a chat, sorted by name. */
-function usePeople(): Person[] {
+export function usePeople(): Person[] {
   const chats = useChats() ?? []
   const contacts = useQuery('contacts', (roost) => roost.getContacts()) ?? []
   const people = new Map<string, Person>(
