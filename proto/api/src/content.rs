@@ -106,7 +106,10 @@ impl Content {
         body: &Bytes,
         relates_to: Option<&Reference>,
     ) -> Result<Self, Invalid> {
-        let body = parse_body(kind, body)?;
+        // Only text can replace a message, so a program's edit is read as text.
+        let is_edit = relates_to.is_some_and(|target| target.relation() == Relation::Edit);
+        let is_data_edit = is_edit && kind == Kind::Data;
+        let body = parse_body(if is_data_edit { Kind::Text } else { kind }, body)?;
         let Some(reference) = relates_to else {
             let reply_to = None;
             return Ok(Self::Post { body, reply_to });
@@ -388,7 +391,7 @@ mod tests {
             (Kind::Stanza, Bytes::new(), "reply reaction edit deletion"),
             (Kind::Text, "👍".into(), "reply reaction edit"),
             (Kind::Text, "Pay here".into(), "reply edit"),
-            (Kind::Data, Bytes::new(), "reply"),
+            (Kind::Data, Bytes::new(), "reply edit"),
             (Kind::File, Bytes::new(), "reply"),
             (Kind::Custom, custom.encode_to_vec().into(), "reply"),
             (Kind::Custom, Bytes::new(), ""),

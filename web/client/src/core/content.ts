@@ -67,7 +67,8 @@ export function meaningOf({ kind, body, relatesTo, isRedacted }: Envelope): Mean
 
 /** Parses the fields of a `Send`, and throws if they are invalid. */
 export function parseContent(kind: Kind, bytes: Uint8Array, reference?: Reference): Meaning {
-  const body = parseBody(kind, bytes)
+  const isDataEdit = kind === Kind.DATA && reference?.relation === Relation.EDIT
+  const body = parseBody(isDataEdit ? Kind.TEXT : kind, bytes)
   if (!reference) return { type: 'post', body }
   const { relation, author, messageRef } = reference
   check(byteLength(author) <= ID_BYTES_MAX, "the author's id is too long")
