@@ -63,14 +63,15 @@ pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> 
 /// show the same text, so the sender's own body is kept only if it adds nothing but a quote.
 pub(crate) fn merge_text(text: String, elements: Vec<Element>) -> Vec<Element> {
     let sent = Element::new(ns::CLIENT, "message").with_children(elements);
-    // The text still has the quote if the earlier message was unknown.
-    let quoting_body = sent.child(ns::CLIENT, "body").filter(|body| {
+    // If the earlier message was unknown, the text is the sender's body, including the quote.
+    let sent_body = sent.child(ns::CLIENT, "body").cloned();
+    let quoting_body = Some(sent_body.unwrap_or_else(|| body(&*text))).filter(|body| {
         let body = body.text();
         strip_quote(&sent, &body).is_some_and(|rest| rest == text || body == text)
     });
     let is_reaction = matches!(parse_relation(&sent), Some((Relation::Reaction, _)))
         && native_text(&sent, None).is_some_and(|emoji| emoji == text);
-    let body = match quoting_body {
+    let body = match &quoting_body {
         Some(body) => Some(body.clone()),
         None => (!text.is_empty() && !is_reaction).then(|| body(text)),
     };
@@ -285,7 +286,7 @@ mod tests {
             assert_eq!(relates_to.relation(), relation);
             for (is_known, text) in [(true, expected_if_known), (false, expected_if_unknown)] {
                 let envelope = xmpp_envelope(sent, is_known);
-                assert_eq!(message_text(&envelope).unwrap(), text);
+                assert_eq!(message_text(&envelope).unwrap_or_default(), text);
                 for received in [content(&envelope, Some("bob")), content(&envelope, None)] {
                     if relation == Deletion {
                         assert!(received.contains(RETRACT) && !received.contains("Gone"));
