@@ -10,7 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roost_base::rate_limiters::Gcra;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{Inbound, InboundItem};
+use roost_proto::storage::{GroupMessage, Inbound, InboundItem};
+use roost_proto::v1::Cursor;
 use tokio::time::Instant;
 
 /// Time allowed for one delivery on a node with one CPU. This is about twice the cost of a delivery,
@@ -44,8 +45,16 @@ impl FanOutPacer {
     /// `pending_rows` is the length of its outbox.
     pub(super) async fn wait_for_turn(&self, inbound: &mut Inbound, pending_rows: u64) {
         let is_burst = |row: &InboundItem| group_deliveries(row) >= BURST_DELIVERIES;
+        let mut messages = inbound
+            .items
+            .iter()
+            .filter(|row| is_burst(row))
+            .map(message_id);
+        let first_message = messages.next();
         if let Some(index) = inbound.items.iter().position(is_burst)
             && pending_rows <= PACED_ROWS_MAX
+            // Messages that wait together cost much less if they are delivered together.
+            && messages.all(|message| Some(message) == first_message)
             && let Some(delay) = self.reserve(group_deliveries(&inbound.items[index]))
         {
             inbound.items.truncate(index + 1);
@@ -72,15 +81,25 @@ pub(super) fn is_burst(inbound: &Inbound) -> bool {
 }
 
 fn group_deliveries(row: &InboundItem) -> u32 {
-    match row.item.as_ref().and_then(|item| item.content.as_ref()) {
-        Some(Content::GroupMessage(message)) => message.to.len() as u32,
-        _ => 0,
+    group_message(row).map_or(0, |message| message.to.len() as u32)
+}
+
+/// Returns the group and the position in it that identify a row's message.
+fn message_id(row: &InboundItem) -> Option<(&str, Option<Cursor>)> {
+    let envelope = group_message(row)?.envelope.as_ref()?;
+    Some((&envelope.group, envelope.message_ref))
+}
+
+fn group_message(row: &InboundItem) -> Option<&GroupMessage> {
+    match row.item.as_ref()?.content.as_ref()? {
+        Content::GroupMessage(message) => Some(message),
+        _ => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use roost_proto::storage::{GroupMessage, OutboxItem, Recipient};
+    use roost_proto::storage::{OutboxItem, Recipient};
 
     use super::*;
 
