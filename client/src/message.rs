@@ -335,6 +335,11 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
             let device = envelope.device;
             format!("your device {device} read the messages from {}", read.from)
         }
+        Ok(Some(NoticeKind::ChatsChanged(states))) => {
+            let chats: Vec<_> = states.chats.iter().map(|state| &*state.chat).collect();
+            let (device, chats) = (envelope.device, chats.join(", "));
+            format!("your device {device} changed the chat with {chats}")
+        }
         Ok(Some(NoticeKind::Undelivered(undelivered))) => {
             let (members, group) = (undelivered.members.join(", "), &undelivered.group);
             format!(

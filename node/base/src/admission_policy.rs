@@ -224,7 +224,7 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         Query::FindUsers(find) => {
             Cost::of(Budget::Requests).with_reveals(Reveals::Accounts(&find.users))
         }
-        Query::ReadContacts(_) => Cost::of(Budget::Changes).large(),
+        Query::ReadContacts(_) | Query::ReadChatStates(_) => Cost::of(Budget::Changes).large(),
         Query::ReadAccount(_)
         | Query::ReadGroup(_)
         | Query::ReadGroups(_)
@@ -374,6 +374,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             Policy::account_change(&set.user, set.by_device).requiring_time()
         }
         Command::SetPushTarget(set) => Policy::account_change(&set.user, set.by_device),
+        Command::MergeChatStates(merge) => Policy::account_change(&merge.user, merge.by_device),
         Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
         // Does not reveal anything: a peer without an account is indistinguishable from one who
         // does not reply.

@@ -9,7 +9,7 @@ use roost_client::{
     Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Relation, SendResult, Status,
     message_text,
 };
-use roost_state::shard::DROPPED_SEQ;
+use roost_state::shard::DROPPED_SEQ_MIN;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -77,7 +77,7 @@ impl SendOutput {
             seq: response
                 .message_ref
                 .map(|message_ref| message_ref.seq)
-                .filter(|seq| *seq != DROPPED_SEQ),
+                .filter(|seq| *seq < DROPPED_SEQ_MIN),
             code: response
                 .error
                 .as_ref()

@@ -235,7 +235,11 @@ impl Inbox {
                     .with_child(Element::new(ns::BLOCKING, name).with_child(item));
                 vec![push]
             }
-            Some(notice::Notice::BlockChanged(_) | notice::Notice::Read(_)) => Vec::new(),
+            Some(
+                notice::Notice::BlockChanged(_)
+                | notice::Notice::Read(_)
+                | notice::Notice::ChatsChanged(_),
+            ) => Vec::new(),
             Some(notice::Notice::DeviceAdded(added)) if added.device == self.device => Vec::new(),
             Some(notice::Notice::GroupChanged(change)) => self.room_change_stanzas(&change),
             _ => vec![self.server_message(&notice_text(envelope))],

@@ -2,6 +2,7 @@
 //! accounts ([`accounts`]) and history archives ([`history`]). [`content`] defines valid messages.
 
 pub mod app_ids;
+pub mod chat_state;
 pub mod codec;
 pub mod content;
 pub mod status;

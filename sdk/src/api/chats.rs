@@ -217,19 +217,21 @@ impl Roost {
             .await
     }
 
-    /// Changes the local state of a chat.
+    /// Changes the state of a chat. All but the draft reach the user's other devices, and the last
+    /// change wins.
     pub async fn update_chat(&self, chat: String, patch: ChatPatch) -> Result<()> {
         self.write(move |tx| tx.patch_chat(&chat, patch)).await
     }
 
-    /// Deletes all messages of a chat on this device, including unsent ones.
+    /// Deletes all messages of a chat on all of the user's devices, and withdraws the unsent ones.
+    /// Messages that this device has not received yet are kept.
     pub async fn clear_chat(&self, chat: String) -> Result<()> {
-        self.empty_chat(chat, true).await
+        self.empty_chat(chat, false).await
     }
 
     /// Clears a chat, and hides it until it has a new message.
     pub async fn delete_chat(&self, chat: String) -> Result<()> {
-        self.empty_chat(chat, false).await
+        self.empty_chat(chat, true).await
     }
 
     /// Queues a message's file for download, which ends with `is_downloaded` or `is_expired`.
@@ -284,19 +286,22 @@ impl Roost {
     }
 
     /// Deletes a chat's messages in several transactions. Those that arrive meanwhile are kept.
-    async fn empty_chat(&self, chat: String, is_listed: bool) -> Result<()> {
+    async fn empty_chat(&self, chat: String, is_deletion: bool) -> Result<()> {
         self.with_login(async move |login| {
             let ChatRow {
                 id, sort_key_max, ..
             } = login
                 .database
-                .transact(move |tx| tx.chat_row(&chat))
+                .transact(move |tx| {
+                    tx.mark_cleared(&chat, is_deletion)
+                        .and_then(|()| tx.chat_row(&chat))
+                })
                 .await?;
             loop {
                 let id = id.clone();
                 if login
                     .database
-                    .transact(move |tx| tx.clear_chat_step(&id, sort_key_max, is_listed))
+                    .transact(move |tx| tx.clear_chat_step(&id, sort_key_max))
                     .await?
                 {
                     return Ok(());

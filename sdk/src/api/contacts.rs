@@ -120,6 +120,28 @@ impl Roost {
         .await
     }
 
+    /// Removes a user from the contact list on all devices, which also ends the sharing of
+    /// presence. The chat stays. Writing to the user makes them a contact again.
+    pub async fn remove_contact(&self, user: String) -> Result<()> {
+        let request = wire::SetContactRequest {
+            user: user.clone(),
+            removed: true,
+            ..wire::SetContactRequest::default()
+        };
+        self.with_login(async |login| {
+            call!(login.rpc, set_contact, request)?;
+            let result = login.database.transact(move |tx| {
+                tx.update_profile(&user, |profile| profile.contact_name.clear())?;
+                let mut chat = tx.chat_row(&user)?;
+                let accepted = tx.flag_after(chat.state.accepted, false);
+                tx.set_accepted(&mut chat, accepted)?;
+                tx.put_chat(&chat)
+            });
+            result.await
+        })
+        .await
+    }
+
     /// Blocks or unblocks a user. A blocked user cannot message this user or see their presence.
     pub async fn set_blocked(&self, user: String, is_blocked: bool) -> Result<()> {
         let request = wire::SetBlockedRequest {

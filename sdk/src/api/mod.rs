@@ -245,11 +245,14 @@ async fn catch_up(context: &Context) -> Result<bool> {
             | ConnectionState::Offline { .. } => {}
         }
         if is_caught_up {
-            let work = |tx: &Transaction<'_>| Ok((tx.pending_count()?, tx.downloads()?));
-            let (pending_count, downloads) = context.database.transact(work).await?;
+            let work = |tx: &Transaction<'_>| {
+                let is_synced = tx.unsynced_states()?.is_empty();
+                Ok((is_synced && tx.pending_count()? == 0, tx.downloads()?))
+            };
+            let (is_flushed, downloads) = context.database.transact(work).await?;
             let is_stalled = |key| context.stalled_transfers.lock().contains(key);
             // A second process does not transfer files, so it may be unable to empty the outbox.
-            if context.is_background || pending_count == 0 && downloads.iter().all(is_stalled) {
+            if context.is_background || is_flushed && downloads.iter().all(is_stalled) {
                 return Ok(downloads.is_empty());
             }
         }

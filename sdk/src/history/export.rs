@@ -50,7 +50,7 @@ impl Exporter {
         }
         let limit = self.done_bytes + PART_BYTES;
         for chat in tx.chat_rows()? {
-            if chat.id < self.chat || chat.id == SYSTEM_CHAT || tx.is_chat_deleted(&chat)? {
+            if chat.id < self.chat || chat.id == SYSTEM_CHAT {
                 continue;
             }
             if chat.id != self.chat {
@@ -78,6 +78,7 @@ impl Exporter {
                 .with_quotes(tx.messages_before(&self.chat, self.before, 1)?)?
                 .pop()
         {
+            let message = tx.confirmed(message)?;
             let partial = self
                 .partial_file
                 .take()
@@ -110,7 +111,7 @@ fn archived_chat(
     messages: Vec<wire::Message>,
 ) -> Result<wire::Chat> {
     Ok(wire::Chat {
-        name: if is_group(&chat.id) {
+        name: if is_group(&chat.id) && !tx.is_chat_deleted(&chat)? {
             tx.profile(&chat.id)?.name
         } else {
             String::new()
@@ -119,9 +120,7 @@ fn archived_chat(
         messages,
         timestamp_ms: chat.timestamp_ms as u64,
         unread: chat.unread,
-        is_pinned: chat.is_pinned == Some(true),
-        is_muted: chat.is_muted == Some(true),
-        is_archived: chat.is_archived == Some(true),
+        state: Some(chat.state),
         is_message_request: chat.is_message_request == Some(true),
         has_sent_message: chat.has_sent_message,
         has_left: chat.has_left == Some(true),
@@ -187,6 +186,10 @@ fn archived_message(message: Message) -> Option<wire::Message> {
             message_ref: quote.message_ref.map(Into::into),
         }),
         reactions: message.reactions,
+        sent_at_ms: message.sent_at_ms.unwrap_or(0) as u64,
+        revision_seqs: (message.revision_seqs.into_iter())
+            .map(|(key, seq)| (key, seq as u64))
+            .collect(),
         ..wire::Message::default()
     })
 }

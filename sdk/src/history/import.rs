@@ -13,6 +13,9 @@ use crate::store::revisions::Revision;
 use crate::text::{is_address, is_group};
 use crate::{ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, body, clamp};
 
+/// Lowest seq of the messages that the server drops because their sender is blocked.
+const DROPPED_SEQ_MIN: i64 = 1 << 52;
+
 /// The progress of an import.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Importer {
@@ -41,6 +44,11 @@ impl Importer {
             return Err(ArchiveProblem::User.into());
         }
         for contact in part.contacts {
+            // The archive may be older than the removal of the contact.
+            let accepted = tx.chat_row(&contact.user)?.state.accepted;
+            if accepted.is_some_and(|flag| !flag.is_set) {
+                continue;
+            }
             tx.update_profile(&contact.user, |profile| {
                 if !std::mem::replace(&mut profile.is_contact, true) {
                     profile.contact_name = contact.name;
@@ -70,16 +78,16 @@ impl Importer {
         Ok(())
     }
 
-    /// Copies a chat's settings. Choices that the user has made on this device take precedence.
+    /// Merges a chat's state, and copies the settings that this device does not know.
     fn merge_settings(
         &self,
         tx: &Transaction<'_>,
         chat: &mut ChatRow,
         archived: &wire::Chat,
     ) -> Result<()> {
-        chat.is_pinned.get_or_insert(archived.is_pinned);
-        chat.is_muted.get_or_insert(archived.is_muted);
-        chat.is_archived.get_or_insert(archived.is_archived);
+        if let Some(state) = archived.state.as_ref().filter(|it| it.is_in_range()) {
+            tx.change_state(chat, state)?;
+        }
         chat.has_left.get_or_insert(archived.has_left);
         chat.has_sent_message |= archived.has_sent_message;
         if !archived.added_by.is_empty() {
@@ -115,6 +123,9 @@ impl Importer {
             archived.file_chunk.clone(),
         );
         let mut message = stored_message(tx, &chat.id, archived);
+        if chat.has_cleared(&message) {
+            return Ok(());
+        }
         match self.place(tx, &mut message)? {
             Some(stored) => update(tx, &stored, &message, status)?,
             None => self.insert(tx, chat, &mut message)?,
@@ -136,6 +147,12 @@ impl Importer {
     fn place(&self, tx: &Transaction<'_>, message: &mut Message) -> Result<Option<Message>> {
         if let Some(stored) = tx.find_copy(message)? {
             message.sort_key = stored.sort_key;
+            return Ok(Some(stored));
+        }
+        if let Some(sort_key) = tx.find_resent(message)?
+            && let Some(stored) = tx.message(&message.chat, sort_key)?
+        {
+            message.sort_key = sort_key;
             return Ok(Some(stored));
         }
         message.sort_key = message.sort_key.min(self.ceiling);
@@ -166,6 +183,17 @@ impl Importer {
         if chat.unread > 0 && !message.is_own && message.message_ref.is_some() {
             chat.last_incoming = chat.last_incoming.or(ReadPosition::of(message));
         }
+        if let Some(sent_at_ms) = message.sent_at_ms {
+            const SQL: &str = "REPLACE INTO dedup VALUES (?, ?, ?, 0, ?, ?)";
+            let Message {
+                chat,
+                author,
+                id,
+                sort_key,
+                ..
+            } = &*message;
+            tx.execute(SQL, (sent_at_ms, chat, author, id, sort_key))?;
+        }
         tx.put_message(message)
     }
 }
@@ -180,21 +208,32 @@ fn update(
     if matches!(status, Status::Delivered | Status::Read) {
         tx.advance_status(stored.clone(), status)?;
     }
-    let relation = if archived.is_deleted() {
-        Relation::Deletion
-    } else if archived.has_text() && archived.is_edited && !stored.is_edited {
-        Relation::Edit
-    } else {
-        return Ok(());
-    };
-    tx.apply_revision(
-        tx.reload(stored)?,
-        &Revision {
+    let apply = |relation, by: &str, text: &str, seq| {
+        let revision = Revision {
             relation,
-            by: &stored.author,
-            text: &archived.text,
-        },
-    )
+            by,
+            text,
+            seq,
+        };
+        tx.apply_revision(tx.reload(stored)?, &revision)
+    };
+    if archived.is_deleted() {
+        return apply(Relation::Deletion, &stored.author, "", None);
+    }
+    // The seqs of dropped messages are above all others, but they need not be newer.
+    let order = |seq: &i64| (*seq < DROPPED_SEQ_MIN, *seq);
+    for (key, seq) in &archived.revision_seqs {
+        if stored.revision_seqs.get(key).map(order) >= Some(order(seq)) {
+            continue;
+        }
+        if !key.is_empty() {
+            let emoji = archived.reactions.get(key).map_or("", String::as_str);
+            apply(Relation::Reaction, key, emoji, Some(*seq))?;
+        } else if archived.has_text() {
+            apply(Relation::Edit, &stored.author, &archived.text, Some(*seq))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the stored form of a message. Its sort key is still the exporting device's.
@@ -257,5 +296,9 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         reactions: archived.reactions,
         message_ref: archived.message_ref.map(Into::into),
         queue_position: archived.queue_position.map(Into::into),
+        sent_at_ms: Some(clamp(archived.sent_at_ms)).filter(|time| *time > 0),
+        revision_seqs: (archived.revision_seqs.into_iter())
+            .map(|(key, seq)| (key, clamp(seq)))
+            .collect(),
     }
 }

@@ -20,6 +20,9 @@ pub(super) const SIGNAL_ID_PREFIX: &str = "history-";
 /// Maximum number of parts that wait on the server.
 pub(crate) const PENDING_PARTS_MAX: usize = 4;
 
+/// A transfer fails once it has not advanced for this long, because the other device may be gone.
+const STALL_TIMEOUT_MS: i64 = 60 * 60_000;
+
 /// A transfer with its keys and the position from which it resumes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct TransferRow {
@@ -28,6 +31,8 @@ pub(crate) struct TransferRow {
     pub(super) peer: Option<u32>,
     pub(super) is_peer_removed: bool,
     pub(super) started_at_ms: i64,
+    /// Set by `save`.
+    pub(super) changed_at_ms: i64,
     pub(super) link_secret: Option<Key>,
     pub(super) private_key: Option<PrivateKey>,
     pub(crate) key: Option<Key>,
@@ -94,7 +99,27 @@ impl TransferRow {
         const SQL: &str = "INSERT INTO history_transfers VALUES (?1, ?2, ?3)
             ON CONFLICT DO UPDATE SET is_active = ?2, sealed = ?3";
         tx.changes.borrow_mut().has_history_changed = true;
-        tx.execute(SQL, (&self.view.id, self.is_active(), tx.seal(self)?))
+        let row = Self {
+            changed_at_ms: tx.now_ms,
+            ..self.clone()
+        };
+        tx.execute(SQL, (&self.view.id, self.is_active(), tx.seal(&row)?))
+    }
+
+    /// Fails the transfers that have stalled. Returns whether any others are active.
+    pub(crate) fn abort_stalled(tx: &Transaction<'_>) -> Result<bool> {
+        let mut has_active = false;
+        for mut row in Self::all(tx)?.into_iter().filter(Self::is_active) {
+            if tx.now_ms - row.changed_at_ms < STALL_TIMEOUT_MS {
+                has_active = true;
+            } else if row.view.is_sender && row.view.state == HistoryState::Requested {
+                // Another of the user's devices may be answering the request.
+                row.remove(tx)?;
+            } else {
+                row.abort(tx, HistoryState::Failed)?;
+            }
+        }
+        Ok(has_active)
     }
 
     pub(crate) fn next_index(&self) -> u32 {

@@ -2,17 +2,13 @@
 
 use std::cmp::Reverse;
 
+use roost_api::v1::{ChatState, Flag};
 use serde::{Deserialize, Serialize};
 
-use super::Transaction;
+use super::{Transaction, chat_state};
 use crate::text::{is_address, is_group, needs_consent, preview};
 use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
 
-/// Approximate size that one transaction deletes when a chat is cleared. Its journal needs as much
-/// free space.
-const CLEAR_STEP_BYTES: i64 = 2 << 20;
-/// Size that each message counts for in addition to its content.
-const MESSAGE_BYTES: i64 = 4 << 10;
 /// Maximum length of `Send.excluded`.
 const REMOVALS_MAX: usize = 1_024;
 
@@ -33,9 +29,15 @@ pub(crate) struct ChatRow {
     /// Whether the server has confirmed `read_position`.
     pub(crate) is_read_confirmed: bool,
     pub(crate) draft: String,
-    pub(crate) is_pinned: Option<bool>,
-    pub(crate) is_muted: Option<bool>,
-    pub(crate) is_archived: Option<bool>,
+    /// The part that all of the user's devices share, without the chat's id.
+    #[serde(with = "chat_state::wire_format")]
+    pub(crate) state: ChatState,
+    /// Whether the server may lack a part of `state`.
+    pub(crate) needs_sync: bool,
+    /// Messages from this sort key on may have been cleared on another device.
+    pub(crate) clearing_from: Option<i64>,
+    /// The highest `sent_at_ms` of the user's own messages.
+    pub(crate) last_sent_ms: i64,
     pub(crate) is_message_request: Option<bool>,
     pub(crate) has_left: Option<bool>,
     pub(crate) added_by: Option<String>,
@@ -81,6 +83,13 @@ impl ChatRow {
     pub(crate) fn next_sort_key(&mut self, now_ms: i64) -> i64 {
         self.sort_key_max = (self.sort_key_max + 1).max(now_ms.saturating_mul(1000));
         self.sort_key_max
+    }
+
+    pub(crate) fn named_state(&self) -> ChatState {
+        ChatState {
+            chat: self.id.clone(),
+            ..self.state.clone()
+        }
     }
 
     pub(crate) fn mark_read(&mut self) {
@@ -168,28 +177,59 @@ impl Transaction<'_> {
             self.accept_chat(&mut chat)?;
         }
         chat.draft = patch.draft.unwrap_or(chat.draft);
-        chat.is_pinned = patch.is_pinned.or(chat.is_pinned);
-        chat.is_muted = patch.is_muted.or(chat.is_muted);
-        chat.is_archived = patch.is_archived.or(chat.is_archived);
         chat.is_message_request = patch.is_message_request.or(chat.is_message_request);
+        let flag = |old, new: Option<bool>| self.flag_after(old, new?);
+        let state = ChatState {
+            pinned: flag(chat.state.pinned, patch.is_pinned),
+            muted: flag(chat.state.muted, patch.is_muted),
+            archived: flag(chat.state.archived, patch.is_archived),
+            ..ChatState::default()
+        };
+        self.change_state(&mut chat, &state)?;
         self.put_chat(&chat)
     }
 
     /// Records that the user wants a chat's messages. The caller stores `chat`.
     pub(super) fn accept_chat(&self, chat: &mut ChatRow) -> Result<()> {
-        let was_request = chat.is_message_request.replace(false) == Some(true);
-        if was_request {
-            self.download_withheld(chat)?;
+        if is_group(&chat.id) {
+            return self.end_request(chat);
         }
-        if !is_group(&chat.id) {
-            return self.update_profile(&chat.id, |profile| profile.is_contact = true);
+        // The profile also changes when an XMPP client removes the contact.
+        if chat.state.is_accepted() && self.profile(&chat.id)?.is_contact {
+            return self.end_request(chat);
+        }
+        self.set_accepted(chat, self.flag_after(chat.state.accepted, true))
+    }
+
+    /// Like `accept_chat`, for an action on another device. It does not undo a removal of the
+    /// contact, which may be newer.
+    pub(super) fn infer_acceptance(&self, chat: &mut ChatRow) -> Result<()> {
+        if is_group(&chat.id) {
+            return self.end_request(chat);
+        }
+        self.set_accepted(chat, Some(Flag::after(None, true, 0)))
+    }
+
+    /// The caller stores `chat`.
+    pub(crate) fn set_accepted(&self, chat: &mut ChatRow, accepted: Option<Flag>) -> Result<()> {
+        let state = ChatState {
+            accepted,
+            ..ChatState::default()
+        };
+        self.change_state(chat, &state)
+    }
+
+    /// Makes a message request an ordinary chat. The caller stores `chat`.
+    pub(super) fn end_request(&self, chat: &mut ChatRow) -> Result<()> {
+        if chat.is_message_request.replace(false) != Some(true) {
+            return Ok(());
         }
         // The server learns from a read mark that a group was accepted.
-        if was_request {
+        if is_group(&chat.id) {
             chat.read_position.get_or_insert_default();
             chat.is_read_confirmed = false;
         }
-        Ok(())
+        self.download_withheld(chat)
     }
 
     pub(crate) fn pending_read_marks(&self) -> Result<Vec<ChatRow>> {
@@ -224,9 +264,9 @@ impl Transaction<'_> {
             timestamp_ms: row.timestamp_ms,
             unread: row.unread,
             draft: row.draft,
-            is_pinned: row.is_pinned == Some(true),
-            is_muted: row.is_muted == Some(true),
-            is_archived: row.is_archived == Some(true),
+            is_pinned: row.state.is_pinned(),
+            is_muted: row.state.is_muted(),
+            is_archived: row.state.is_archived(),
             is_message_request: row.is_message_request == Some(true),
             added_by: row.added_by,
             has_left: row.has_left == Some(true),
@@ -243,28 +283,5 @@ impl Transaction<'_> {
         Ok(self
             .value::<i64>("SELECT 1 FROM messages WHERE chat = ?", [id])?
             .is_none())
-    }
-
-    /// Deletes some of a chat's messages up to a sort key. Returns true once none remain.
-    pub(crate) fn clear_chat_step(&self, id: &str, up_to: i64, is_listed: bool) -> Result<bool> {
-        let mut bytes = 0;
-        while let Some(message) = self.messages_before(id, up_to + 1, 1)?.pop() {
-            if bytes >= CLEAR_STEP_BYTES {
-                return Ok(false);
-            }
-            bytes += MESSAGE_BYTES + message.text.len() as i64 + self.stored_size(&message)?;
-            self.delete_locally(&message)?;
-        }
-        if self.is_chat_empty(id)? {
-            self.update_chat(id, |chat| {
-                // Messages that were deleted unread are not reported as read.
-                (chat.unread, chat.is_listed) = (0, Some(is_listed));
-                if !is_listed {
-                    chat.draft.clear();
-                    (chat.is_pinned, chat.is_archived) = (Some(false), Some(false));
-                }
-            })?;
-        }
-        Ok(true)
     }
 }

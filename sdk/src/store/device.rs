@@ -35,11 +35,13 @@ pub(crate) struct DeviceState {
     pub(crate) seqs_before_jumps: Vec<i64>,
     /// The id and backup time of each restore of the cluster, as of the last session.
     pub(super) restores: Vec<(u64, i64)>,
-    /// Set while the contact list must be fetched. Each notice about it changes the value, which
-    /// invalidates a fetch in progress.
+    /// Set while the contacts, groups and chat states must be fetched. Each notice about a contact
+    /// or group changes the value, which invalidates a fetch in progress.
     pub(crate) contacts_fetch: Option<u64>,
     /// The devices that have recently asked for this device's chats, and when.
     pub(crate) history_requests: Vec<(u32, i64)>,
+    /// The server's time at this device's first session; 0 before it.
+    pub(super) first_session_ms: i64,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -324,9 +324,6 @@ impl Transaction<'_> {
 
     /// Deletes a message's file from this device, and lets the server delete it too.
     pub(super) fn delete_file(&self, message: &Message) -> Result<()> {
-        if message.is_deleted() {
-            return self.finalize_deletion(message);
-        }
         let Some(file) = message.file() else {
             return Ok(());
         };

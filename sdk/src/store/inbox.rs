@@ -79,6 +79,7 @@ impl Transaction<'_> {
                 relation,
                 by: &envelope.from,
                 text: content.text(),
+                seq: Some(envelope.message_ref.map_or(position, Into::into).seq),
             };
             return self.handle_revision(chat, target, &revision);
         };
@@ -103,13 +104,14 @@ impl Transaction<'_> {
         }
         (message.chat, message.author) = (chat.clone(), envelope.from.clone());
         message.is_own = message.author == self.me.user;
+        message.sent_at_ms = Some(clamp(envelope.sent_at_ms));
         message.message_ref = Some(envelope.message_ref.map_or(position, Into::into));
         self.store_once(envelope, message)
     }
 
     fn store_once(&self, envelope: &Envelope, message: Message) -> Result<()> {
         const FIND: &str = "SELECT sort_key FROM dedup
-            WHERE sent_at_ms = ? AND chat = ? AND author = ? AND device = ? AND id = ?";
+            WHERE sent_at_ms = ? AND chat = ? AND author = ? AND device IN (0, ?) AND id = ?";
         let Envelope {
             from, device, id, ..
         } = envelope;
@@ -131,9 +133,16 @@ impl Transaction<'_> {
 
     fn store_new(&self, mut message: Message) -> Result<i64> {
         let mut chat = self.chat_row(&message.chat)?;
+        if chat.has_cleared(&message) {
+            message.sort_key = chat.next_sort_key(self.now_ms);
+            self.put_chat(&chat)?;
+            // The server keeps a file until every device has declined or downloaded it.
+            return self.delete_file(&message).map(|()| message.sort_key);
+        }
         if message.is_own {
             self.resolve_status(&mut message, Status::Accepted)?;
-            self.accept_chat(&mut chat)?;
+            self.infer_acceptance(&mut chat)?;
+            chat.last_sent_ms = chat.last_sent_ms.max(message.sent_at_ms.unwrap_or(0));
             // The device that wrote the message reports how far the user had read.
             (chat.unread, chat.has_sent_message) = (0, true);
         } else {
@@ -163,7 +172,7 @@ impl Transaction<'_> {
     /// stays in the index, so that existing references still resolve.
     fn handle_resent(&self, sort_key: i64, resent: &Message) -> Result<()> {
         let mut chat = self.chat_row(&resent.chat)?;
-        if !resent.is_own {
+        if !resent.is_own && chat.last_incoming.is_some() {
             let was_read = chat.unread == 0 && chat.read_position == chat.last_incoming;
             chat.last_incoming = ReadPosition::of(resent);
             if was_read {

@@ -124,7 +124,7 @@ impl Transaction<'_> {
     /// Deletes a message on this device only. A queued message is withdrawn.
     pub(crate) fn delete_locally(&self, message: &Message) -> Result<()> {
         let Message { chat, sort_key, .. } = message;
-        self.delete_file(message)?;
+        self.forget_originals(message)?;
         self.withdraw(message)?;
         self.unindex_message(message)?;
         self.mark_changed(chat);

@@ -2,6 +2,7 @@
 //!
 //! Several processes can open one store, so nothing is cached between transactions.
 
+mod chat_state;
 pub(crate) mod chats;
 pub(crate) mod device;
 pub(crate) mod files;
@@ -9,6 +10,7 @@ mod inbox;
 mod messages;
 mod notices;
 pub(crate) mod outbox;
+mod pending_revisions;
 mod profiles;
 pub(crate) mod receipts;
 mod restore;

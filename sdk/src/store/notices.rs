@@ -24,6 +24,7 @@ impl Transaction<'_> {
             Notice::GroupChanged(notice) => return self.handle_group_change(notice, entry),
             Notice::Undelivered(notice) => return self.handle_undelivered(notice),
             Notice::Read(notice) => return self.handle_read_elsewhere(&notice),
+            Notice::ChatsChanged(states) => return self.apply_states(&states.chats),
             // The device has fetched the account's current state when it signed in.
             _ if entry.is_imported => return Ok(()),
             Notice::ServiceEvent(_) => return Ok(()),
@@ -112,6 +113,7 @@ impl Transaction<'_> {
             only_admins_post,
             has_new_avatar,
         } = notice;
+        self.invalidate_contacts_fetch()?;
         let (me, mut chat) = (&self.me.user, self.chat_row(&group)?);
         if !name.is_empty() {
             self.update_profile(&group, |profile| {
@@ -127,7 +129,14 @@ impl Transaction<'_> {
             chat.added_by = self.is_stranger(&by)?.then(|| by.clone());
             chat.is_message_request = Some(chat.added_by.is_some());
             // Apps archive a chat when the user declines the invitation.
-            chat.is_archived.take_if(|_| had_left);
+            let state = v1::ChatState {
+                archived: had_left.then_some(v1::Flag {
+                    is_set: false,
+                    changed_ms: message.timestamp_ms as u64,
+                }),
+                ..v1::ChatState::default()
+            };
+            self.change_state(&mut chat, &state)?;
         }
         chat.has_left = Some(removed.contains(me) || had_left && !added.contains(me));
         chat.removals
@@ -145,10 +154,8 @@ impl Transaction<'_> {
             removed,
         };
         (message.chat, message.author) = (group, by);
-        if self
-            .find_copy(&message)?
-            .is_some_and(|stored| stored.is_imported)
-        {
+        let stored = self.find_copy(&message)?;
+        if chat.has_cleared(&message) || stored.is_some_and(|stored| stored.is_imported) {
             return self.put_chat(&chat);
         }
         self.append(&mut chat, &mut message)?;
@@ -187,7 +194,7 @@ impl Transaction<'_> {
             .take_while(|position| **position > up_to)
             .count() as u32;
         // Another device marks a chat as read only after the user has accepted it.
-        self.accept_chat(&mut chat)?;
+        self.infer_acceptance(&mut chat)?;
         if chat
             .last_incoming
             .is_some_and(|last| last.queue_position <= up_to)

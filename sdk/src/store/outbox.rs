@@ -112,6 +112,7 @@ impl Transaction<'_> {
             relation,
             by: &self.me.user,
             text: &text,
+            seq: None,
         };
         if !revision.is_allowed(&target) {
             return Err(Error::invalid(match relation {
@@ -120,6 +121,8 @@ impl Transaction<'_> {
                 _ => "only its author can change this message",
             }));
         }
+        let mut revised = target.clone();
+        revision.apply(&mut revised, &self.me.user);
         let is_unsent = target.message_ref.is_none()
             && relation != Relation::Reaction
             && matches!(
@@ -134,14 +137,15 @@ impl Transaction<'_> {
             _ if self.awaits_response(&target)? => OutboxRow::waiting_for(&target, relation),
             Relation::Deletion => return self.delete_locally(&target),
             _ => {
-                self.apply_reversibly(target.clone(), &revision)?;
-                return self.put_message(&Message {
-                    is_edited: false,
-                    ..self.reload(&target)?
-                });
+                revised.is_edited = false;
+                return self.put_message(&revised);
             }
         };
-        self.apply_reversibly(target.clone(), &revision)?;
+        // The file of a deleted message is kept, because the server may reject the deletion.
+        if revised.is_deleted() {
+            self.stop_transfer(&target)?;
+        }
+        self.put_message(&revised)?;
         let chat = target.chat.clone();
         let original = Some(Box::new(target));
         let payload = Payload::Revision { text, original };
@@ -348,13 +352,20 @@ impl Transaction<'_> {
                     .map_or(Code::Internal, v1::Error::code),
             );
         };
+        self.settle_revision(&row, Some(message_ref.seq))?;
         self.delete_outbox_row(&row.chat, sort_key)?;
         self.release_waiting(&row.chat, sort_key, Some(message_ref))?;
-        if let Some(original) = row.take_deleted() {
-            self.delete_file(&original)?;
-        }
         if let Some(mut message) = self.message(&row.chat, sort_key)? {
             message.message_ref = Some(message_ref);
+            let sent_at_ms = *message
+                .sent_at_ms
+                .get_or_insert(row.sent_at_ms.unwrap_or(0));
+            self.update_chat(&row.chat, |chat| {
+                chat.last_sent_ms = chat.last_sent_ms.max(sent_at_ms);
+                if chat.has_cleared(&message) {
+                    chat.clearing_from = Some(0);
+                }
+            })?;
             // The device's clock was ahead when the message was written offline.
             if message.timestamp_ms > self.now_ms {
                 message.timestamp_ms = self.now_ms;
@@ -389,40 +400,23 @@ impl Transaction<'_> {
 
     /// Removes a row that can never be accepted, and shows the failure.
     pub(crate) fn reject(&self, row: OutboxRow, code: Code) -> Result<()> {
+        self.settle_revision(&row, None)?;
         self.delete_outbox_row(&row.chat, row.sort_key)?;
         self.release_waiting(&row.chat, row.sort_key, None)?;
-        match (
-            row.payload,
-            row.relates_to,
-            self.message(&row.chat, row.sort_key)?,
-        ) {
+        let (Payload::Message, Some(message)) =
+            (row.payload, self.message(&row.chat, row.sort_key)?)
+        else {
+            return Ok(());
+        };
+        match code {
             // The restored cluster may still have the message.
-            (Payload::Message, _, Some(message)) if row.is_resend && code == Code::IdTooOld => {
-                self.enqueue_status_query(&message)
-            }
-            (Payload::Message, _, Some(message)) if row.is_resend => {
-                self.advance_status(message, Status::Expired)
-            }
-            (Payload::Message, _, Some(message)) => self.put_message(&Message {
+            Code::IdTooOld if row.is_resend => self.enqueue_status_query(&message),
+            _ if row.is_resend => self.advance_status(message, Status::Expired),
+            _ => self.put_message(&Message {
                 status: Some(DeliveryStatus::Rejected),
                 rejection_code: Some(code.as_str_name().to_owned()),
                 ..message
             }),
-            (
-                Payload::Revision {
-                    original: Some(original),
-                    ..
-                },
-                Some(target),
-                _,
-            ) => self.roll_back(*original, target.relation()),
-            (
-                Payload::Message
-                | Payload::Revision { .. }
-                | Payload::Data(_)
-                | Payload::StatusQuery(_),
-                ..,
-            ) => Ok(()),
         }
     }
 
@@ -450,85 +444,6 @@ impl Transaction<'_> {
         Ok(self
             .outbox_row(&message.chat, message.sort_key)?
             .is_some_and(|row| row.is_resend))
-    }
-
-    /// Deletes the file and the text that a pending deletion of this message keeps for a rollback.
-    pub(super) fn finalize_deletion(&self, message: &Message) -> Result<()> {
-        const SQL: &str = "SELECT data FROM outbox
-            WHERE chat = ? AND data ->> '$.payload.Revision.original.sort_key' = ?";
-        for mut row in self.documents::<OutboxRow>(SQL, (&message.chat, message.sort_key))? {
-            if let Some(original) = row.take_deleted() {
-                self.put_outbox_row(&row)?;
-                self.delete_file(&original)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Undoes a rejected revision, given its target before the change.
-    fn roll_back(&self, original: Message, relation: Relation) -> Result<()> {
-        // A later revision of the same message was applied on top, and must not restore this one.
-        let mut is_superseded = false;
-        for mut row in self.documents::<OutboxRow>(
-            "SELECT data FROM outbox WHERE chat = ? ORDER BY sort_key",
-            [&original.chat],
-        )? {
-            if let Payload::Revision {
-                original: Some(later),
-                ..
-            } = &mut row.payload
-                && later.sort_key == original.sort_key
-                && !is_superseded
-            {
-                self.undo(later, &original, relation);
-                is_superseded = row
-                    .relates_to
-                    .as_ref()
-                    .is_some_and(|target| target.relation() == relation);
-                self.put_outbox_row(&row)?;
-            }
-        }
-        match self.message(&original.chat, original.sort_key)? {
-            Some(mut message) if !is_superseded => {
-                self.undo(&mut message, &original, relation);
-                if relation == Relation::Deletion {
-                    self.maybe_download(&self.chat_row(&message.chat)?, &message)?;
-                }
-                self.put_message(&message)
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    fn undo(&self, message: &mut Message, original: &Message, relation: Relation) {
-        let Message {
-            content,
-            text,
-            is_edited,
-            reply,
-            mut reactions,
-            ..
-        } = original.clone();
-        match relation {
-            Relation::Deletion => {
-                (message.content, message.text, message.is_edited) = (content, text, is_edited);
-                (message.reply, message.reactions) = (reply, reactions);
-            }
-            _ if message.is_deleted() => {}
-            Relation::Edit => {
-                if message.file().is_none() {
-                    message.content = content;
-                }
-                (message.text, message.is_edited) = (text, is_edited);
-            }
-            Relation::Reaction => {
-                message.reactions.remove(&self.me.user);
-                message
-                    .reactions
-                    .extend(reactions.remove_entry(&self.me.user));
-            }
-            Relation::Reply | Relation::Unspecified => {}
-        }
     }
 
     fn check_can_send(&self, chat: &str) -> Result<()> {
@@ -563,15 +478,6 @@ impl OutboxRow {
             waits_for: Some(target.sort_key),
             ..Self::default()
         }
-    }
-
-    /// Takes the original message out of a deletion, which can then no longer be rolled back.
-    fn take_deleted(&mut self) -> Option<Box<Message>> {
-        let Payload::Revision { original, .. } = &mut self.payload else {
-            return None;
-        };
-        let relation = self.relates_to.as_ref()?.relation();
-        original.take_if(|_| relation == Relation::Deletion)
     }
 }
 

@@ -98,13 +98,28 @@ impl Transaction<'_> {
             .try_for_each(|user| self.update_profile(user, |profile| profile.is_blocked = true))
     }
 
+    /// Replaces the memberships with the server's.
+    pub(crate) fn replace_groups(&self, groups: &[accounts::Group]) -> Result<()> {
+        for mut chat in self.chat_rows()? {
+            if is_group(&chat.id) && !groups.iter().any(|group| group.group == chat.id) {
+                chat.has_left = Some(true);
+                self.put_chat(&chat)?;
+            }
+        }
+        groups.iter().try_for_each(|group| self.store_group(group))
+    }
+
     /// Stores a group that the user belongs to, which this device may not have seen them join.
     pub(crate) fn store_group(&self, group: &accounts::Group) -> Result<()> {
         if !group.name.is_empty() {
             self.update_profile(&group.group, |profile| profile.name.clone_from(&group.name))?;
         }
         self.update_chat(&group.group, |chat| {
-            chat.is_listed.get_or_insert(true);
+            // An acceptance does not extend to a later invitation.
+            if chat.has_left.replace(false) == Some(true) {
+                chat.is_message_request = None;
+            }
+            chat.is_listed = Some(true);
             *chat.is_message_request.get_or_insert(true) &= group.is_message_request;
         })
     }
@@ -129,6 +144,7 @@ impl Transaction<'_> {
     pub(super) fn is_stranger(&self, id: &str) -> Result<bool> {
         let profile = self.profile(id)?;
         Ok(!(is_service_account(id)
+            || self.chat_row(id)?.state.accepted.is_some()
             || profile.is_contact
             || profile.is_subscribed
             || profile.is_pending_out))

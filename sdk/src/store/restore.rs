@@ -44,6 +44,12 @@ impl Transaction<'_> {
             device.account.server_history_ms = clamp(welcome.history_ms);
             device.account.can_report = welcome.accepts_reports;
             device.restores = restores;
+            if device.first_session_ms == 0 {
+                device.first_session_ms = clamp(welcome.server_time_ms);
+            }
+            if backup_ms.is_some() {
+                device.contacts_fetch = Some(rand::random());
+            }
             device.previous_cursor.take_if(|_| backup_ms.is_some());
             if let Some(cursor) = welcome.rewind_to {
                 device.set_cursor(cursor.into());
@@ -79,16 +85,16 @@ impl Transaction<'_> {
         for row in self.documents::<OutboxRow>(SENT, [])? {
             // Rolling back a revision changes the later rows.
             let row = self.outbox_row(&row.chat, row.sort_key)?.unwrap_or(row);
-            self.delete_outbox_row(&row.chat, row.sort_key)?;
             match self.message(&row.chat, row.sort_key)? {
                 Some(message) if message.status == Some(DeliveryStatus::Queued) => {
+                    self.delete_outbox_row(&row.chat, row.sort_key)?;
                     self.put_message(&Message {
                         status: Some(DeliveryStatus::Unknown),
                         ..message
                     })?;
                     self.release_waiting(&row.chat, row.sort_key, None)?;
                 }
-                Some(_) => {}
+                Some(_) => self.delete_outbox_row(&row.chat, row.sort_key)?,
                 None => self.reject(row, Code::IdTooOld)?,
             }
         }
@@ -159,6 +165,7 @@ impl Transaction<'_> {
             return Ok(None);
         };
         let target = self.find_referenced(&row.chat, &reference.author, reference.message_ref)?;
+        let target = target.map(|target| self.confirmed(target)).transpose()?;
         Ok(Some((reference.relation(), target)))
     }
 }

@@ -5,6 +5,7 @@ use roost_api::v1::Relation;
 use serde::{Deserialize, Serialize};
 
 use super::Transaction;
+use super::device::JUMP_SEQS_MIN;
 use crate::text::is_group;
 use crate::{Content, Cursor, Message, Result};
 
@@ -24,6 +25,8 @@ pub(crate) struct Revision<'a> {
     pub(crate) relation: Relation,
     pub(crate) by: &'a str,
     pub(crate) text: &'a str,
+    /// The seq in the revision's own ref. Unset until the server has accepted it.
+    pub(crate) seq: Option<i64>,
 }
 
 /// The queue that a message ref points into.
@@ -63,13 +66,27 @@ impl Transaction<'_> {
         Ok(stored.flatten().filter(|stored| stored.id == message.id))
     }
 
+    /// Returns the sort key of a message that may have had another ref before a restore.
+    pub(crate) fn find_resent(&self, message: &Message) -> Result<Option<i64>> {
+        const SQL: &str = "SELECT sort_key FROM dedup
+            WHERE sent_at_ms = ? AND chat = ? AND author = ? AND id = ?";
+        let Message {
+            sent_at_ms,
+            chat,
+            author,
+            id,
+            ..
+        } = message;
+        self.value(SQL, (sent_at_ms, chat, author, id))
+    }
+
     /// Indexes a stored message by its ref, and applies the revisions that arrived before it.
     /// `is_archived` is set for a message from an archive.
     pub(crate) fn index_message(&self, message: &Message, is_archived: bool) -> Result<()> {
         // Incarnation 0 cannot be resolved while the chat is empty.
         const TAKE: &str = "DELETE FROM early_revisions
             WHERE chat = ? AND side = ? AND incarnation IN (0, ?) AND seq = ?
-            RETURNING author, relation, text, awaits_response";
+            RETURNING author, relation, text, awaits_response, revision_seq";
         let Some(key @ (chat, side, incarnation, seq)) = ref_key(message) else {
             return Ok(());
         };
@@ -80,8 +97,8 @@ impl Transaction<'_> {
             "REPLACE INTO message_refs VALUES (?, ?, ?, ?, ?)"
         };
         self.execute(sql, (chat, side, incarnation, seq, message.sort_key))?;
-        for (by, relation, text, awaits_response) in
-            self.rows::<(String, i32, String, bool)>(TAKE, key)?
+        for (by, relation, text, awaits_response, seq) in
+            self.rows::<(String, i32, String, bool, Option<i64>)>(TAKE, key)?
         {
             // Otherwise, a sender could delete a message before it is written.
             if is_archived || awaits_response && message.is_own {
@@ -92,6 +109,7 @@ impl Transaction<'_> {
                         relation,
                         by: &by,
                         text: &text,
+                        seq,
                     },
                 )?;
             }
@@ -112,6 +130,7 @@ impl Transaction<'_> {
                     relation: Relation::Deletion,
                     by: &message.author,
                     text: "",
+                    seq: None,
                 },
                 false,
             )?;
@@ -144,43 +163,9 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Applies a revision to a stored message, if its sender is allowed to make it.
+    /// Applies a revision that the server has accepted, if its sender is allowed to make it.
     pub(crate) fn apply_revision(&self, message: Message, revision: &Revision<'_>) -> Result<()> {
-        if revision.relation == Relation::Deletion && revision.is_authorized(&message) {
-            self.delete_file(&message)?;
-        }
-        self.apply_reversibly(message, revision)
-    }
-
-    /// Applies a revision, but keeps the file of a deleted message.
-    pub(super) fn apply_reversibly(
-        &self,
-        mut message: Message,
-        revision: &Revision<'_>,
-    ) -> Result<()> {
-        let &Revision { relation, by, text } = revision;
-        if !revision.is_allowed(&message) {
-            return Ok(());
-        }
-        match relation {
-            Relation::Reaction if text.is_empty() => drop(message.reactions.remove(by)),
-            Relation::Reaction => drop(message.reactions.insert(by.to_owned(), text.to_owned())),
-            Relation::Edit => {
-                if message.file().is_none() {
-                    message.content = Content::Text;
-                }
-                (message.text, message.is_edited) = (text.to_owned(), true);
-            }
-            Relation::Deletion => {
-                self.stop_transfer(&message)?;
-                message.content = Content::Deleted {
-                    is_by_self: by == self.me.user,
-                };
-                (message.text, message.reactions, message.reply) = Default::default();
-            }
-            Relation::Reply | Relation::Unspecified => {}
-        }
-        self.put_message(&message)
+        self.rebase(message, None, Some(revision))
     }
 
     fn keep_revision(
@@ -191,13 +176,14 @@ impl Transaction<'_> {
     ) -> Result<()> {
         const ERASE: &str = "DELETE FROM early_revisions
             WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ? AND author = ?";
-        const INSERT: &str = "REPLACE INTO early_revisions VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
+        const INSERT: &str = "REPLACE INTO early_revisions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
         const PRUNE: &str = "DELETE FROM early_revisions WHERE rowid IN (
             SELECT min(rowid) FROM early_revisions WHERE chat = ? HAVING count(*) > ?)";
         let &Revision {
             relation,
             by,
             mut text,
+            seq: revision_seq,
         } = revision;
         if relation == Relation::Deletion {
             text = "";
@@ -214,6 +200,7 @@ impl Transaction<'_> {
                 relation as i32,
                 text,
                 awaits_response,
+                revision_seq,
             ),
         )?;
         self.execute(PRUNE, (chat, EARLY_REVISIONS_MAX))
@@ -238,6 +225,53 @@ impl Transaction<'_> {
 }
 
 impl Revision<'_> {
+    /// Changes a message, unless the revision is not allowed or is older than the one it would
+    /// replace.
+    pub(super) fn apply(&self, message: &mut Message, me: &str) {
+        let &Self {
+            relation,
+            by,
+            text,
+            seq,
+        } = self;
+        if !self.is_allowed(message) {
+            return;
+        }
+        if let Some(seq) = seq {
+            let key = if relation == Relation::Reaction {
+                by
+            } else {
+                ""
+            };
+            // A response and the copies from the user's other devices can overtake each other.
+            // Seqs on different sides of a jump are not comparable.
+            let is_newer = |last: &i64| *last >= seq && last.abs_diff(seq) < JUMP_SEQS_MIN;
+            if relation != Relation::Deletion
+                && message.revision_seqs.get(key).is_some_and(is_newer)
+            {
+                return;
+            }
+            message.revision_seqs.insert(key.to_owned(), seq);
+        }
+        match relation {
+            Relation::Reaction if text.is_empty() => drop(message.reactions.remove(by)),
+            Relation::Reaction => drop(message.reactions.insert(by.to_owned(), text.to_owned())),
+            Relation::Edit => {
+                if message.file().is_none() {
+                    message.content = Content::Text;
+                }
+                (message.text, message.is_edited) = (text.to_owned(), true);
+            }
+            Relation::Deletion => {
+                message.content = Content::Deleted {
+                    is_by_self: by == me,
+                };
+                (message.text, message.reactions, message.reply) = Default::default();
+            }
+            Relation::Reply | Relation::Unspecified => {}
+        }
+    }
+
     pub(super) fn is_allowed(&self, message: &Message) -> bool {
         self.is_authorized(message) && !message.is_deleted()
     }

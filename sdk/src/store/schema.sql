@@ -9,6 +9,8 @@ CREATE TABLE chats (
   data TEXT NOT NULL
 ) STRICT;
 CREATE INDEX read_marks ON chats (id) WHERE needs_read_mark;
+CREATE INDEX unsynced_chats ON chats (id) WHERE data ->> 'needs_sync';
+CREATE INDEX clearing_chats ON chats (id) WHERE data ->> 'clearing_from' NOTNULL;
 
 CREATE TABLE profiles (
   id TEXT PRIMARY KEY,
@@ -44,6 +46,7 @@ CREATE TABLE early_revisions (
   chat TEXT, side INTEGER, incarnation INTEGER, seq INTEGER, author TEXT, relation INTEGER,
   text TEXT NOT NULL,
   awaits_response INTEGER NOT NULL,
+  revision_seq INTEGER,
   PRIMARY KEY (chat, side, incarnation, seq, author, relation)
 ) STRICT;
 
@@ -61,6 +64,7 @@ CREATE TABLE outbox (
   PRIMARY KEY (chat, sort_key)
 ) STRICT;
 CREATE INDEX waiting ON outbox (chat, data ->> 'waits_for', sort_key);
+CREATE INDEX revisions ON outbox (chat, data ->> '$.payload.Revision.original.sort_key', sort_key);
 
 -- Former outbox rows without their bodies, for resending after a restore.
 CREATE TABLE accepted (
@@ -71,7 +75,8 @@ CREATE TABLE accepted (
 ) STRICT;
 CREATE INDEX accepted_by_time ON accepted (accepted_at_ms);
 
--- Received messages, for recognizing those that their authors resend after a restore.
+-- Received messages, for recognizing those that their authors resend after a restore. The
+-- device is 0 for a message from an archive.
 CREATE TABLE dedup (
   sent_at_ms INTEGER, chat TEXT, author TEXT, device INTEGER, id TEXT,
   sort_key INTEGER NOT NULL,

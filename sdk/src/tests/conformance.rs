@@ -307,7 +307,7 @@ impl Model {
             }
             ["delete-locally", number] => store.run(|tx| tx.delete_locally(message(number))),
             ["resend", number] => store.run(|tx| tx.resend(message(number))),
-            ["clear"] => assert!(store.run(|tx| tx.clear_chat_step(chat, i64::MAX - 1, true))),
+            ["clear"] => assert!(store.run(|tx| tx.clear_chat_step(chat, i64::MAX - 1))),
             ["read"] => store.run(|tx| tx.update_chat(chat, ChatRow::mark_read)),
             ["accept"] => store.run(|tx| {
                 tx.patch_chat(

@@ -36,7 +36,8 @@ pub struct Chat {
     pub only_admins_post: bool,
 }
 
-/// Changes to the local state of a chat. Unset fields stay as they are.
+/// Changes to a chat. All but the draft reach the user's other devices. Unset fields stay as they
+/// are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChatPatch {
     /// Text that the user has typed but not sent.

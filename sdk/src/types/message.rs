@@ -46,6 +46,13 @@ pub struct Message {
     pub message_ref: Option<Cursor>,
     /// Position in this user's queue. Unset for messages that this device has sent.
     pub queue_position: Option<Cursor>,
+    /// The server's time when the author's device first sent the message. Unset until it is
+    /// accepted.
+    pub sent_at_ms: Option<i64>,
+    /// Orders concurrent changes: the seq of each user's last reaction, and under the key `""`, of
+    /// the last edit.
+    #[serde(default)]
+    pub revision_seqs: HashMap<String, i64>,
 }
 
 /// A position in a user's queue or in a group.

@@ -1,6 +1,7 @@
 //! Moves the parts of history transfers through the server's file storage.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use roost_api::v1::Code;
 use tokio::time::sleep;
@@ -15,17 +16,23 @@ use crate::store::Transaction;
 use crate::store::files::CHUNK_BYTES;
 use crate::{Error, HistoryState, Result};
 
+/// Time between checks for stalled transfers.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let (mut written, mut backoff) = (login.database.notifier.written.subscribe(), BACKOFF);
     let mut media = Media::new(login, &login.me.user);
     loop {
         context.wait_until_online().await;
-        if move_parts(context, login, &mut media).await.is_ok() {
+        if let Ok(has_active) = move_parts(context, login, &mut media).await {
             backoff.reset();
             // This closes the idle connection.
             media = Media::new(login, &login.me.user);
             // Moving a part is itself a write.
-            drop(written.changed().await);
+            tokio::select! {
+                _ = written.changed() => {}
+                () = sleep(STALL_CHECK_INTERVAL), if has_active => {}
+            }
         } else {
             if media.take_progress() {
                 backoff.reset();
@@ -35,8 +42,9 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     }
 }
 
-/// Moves at most one part of each transfer.
-async fn move_parts(context: &Context, login: &Login, media: &mut Media) -> Result<()> {
+/// Moves at most one part of each transfer. Returns whether any transfer was active.
+async fn move_parts(context: &Context, login: &Login, media: &mut Media) -> Result<bool> {
+    let has_active = login.database.transact(TransferRow::abort_stalled).await?;
     let mut rows = login.database.transact(TransferRow::all).await?;
     rows.retain(|row| row.view.state == HistoryState::Transferring);
     let mut parts = context.partial_parts.lock().await;
@@ -62,7 +70,7 @@ async fn move_parts(context: &Context, login: &Login, media: &mut Media) -> Resu
         })
         .await?;
     }
-    Ok(())
+    Ok(has_active)
 }
 
 /// Exports the next part and creates its upload. Returns `None` if it is no longer needed.

@@ -1,6 +1,7 @@
 //! Background work. The workers take their tasks from the store and keep nothing else, so they can
 //! be dropped at any point. Pausing, reconnecting and changing the account all work that way.
 
+mod chats;
 mod connection;
 mod files;
 mod history;
@@ -109,6 +110,7 @@ async fn run_workers(context: &Context, login: &Login) -> Result<()> {
     drop(timeout(CONTACTS_TIMEOUT, profiles::fetch_contacts(login)).await);
     let error = tokio::select! {
         error = connection::run(context, login) => error,
+        never = chats::run(context, login) => match never {},
         never = profiles::run(context, login) => match never {},
         never = files::run(context, login), if !context.is_background => match never {},
         never = history::run(context, login), if !context.is_background => match never {},

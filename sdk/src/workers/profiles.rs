@@ -44,27 +44,27 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     }
 }
 
-/// Fetches the contacts, blocked users and groups if the store's copies may be outdated.
+/// Fetches the contacts, blocked users, groups and chat states if the store's copies may be
+/// outdated.
 pub(super) async fn fetch_contacts(Login { database, rpc, .. }: &Login) -> Result<()> {
     let fetch = database.transact(|tx| tx.device()).await?.contacts_fetch;
     if fetch.is_none() {
         return Ok(());
     }
-    let (contacts, blocked, groups) = tokio::try_join!(
+    let (contacts, blocked, groups, states) = tokio::try_join!(
         async { call!(rpc, list_contacts, wire::ListContactsRequest {}) },
         async { call!(rpc, list_blocked, wire::ListBlockedRequest {}) },
         async { call!(rpc, list_groups, wire::ListGroupsRequest {}) },
+        async { call!(rpc, list_chat_states, wire::ListChatStatesRequest {}) },
     )?;
     let result = database.transact(move |tx| {
         // A notice that has arrived in the meantime may be newer than the lists.
         if tx.device()?.contacts_fetch != fetch {
             return Ok(());
         }
+        tx.reconcile_states(states.chats)?;
         tx.replace_contacts(&contacts.contacts, &blocked.users)?;
-        groups
-            .groups
-            .iter()
-            .try_for_each(|group| tx.store_group(group))?;
+        tx.replace_groups(&groups.groups)?;
         tx.update_device(|device| device.contacts_fetch = None)
     });
     result.await

@@ -6,13 +6,21 @@
  * from the local store; use `subscribe` to be notified of changes.
  */
 
+import { fetchAccount } from './account_sync.js'
 import { type AccountsClient, createAccountsClient, ServerError } from './accounts.js'
 import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
 import { getText, isImage, mediaKind } from './core/body.js'
+import {
+  acceptPeer,
+  changeState,
+  clearChatStep,
+  flagAfter,
+  markCleared,
+} from './core/chat_state.js'
 import { type HistoryTransfer, isWithheld } from './core/history_state.js'
-import { addSignInNotice, storeContact } from './core/inbox.js'
-import { clearChatStep, deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
+import { addSignInNotice } from './core/inbox.js'
+import { deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
 import {
   abandonInFlight,
   type Draft,
@@ -416,11 +424,10 @@ export class Roost {
     const { contacts } = await this.accounts.listContacts({})
     const groups = contacts.find((contact) => contact.user === user)?.groups
     await this.accounts.setContact({ user, name, groups })
-    await this.#update([user], (tx) =>
-      updateProfile(tx, user, { contactName: name, isContact: true }),
-    )
-    if ((await this.getChat(user)).isMessageRequest)
-      await this.updateChat(user, { isMessageRequest: false })
+    await this.#updateAndSend(user, async (tx) => {
+      await updateProfile(tx, user, { contactName: name })
+      await setAccepted(tx, user, true)
+    })
   }
 
   /**
@@ -431,9 +438,10 @@ export class Roost {
    */
   async removeContact(user: string): Promise<void> {
     await this.accounts.setContact({ user, removed: true })
-    await this.#update([user], (tx) =>
-      updateProfile(tx, user, { contactName: '', isContact: false }),
-    )
+    await this.#updateAndSend(user, async (tx) => {
+      await updateProfile(tx, user, { contactName: '' })
+      await setAccepted(tx, user, false)
+    })
   }
 
   /** Returns the users in the contact list, and those that this user has chatted with. */
@@ -460,7 +468,7 @@ export class Roost {
   /** Returns all chats: pinned ones first, then by most recent activity. */
   async getChats(): Promise<ChatView[]> {
     const chats = await this.#options.store.read(async (tx) =>
-      Promise.all((await tx.scan('chats')).map((chat) => toChatView(tx, chat))),
+      Promise.all((await tx.scan('chats')).filter(isShown).map((chat) => toChatView(tx, chat))),
     )
     for (const { id, profile } of chats) this.#profiles.fetchIfStale(id, profile)
     return chats.sort(
@@ -645,17 +653,21 @@ export class Roost {
   }
 
   /**
-   * Deletes all messages of a chat on this device, including unsent ones. Messages that arrive in
-   * the meantime are kept.
+   * Deletes all messages of a chat on all of the user's devices, and withdraws the unsent ones.
+   * Messages that this device has not received yet are kept.
    *
    * @param as Stored in {@link Chat.emptiedAs}. `deleted` also removes the draft and the pin.
    * @throws Error if the device is not signed in.
    */
   async clearChat(chat: string, as: Chat['emptiedAs'] = 'cleared'): Promise<void> {
-    const upTo = (await this.#options.store.read((tx) => tx.get('chats', chat)))?.lastSortKey ?? 0
+    let upTo = 0
+    await this.#update([chat], async (tx) => {
+      await markCleared(tx, chat, as === 'deleted', Date.now())
+      upTo = (await tx.get('chats', chat))?.lastSortKey ?? 0
+    })
     for (let isDone = false; !isDone; )
       await this.#updateAndSend(chat, async (tx) => {
-        isDone = await clearChatStep(tx, chat, upTo, as)
+        isDone = await clearChatStep(tx, chat, upTo)
       })
   }
 
@@ -673,8 +685,8 @@ export class Roost {
   }
 
   /**
-   * Updates the local state of a chat. `isMessageRequest: false` accepts a message request; a group
-   * is then also accepted on the user's other devices.
+   * Updates the state of a chat. `isMessageRequest: false` accepts a message request. That,
+   * `isPinned`, `isMuted` and `isArchived` reach the user's other devices, and the last change wins.
    */
   async updateChat(
     chat: string,
@@ -691,13 +703,20 @@ export class Roost {
       >
     >,
   ): Promise<void> {
+    const { isPinned: pinned, isMuted: muted, isArchived: archived, ...local } = patch
+    const flags = Object.entries({ pinned, muted, archived }).filter(([, it]) => it !== undefined)
     await this.#update([chat], async (tx) => {
       const stored = await getOrCreateChat(tx, chat, Date.now())
       if (patch.isMessageRequest === false) await acceptRequest(tx, stored)
-      tx.put('chats', { ...stored, ...patch })
+      for (const [name, isSet] of flags as ['pinned' | 'muted' | 'archived', boolean][])
+        await changeState(tx, stored, {
+          [name]: flagAfter(stored.state?.[name], isSet, Date.now()),
+        })
+      tx.put('chats', { ...stored, ...local, isHidden: undefined })
     })
     // Read receipts are withheld until a message request is accepted.
-    if (patch.isMessageRequest === false) this.#broadcast({ type: 'flush', chat })
+    if (flags.length > 0 || patch.isMessageRequest === false)
+      this.#broadcast({ type: 'flush', chat })
   }
 
   /** Sends a best-effort typing notification to a user or group. */
@@ -813,20 +832,11 @@ export class Roost {
         await resetDeviceState(tx, previousAccount)
       setMetadata(tx, 'account', account)
       tx.delete('metadata', 'pendingKey')
+      setMetadata(tx, 'accountFetch', Math.random())
     })
-    // Import the contact list. If that fails, contacts are initially shown as strangers.
-    const client = createAccountsClient(nodes, () => account)
-    const [contacts, blockList] = await Promise.all([
-      client.listContacts({}).catch(() => undefined),
-      client.listBlocked({}).catch(() => undefined),
-    ])
-    await store.write(async (tx) => {
-      for (const contact of contacts?.contacts ?? []) await storeContact(tx, contact)
-      if (!blockList) return
-      for (const profile of await tx.scan('profiles'))
-        if (profile.isBlocked) tx.put('profiles', { ...profile, isBlocked: false })
-      for (const user of blockList.users) await updateProfile(tx, user, { isBlocked: true })
-    })
+    // Without this, contacts would at first appear as strangers. The leader tab retries a failure.
+    const accounts = createAccountsClient(nodes, () => account)
+    await fetchAccount({ store, accounts, onChanged: () => {} }).catch(console.warn)
     this.#setAccount(account)
     this.#election.broadcast({ type: 'account' })
     return account
@@ -996,11 +1006,20 @@ export class Roost {
  * read mark, so one is scheduled even if there is nothing to read. The caller stores `chat`.
  */
 async function acceptRequest(tx: WriteTransaction, chat: Chat): Promise<void> {
-  if (!isGroup(chat.id)) return updateProfile(tx, chat.id, { isContact: true })
+  if (!isGroup(chat.id)) return acceptPeer(tx, chat, Date.now())
   if (!chat.isMessageRequest) return
   chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
   chat.readUpTo = undefined
 }
+
+/** Makes a user a contact or not, on all devices. Either way, they are no longer a stranger. */
+async function setAccepted(tx: WriteTransaction, id: string, isSet: boolean): Promise<void> {
+  const chat = (await tx.get('chats', id)) ?? { id, timestampMs: 0, unread: 0, isHidden: true }
+  await changeState(tx, chat, { accepted: flagAfter(chat.state?.accepted, isSet, Date.now()) })
+  tx.put('chats', chat)
+}
+
+const isShown = ({ isHidden, lastSortKey }: Chat): boolean => !isHidden || lastSortKey !== undefined
 
 function searchableText(content: Content): string {
   const hasName = content.type === 'file' && mediaKind(content.file) !== 'voice'
@@ -1086,7 +1105,8 @@ async function getAccountOrPendingKey(
 async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): Promise<void> {
   const cursor = await getMetadata(tx, 'cursor')
   if (cursor) setMetadata(tx, 'previousCursor', cursor)
-  for (const name of ['cursor', 'seqsBeforeGaps', 'isRemoved']) tx.delete('metadata', name)
+  for (const name of ['cursor', 'seqsBeforeGaps', 'isRemoved', 'firstSessionMs'])
+    tx.delete('metadata', name)
   for (const { id } of await tx.scan('historyTransfers')) tx.delete('historyTransfers', id)
   for (const { seq } of await tx.scan('historySignals')) tx.delete('historySignals', seq)
   await abandonInFlight(tx, removedDevice)

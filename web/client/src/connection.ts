@@ -45,8 +45,9 @@ export interface ConnectionOptions {
   /** Delivers a message to this tab and all others. */
   broadcast: (message: TabMessage) => void
   onOpened: (welcome: Welcome) => void
-  /** Called when there may be new files to download or upload, or new history signals. */
+  /** Called when there may be new background work, such as files or history signals. */
   onTransfersChanged: () => void
+  onResponseStored: () => void
 }
 
 export class Connection {
@@ -221,6 +222,7 @@ export class Connection {
     )
     this.#submittedIds.delete(message.id)
     this.#notifyChanged([message.to])
+    this.#options.onResponseStored()
     if (wasAwaited) this.flushChat(message.to)
   }
 

@@ -1,16 +1,12 @@
 /**
- * Fetches the names and avatars of users and groups, and refreshes stale contacts. Fetches are
- * triggered by reads and batched.
+ * Fetches the names and avatars of users and groups. Fetches are triggered by reads and batched.
  */
 
-import { create } from '@bufbuild/protobuf'
 import { type AccountsClient, ServerError } from './accounts.js'
 import { safeThumbnail } from './core/image_headers.js'
-import { storeContact } from './core/inbox.js'
 import { markAmbiguousNames } from './core/names.js'
 import { type CachedProfile, isGroup, SYSTEM_CHAT, type WriteTransaction } from './core/store.js'
 import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
-import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
 /**
  * Maximum age of a cached profile. It can be long because contacts announce their profile changes,
@@ -33,19 +29,13 @@ export class ProfileFetcher {
   readonly #pendingIds = new Set<string>()
   #timer?: ReturnType<typeof setTimeout>
   #isBusy = false
-  #needsContacts = false
 
   constructor(private readonly options: ProfileFetcherOptions) {}
 
   /** Schedules a fetch if the profile is missing or outdated. */
   fetchIfStale(id: string, cached: CachedProfile | undefined): void {
-    if (
-      !id ||
-      id === SYSTEM_CHAT ||
-      (cached && !cached.isStale && Date.now() - cached.fetchedAtMs < AGE_MAX_MS)
-    )
+    if (!id || id === SYSTEM_CHAT || (cached && Date.now() - cached.fetchedAtMs < AGE_MAX_MS))
       return
-    if (cached?.isStale) this.#needsContacts = true
     this.#pendingIds.add(id)
     this.schedule()
   }
@@ -69,7 +59,6 @@ export class ProfileFetcher {
     const ids = [...this.#pendingIds].slice(0, BATCH_MAX)
     let delayMs = RETRY_DELAY_MS
     try {
-      if (this.#needsContacts) await this.#fetchContacts(ids)
       const fetchedIds = await this.#fetchProfiles(ids)
       for (const id of fetchedIds) this.#pendingIds.delete(id)
       if (fetchedIds.length > 0) delayMs = 0
@@ -84,22 +73,6 @@ export class ProfileFetcher {
     for (const id of ids) if (this.#pendingIds.delete(id)) this.#pendingIds.add(id)
     this.#isBusy = false
     this.schedule(delayMs)
-  }
-
-  /**
-   * Refreshes stale contacts from the server's list. A contact that was updated by a notice during
-   * the request is skipped, because the notice is newer than the list.
-   */
-  async #fetchContacts(chats: string[]): Promise<void> {
-    const { contacts } = await this.options.accounts.listContacts({})
-    const contactsByUser = new Map(contacts.map((contact) => [contact.user, contact]))
-    await this.options.write(chats, async (tx) => {
-      for (const { id, isStale } of await tx.scan('profiles')) {
-        if (isStale)
-          await storeContact(tx, contactsByUser.get(id) ?? create(ContactSchema, { user: id }))
-      }
-    })
-    this.#needsContacts = false
   }
 
   /** Returns the ids of the profiles that the server returned. */

@@ -4,7 +4,10 @@
  */
 
 import { create } from '@bufbuild/protobuf'
+import { clearStep, fetchAccount, sendStates } from './account_sync.js'
+import { createAccountsClient } from './accounts.js'
 import { Connection } from './connection.js'
+import { hasHistoryWork } from './core/history_state.js'
 import {
   type Account,
   getMetadata,
@@ -22,8 +25,8 @@ import {
   type Goodbye,
   type Welcome,
 } from './gen/roost/v1/messaging_pb.js'
-import { HistoryRunner } from './history_runner.js'
 import { MediaClient } from './media_client.js'
+import { StepRunner } from './step_runner.js'
 import { type ConnectionState, LeadershipLostError, type TabMessage } from './tab_leader.js'
 
 /** Initial and maximum backoff between connection attempts. */
@@ -35,6 +38,8 @@ const BACKOFF_MS = { first: 500, max: 30_000 }
  */
 const PROBE_AFTER_FAILURES = 4
 const PROBE_TIMEOUT_MS = 5_000
+/** Time between checks for stalled history transfers. */
+const STALL_CHECK_INTERVAL_MS = 60_000
 
 /**
  * Probes a node over HTTP. After repeated WebSocket failures, Firefox delays new WebSockets to the
@@ -73,7 +78,9 @@ export interface ReconnectorOptions {
 export class Reconnector {
   readonly #options: ReconnectorOptions
   readonly #transfers: FileTransfers
-  readonly #history: HistoryRunner
+  readonly #history: StepRunner
+  readonly #accountSync: StepRunner
+  readonly #clearing: StepRunner
   /** The store, with writes that fail once another tab is the leader. */
   readonly #fencedStore: Pick<Store, 'read' | 'write'> = {
     read: (fn) => this.#options.store.read(fn),
@@ -109,12 +116,30 @@ export class Reconnector {
       onReady: (chat) => this.flushChat(chat),
     })
     const { account, nodes, broadcast, stopSignal } = options
-    this.#history = new HistoryRunner(
-      { account, broadcast, store: this.#fencedStore },
-      new MediaClient(account, nodes, stopSignal, onProgress),
-      stopSignal,
-    )
+    const store = this.#fencedStore
+    const historyContext = { account, broadcast, store }
+    const media = new MediaClient(account, nodes, stopSignal, onProgress)
+    // The history code is loaded only if there is work.
+    const historyStep = async (): Promise<boolean> =>
+      (await store.read(hasHistoryWork)) &&
+      (await import('./history/index.js')).step(historyContext, media)
+    this.#history = new StepRunner('a history transfer', historyStep, stopSignal)
+    const stallCheck = setInterval(() => this.scheduleHistory(), STALL_CHECK_INTERVAL_MS)
+    const context = {
+      store,
+      accounts: createAccountsClient(nodes, () => account),
+      onChanged: (chats: string[]) => {
+        broadcast({ type: 'changed', chats })
+        void this.#transfers.schedule()
+        this.#clearing.schedule()
+      },
+    }
+    const syncStep = async (): Promise<boolean> =>
+      this.#state.type === 'online' && ((await fetchAccount(context)) || sendStates(context))
+    this.#accountSync = new StepRunner('syncing the account', syncStep, stopSignal)
+    this.#clearing = new StepRunner('clearing a chat', () => clearStep(context), stopSignal)
     stopSignal.addEventListener('abort', () => {
+      clearInterval(stallCheck)
       this.#connection?.close()
       this.#endBackoff?.()
     })
@@ -144,8 +169,9 @@ export class Reconnector {
     return false
   }
 
-  /** Sends a chat's pending messages, files and read mark. */
+  /** Sends a chat's pending messages, files, read mark and state. */
   flushChat(chat: string): void {
+    this.#scheduleSync()
     if (this.#hasClaimedLeadership) void this.#transfers.schedule()
     this.#connection?.flushChat(chat)
     this.#endBackoff?.()
@@ -202,7 +228,9 @@ export class Reconnector {
         onTransfersChanged: () => {
           void this.#transfers.schedule()
           this.scheduleHistory()
+          this.#scheduleSync()
         },
+        onResponseStored: () => this.#clearing.schedule(),
       },
     )
     return this.#connection.closed
@@ -224,6 +252,13 @@ export class Reconnector {
     this.#hasClaimedLeadership = true
     void this.#transfers.schedule()
     this.scheduleHistory()
+    this.#scheduleSync()
+  }
+
+  #scheduleSync(): void {
+    if (!this.#hasClaimedLeadership) return
+    this.#clearing.schedule()
+    this.#accountSync.schedule()
   }
 
   #handleOpened({ epoch }: Welcome): void {
@@ -231,6 +266,7 @@ export class Reconnector {
     this.#epoch ??= epoch
     this.broadcastState({ type: 'online' })
     if (this.#isPresent) this.sendPresence(true)
+    this.#accountSync.schedule(true)
   }
 
   /** Returns true if the server has permanently rejected the device. */

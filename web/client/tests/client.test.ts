@@ -247,7 +247,7 @@ test('presence subscriptions are refetched after a restore', async (test, server
           ContactListSchema,
           create(ContactListSchema, { contacts: [{ user: 'carol', isSubscriber: true }] }),
         )
-      : toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: { [BOB]: {} } })),
+      : new Uint8Array(),
   )
   // Since the backup, Ann has shared her presence with Bob and stopped sharing it with Carol.
   const store = await signedUpStore()

@@ -3,9 +3,10 @@ import { beforeEach, mock, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import { applyEntries } from '../src/core/inbox.js'
-import { applyRevision, deleteMessage } from '../src/core/messages.js'
+import { deleteMessage } from '../src/core/messages.js'
 import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
 import { listSendable } from '../src/core/resend_after_restore.js'
+import { rebase } from '../src/core/revisions.js'
 import type { Account, Message, Store } from '../src/core/store.js'
 import { deleteFile } from '../src/core/transfer_state.js'
 import { FileTransfers } from '../src/file_transfers.js'
@@ -381,18 +382,20 @@ const revisionCases: [steps: Step[], isKept: boolean][] = [
 
 function applyStep(target: Message, step: Step): Promise<unknown> {
   return store.write(async (tx): Promise<unknown> => {
+    tx.put('metadata', { name: 'account', value: account })
     if (step === 'edit' || step === 'deletion')
       return enqueueMessage(tx, account, BOB, { type: step, text: 'a', target }, `${nextId++}`, 0)
     if (step === 'local deletion') return deleteMessage(tx, BOB, target.sortKey)
     if (step === 'remote deletion')
-      return applyRevision(tx, BOB, target.sortKey, {
+      return rebase(tx, BOB, target.sortKey, {
         relation: Relation.DELETION,
         by: ANN,
         text: '',
       })
     const [row = assert.fail('the outbox is empty')] = await tx.scan('outbox')
     const status = step === 'accept' ? Status.ACCEPTED : Status.REJECTED
-    return applySendResponse(tx, row, create(SendResponseSchema, { status }), 0)
+    const messageRef = { seq: BigInt(nextId++) + 1n }
+    return applySendResponse(tx, row, create(SendResponseSchema, { status, messageRef }), 0)
   })
 }
 

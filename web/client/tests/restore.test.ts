@@ -329,7 +329,8 @@ for (const [outcome, file] of [
     let uploads = 0
     let finish = () => {}
     const finished = new Promise<void>((resolve) => (finish = resolve))
-    test.mock.method(globalThis, 'fetch', async (_: string, { method }: RequestInit) => {
+    test.mock.method(globalThis, 'fetch', async (url: string, { method }: RequestInit) => {
+      if (!url.includes('/media')) throw new Error('unreachable')
       if (method === 'POST' && ++uploads === 2) await finished
       if (uploads === 2 && outcome === 'fails')
         return Response.json({ code: 'QUEUE_FULL' }, { status: 400 })

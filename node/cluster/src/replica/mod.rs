@@ -333,6 +333,12 @@ impl Replica {
                         .await?,
                 )
             }
+            shard_request::Request::ReadChatStates(request) => {
+                shard_response::Response::ChatStates(
+                    self.read(|rows| authorized_queries::chat_states(rows, &request.user))
+                        .await?,
+                )
+            }
             shard_request::Request::ReadGroups(request) => shard_response::Response::Groups(
                 self.read(|rows| authorized_queries::groups(rows, &request.user))
                     .await?,

@@ -21,6 +21,7 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::Authenticate(request) => &request.user,
         Request::ReadAccount(request) => &request.user,
         Request::ExportUser(request) => &request.user,
+        Request::ReadChatStates(request) => &request.user,
         Request::ReadContacts(request) => &request.user,
         Request::ReadProfile(request) => &request.user,
         Request::ReadPublishedItems(request) => &request.user,

@@ -8,6 +8,7 @@
 
 mod app_users;
 mod backend;
+mod chat_states;
 mod contacts;
 mod devices;
 pub mod ephemeral;

@@ -15,15 +15,15 @@ use roost_proto::accounts::{
     DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts, GetGroupReceiptsRequest,
     GetGroupRequest, GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList,
     GroupReceipts, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
-    ListContactsRequest, ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, Profiles,
-    Registration, RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest,
-    RenameDeviceResponse, ReportResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
-    SetBlockedResponse, SetContactRequest, SetContactResponse, SetProfileResponse,
-    SetPushTargetRequest, SetPushTargetResponse, SetRegistrationLockRequest,
-    SetRegistrationLockResponse, SubscribeRequest, SubscribeResponse, TokenLoginRequest,
-    TokenLoginResponse, VerifyPinRequest,
+    ListChatStatesRequest, ListContactsRequest, ListDevicesRequest, ListGroupsRequest,
+    MergeChatStatesResponse, PasswordDevice, Profile, Profiles, Registration, RemoveDeviceRequest,
+    RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse, ReportResponse,
+    RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
+    SetContactRequest, SetContactResponse, SetProfileResponse, SetPushTargetRequest,
+    SetPushTargetResponse, SetRegistrationLockRequest, SetRegistrationLockResponse,
+    SubscribeRequest, SubscribeResponse, TokenLoginRequest, TokenLoginResponse, VerifyPinRequest,
 };
-use roost_proto::v1::{self, Code};
+use roost_proto::v1::{self, ChatStates, Code};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
@@ -215,6 +215,23 @@ impl Accounts for AccountsService {
     ) -> Result<Response<ContactList>, Status> {
         let (accounts, caller, _) = self.authenticate(request).await?;
         to_response(accounts.list_contacts(&caller).await)
+    }
+
+    async fn list_chat_states(
+        &self,
+        request: Request<ListChatStatesRequest>,
+    ) -> Result<Response<ChatStates>, Status> {
+        let (accounts, caller, _) = self.authenticate(request).await?;
+        to_response(accounts.list_chat_states(&caller).await)
+    }
+
+    async fn merge_chat_states(
+        &self,
+        request: Request<ChatStates>,
+    ) -> Result<Response<MergeChatStatesResponse>, Status> {
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.merge_chat_states(&caller, request).await;
+        to_response(result.map(|()| MergeChatStatesResponse {}))
     }
 
     async fn set_contact(

@@ -475,6 +475,7 @@ impl Generator<'_> {
             }),
             Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),
             Kind::FinishJob(_) => Kind::FinishJob(self.finish_job()),
+            Kind::MergeChatStates(_) => Kind::MergeChatStates(self.merge_chat_states()),
             Kind::SetContact(_) => Kind::SetContact(self.set_contact()),
             Kind::Subscribe(_) => Kind::Subscribe(self.subscribe()),
             Kind::SetProfile(_) => Kind::SetProfile(self.set_profile()),

@@ -6,7 +6,7 @@ use roost_base::ids::ShardId;
 use roost_proto::accounts::{GroupAvatar, Profile};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
-use roost_proto::v1::{Code, GroupMember, Reference, Report};
+use roost_proto::v1::{ChatState, Code, Flag, GroupMember, Reference, Report};
 
 use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
 
@@ -215,6 +215,29 @@ impl Generator<'_> {
             job: (!jobs.is_empty()).then(|| self.choose(&jobs)),
             retry_at_ms: self.choose(&[0, now + 1, now + DAY_MS]),
             token_is_invalid: self.rarely(),
+        }
+    }
+
+    pub(super) fn merge_chat_states(&mut self) -> MergeChatStates {
+        let (user, by_device) = (self.account(), self.by_device());
+        let mut flag = || {
+            self.flag().then(|| Flag {
+                is_set: self.flag(),
+                changed_ms: self.number_below(4),
+            })
+        };
+        let state = ChatState {
+            muted: flag(),
+            accepted: flag(),
+            deleted: flag(),
+            chat: self.user_or_group(),
+            cleared_entries: self.cursor(),
+            ..ChatState::default()
+        };
+        MergeChatStates {
+            user,
+            by_device,
+            chats: vec![state],
         }
     }
 

@@ -358,7 +358,7 @@ export const de: Strings = {
   clearChatQuestion: (name) => `Chat mit ${name} leeren?`,
   deleteChatQuestion: (name) => `Chat mit ${name} löschen?`,
   clearChatHint:
-    'Nachrichten und Dateien werden nur auf diesem Gerät gelöscht. Ungesendete Nachrichten werden nicht mehr gesendet.',
+    'Nachrichten und Dateien werden auf all deinen Geräten gelöscht. Ungesendete Nachrichten werden nicht mehr gesendet.',
   searchChat: 'Diesen Chat durchsuchen',
   olderResult: 'Älterer Treffer',
   newerResult: 'Neuerer Treffer',

@@ -356,7 +356,7 @@ export const en = {
   clearChatQuestion: (name: string) => `Clear the chat with ${name}?`,
   deleteChatQuestion: (name: string) => `Delete the chat with ${name}?`,
   clearChatHint:
-    'Its messages and files are deleted on this device only. Unsent messages will not be sent.',
+    'Its messages and files are deleted on all your devices. Unsent messages will not be sent.',
   searchChat: 'Search this chat',
   olderResult: 'Older result',
   newerResult: 'Newer result',

@@ -46,6 +46,8 @@ export interface HistoryTransferRow extends HistoryTransfer {
   peer?: number
   isPeerRemoved?: boolean
   startedAtMs: number
+  /** When the transfer last advanced, if it has. */
+  changedAtMs?: number
   /** Erased when the transfer ends. */
   secrets: { link?: Uint8Array; keyPair?: KeyPair; key?: Uint8Array }
   /** Number of parts that the receiver has stored. */

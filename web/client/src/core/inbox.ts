@@ -18,6 +18,7 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { toContent, tryDecode } from './body.js'
+import { applyStates, changeState, hasCleared, INFERRED_ACCEPTANCE } from './chat_state.js'
 import { meaningOf } from './content.js'
 import { hasHistoryWork, isHistorySignal } from './history_state.js'
 import {
@@ -30,6 +31,7 @@ import {
 } from './messages.js'
 import { markAmbiguousNames } from './names.js'
 import { resolveStatus } from './receipts.js'
+import { JUMP_SEQS_MIN } from './revisions.js'
 import { type Cursor, covers, fromWire } from './session.js'
 import {
   type Account,
@@ -51,7 +53,7 @@ import {
   updateProfile,
   type WriteTransaction,
 } from './store.js'
-import { applyReupload, maybeAutoDownload } from './transfer_state.js'
+import { applyReupload, deleteFile, maybeAutoDownload } from './transfer_state.js'
 
 /**
  * Maximum number of messages to scan for the one that an undelivered notice refers to. The notice
@@ -59,11 +61,6 @@ import { applyReupload, maybeAutoDownload } from './transfer_state.js'
  * about a reaction does not match any stored message.
  */
 const UNDELIVERED_SCAN_MAX = 2_000
-/**
- * Minimum size of a jump: the large range of seqs that the server skips after a recovery or
- * restore.
- */
-const JUMP_SEQS_MIN = 2n ** 31n
 /** Maximum length of `Send.excluded`. */
 const REMOVALS_MAX = 1_024
 /** Maximum number of jumps that a device remembers. */
@@ -73,7 +70,12 @@ const JUMPS_MAX = 16
  */
 const AUTHOR_PROFILE_AGE_MAX_MS = 60_000
 /** The notices that concern a chat rather than the account. */
-const CHAT_NOTICES: Notice['notice']['case'][] = ['groupChanged', 'undelivered', 'read']
+const CHAT_NOTICES: Notice['notice']['case'][] = [
+  'groupChanged',
+  'undelivered',
+  'read',
+  'chatsChanged',
+]
 
 export interface AppliedEntries {
   cursor: Cursor
@@ -114,12 +116,13 @@ export async function applyEntries(
         staleReadMarks,
         seq <= frame.historySeq,
       ).apply())
-    if (chat) chats.push(chat)
+    chats.push(...[chat ?? []].flat())
   }
   for (const range of frame.skipped) lastSeq = Math.max(lastSeq, Number(range.last))
   for (const gap of findGaps(frame, Math.max(oldCursor?.seq ?? 0, alreadyStoredSeq))) {
     const isJump = gap.last - gap.first >= JUMP_SEQS_MIN
     await markContactsStale(tx, isJump)
+    setMetadata(tx, 'accountFetch', Math.random())
     chats.push(await addGapNotice(tx, isJump, nowMs))
   }
   const cursor = { incarnation, seq: lastSeq }
@@ -204,7 +207,7 @@ class EntryHandler {
     this.#timestampMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
 
-  async apply(): Promise<string | undefined> {
+  async apply(): Promise<string | string[] | undefined> {
     const { kind, group, to, from, device } = this.envelope
     // A message to oneself is also delivered to the device that sent it.
     if (this.#isOwn && device === this.account.device) return undefined
@@ -229,7 +232,8 @@ class EntryHandler {
       }
       case 'revision': {
         const { target, text } = meaning
-        const revision = { relation: target.relation, by, text }
+        const seq = Number(this.envelope.messageRef?.seq ?? this.queuePosition.seq)
+        const revision = { relation: target.relation, by, text, seq }
         await handleRevision(this.tx, chat, this.account.user, target, revision)
         return chat
       }
@@ -249,10 +253,13 @@ class EntryHandler {
       device: envelope.device,
       id: envelope.id,
     }
-    const duplicate = await tx.get(
-      'dedup',
-      PRIMARY_KEYS.dedup.map((name) => dedupKey[name]),
-    )
+    const findDuplicate = (key: typeof dedupKey) =>
+      tx.get(
+        'dedup',
+        PRIMARY_KEYS.dedup.map((name) => key[name]),
+      )
+    const duplicate =
+      (await findDuplicate(dedupKey)) ?? (await findDuplicate({ ...dedupKey, device: 0 }))
     if (duplicate) return this.#handleDuplicate(chat, duplicate.sortKey, content, messageRef)
     const stored = await findReferenced(tx, id, this.account.user, {
       author: envelope.from,
@@ -269,9 +276,15 @@ class EntryHandler {
       isOwn: this.#isOwn,
       messageRef,
       queuePosition,
+      sentAtMs: dedupKey.sentAtMs,
     }
     if (this.isHistory) message.isImported = true
     tx.put('dedup', { ...dedupKey, sortKey: message.sortKey })
+    if (hasCleared(chat, message)) {
+      tx.put('chats', { ...chat, lastRevisionKey: message.sortKey })
+      // The server keeps a file until every device has declined or downloaded it.
+      return deleteFile(tx, message).then(() => id)
+    }
     if (relatesTo) {
       const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
       // Prefer the stored author, because the sender can name anyone in the reference.
@@ -282,7 +295,8 @@ class EntryHandler {
     if (this.#isOwn) {
       message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
       Object.assign(chat, { unread: 0, isMessageRequest: false, hasSentMessage: true })
-      if (!isGroup(id)) await updateProfile(tx, id, { isContact: true })
+      chat.lastSentMs = Math.max(chat.lastSentMs ?? 0, dedupKey.sentAtMs)
+      if (!isGroup(id)) await changeState(tx, chat, INFERRED_ACCEPTANCE)
     } else {
       if (
         !isGroup(id) &&
@@ -364,6 +378,7 @@ class EntryHandler {
     const profile = await this.tx.get('profiles', id)
     return (
       !isServiceAccount(id) &&
+      !(await this.tx.get('chats', id))?.state?.accepted &&
       !profile?.isContact &&
       !profile?.isSubscribed &&
       !profile?.isPendingOut
@@ -376,11 +391,18 @@ class EntryHandler {
       this.tx.put('profiles', { ...profile, fetchedAtMs: 0 })
   }
 
-  async #handleNotice(): Promise<string | undefined> {
+  async #handleNotice(): Promise<string | string[] | undefined> {
     const notice = tryDecode(NoticeSchema, this.envelope.body)?.notice
     // The device has fetched the account's current state when it signed in.
     if (this.isHistory && !CHAT_NOTICES.includes(notice?.case)) return undefined
+    const changesLists = ['contactChanged', 'blockChanged', 'groupChanged'].includes(
+      `${notice?.case}`,
+    )
+    if (changesLists && (await getMetadata(this.tx, 'accountFetch')) !== undefined)
+      setMetadata(this.tx, 'accountFetch', Math.random())
     switch (notice?.case) {
+      case 'chatsChanged':
+        return applyStates(this.tx, notice.value.chats)
       case 'contactChanged': {
         const { contact, action } = notice.value
         const user = contact && (await storeContact(this.tx, contact))
@@ -428,7 +450,8 @@ class EntryHandler {
     const wasAccepted = this.isHistory && chat.isMessageRequest === false
     if (isNewMember && by !== account.user && !wasAccepted) {
       // Declining an invitation archives the chat.
-      if (chat.hasLeft) chat.isArchived = false
+      if (chat.hasLeft)
+        await changeState(tx, chat, { archived: { isSet: false, changedMs: this.#timestampMs } })
       if (await this.#isStranger(by)) Object.assign(chat, { isMessageRequest: true, addedBy: by })
       // A contact re-added the user to a group that the user had left or declined.
       else if (chat.hasLeft) Object.assign(chat, { isMessageRequest: false, addedBy: undefined })
@@ -450,6 +473,13 @@ class EntryHandler {
       removals.push({ user, removedAtMs, sortKey: earlier?.sortKey ?? sortKey })
     }
     if (chat.removals || removals.length > 0) chat.removals = removals.slice(-REMOVALS_MAX)
+    const { incarnation, seq } = noticePosition
+    const imported = await tx.get('messageRefs', [group, NOTICE_SIDE, incarnation, seq])
+    const stored = await tx.get('messages', [group, imported?.sortKey ?? 0])
+    if (hasCleared(chat, message) || (stored?.isImported && stored.id === message.id)) {
+      tx.put('chats', chat)
+      return group
+    }
     tx.put('messageRefs', { chat: group, side: NOTICE_SIDE, ...noticePosition, sortKey })
     return appendMessage(tx, chat, message)
   }
@@ -600,7 +630,7 @@ async function handleReadOnOtherDevice(
     if (queuePosition && !isOwn) unread += 1
   }
   // Another device marks a chat as read only after the user has accepted it.
-  if (chat.isMessageRequest && !isGroup(from)) await updateProfile(tx, from, { isContact: true })
+  if (!isGroup(from)) await changeState(tx, chat, INFERRED_ACCEPTANCE)
   chat.isMessageRequest &&= false
   tx.put('chats', {
     ...chat,

@@ -1,15 +1,14 @@
 /**
- * Stored messages: sort keys, lookup by message ref, and revisions (reactions, edits and
- * deletions).
+ * Stored messages: sort keys, deletion, lookup by message ref, and revisions that arrive before
+ * their message.
  */
 
 import { Kind, Relation } from '../gen/roost/v1/messaging_pb.js'
-import { isEmoji } from './content.js'
 import { isActive } from './history_state.js'
+import { forgetOriginals, rebase } from './revisions.js'
 import type { Cursor } from './session.js'
 import {
   type Chat,
-  getMetadata,
   isGroup,
   type Message,
   type OutboxRow,
@@ -18,11 +17,8 @@ import {
   type Revision,
   type WriteTransaction,
 } from './store.js'
-import { deleteFile, stopTransfer } from './transfer_state.js'
 
 const PAGE_SIZE = 100
-/** Number of messages that one transaction deletes when a chat is cleared. */
-const CLEAR_STEP_SIZE = 500
 
 /** Returns the stored chat, or a new one that is not stored yet. */
 export async function getOrCreateChat(
@@ -77,7 +73,7 @@ export async function deleteMessage(
 ): Promise<void> {
   const message = await tx.get('messages', [chatId, sortKey])
   if (!message) return
-  await deleteFile(tx, message)
+  await forgetOriginals(tx, message)
   await withdraw(tx, message)
   tx.delete('messages', [chatId, sortKey])
   if (message.messageRef && message.content.type === 'deleted')
@@ -128,31 +124,6 @@ async function withdraw(tx: WriteTransaction, message: Message): Promise<void> {
   tx.put('outbox', { ...key, ...empty, ...waitingFor(message, Relation.DELETION) })
 }
 
-/**
- * Deletes a bounded number of a chat's messages, oldest first, up to the sort key `upTo`. Returns
- * true once none of them remain.
- */
-export async function clearChatStep(
-  tx: WriteTransaction,
-  id: string,
-  upTo: number,
-  emptiedAs: Chat['emptiedAs'],
-): Promise<boolean> {
-  const page = await tx.scan('messages', { first: [id], last: [id, upTo], limit: CLEAR_STEP_SIZE })
-  for (const { sortKey } of page) await deleteMessage(tx, id, sortKey)
-  const chat = await tx.get('chats', id)
-  if (!chat) return true
-  if (chat.lastSortKey === undefined) {
-    // Messages that were deleted unread must not be reported as read.
-    if (chat.unread > 0) Object.assign(chat, { unread: 0, readUpTo: chat.lastIncoming?.sortKey })
-    if (emptiedAs === 'deleted')
-      Object.assign(chat, { draft: undefined, isPinned: false, isArchived: false })
-    // An empty group would otherwise look like one that the user has never accepted.
-    tx.put('chats', { ...chat, emptiedAs, isMessageRequest: chat.isMessageRequest ?? false })
-  }
-  return page.length < CLEAR_STEP_SIZE
-}
-
 /** Indexes a stored message by its ref and applies any revisions that were waiting for it. */
 export async function indexMessageRef(
   tx: WriteTransaction,
@@ -161,8 +132,7 @@ export async function indexMessageRef(
 ): Promise<void> {
   const indexRow = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
   tx.put('messageRefs', { chat, side: sideOf(chat, isOwn), ...messageRef, sortKey })
-  for (const revision of indexRow?.pendingRevisions ?? [])
-    await applyRevision(tx, chat, sortKey, revision)
+  for (const revision of indexRow?.pendingRevisions ?? []) await rebase(tx, chat, sortKey, revision)
 }
 
 /** Handles an incoming reaction, edit or deletion. */
@@ -176,7 +146,7 @@ export async function handleRevision(
   const isOwn = relatesTo.author === me
   const messageRef = await resolveIncarnation(tx, chat, isOwn, relatesTo.messageRef)
   const indexRow = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
-  if (indexRow?.sortKey !== undefined) return applyRevision(tx, chat, indexRow.sortKey, revision)
+  if (indexRow?.sortKey !== undefined) return rebase(tx, chat, indexRow.sortKey, revision)
   // A reaction to an outgoing message can arrive before that message's send response.
   const [outboxRow] = await tx.scan('outbox', { first: [chat], last: [chat, Infinity], limit: 1 })
   const isPending = isOwn && outboxRow !== undefined
@@ -197,44 +167,6 @@ export async function handleRevision(
   if (isPending) row.pendingRevisions = withRevision(row.pendingRevisions)
   if (mayBeImported) row.missedRevisions = withRevision(row.missedRevisions)
   tx.put('messageRefs', row)
-}
-
-/**
- * Applies a revision to a stored message, if its sender is allowed to make it. A deletion that
- * `isPending` keeps the file, because the server may still reject it.
- */
-export async function applyRevision(
-  tx: WriteTransaction,
-  chat: string,
-  sortKey: number,
-  { relation, by, text }: Revision,
-  { isPending = false } = {},
-): Promise<void> {
-  const message = await tx.get('messages', [chat, sortKey])
-  if (!message) return
-  const { content, author } = message
-  // In a group, the server checks that the sender is the author or an admin.
-  const isDeletion = relation === Relation.DELETION && (by === author || isGroup(chat))
-  if (isDeletion) await (isPending ? stopTransfer(tx, chat, sortKey) : deleteFile(tx, message))
-  if (content.type === 'deleted') return
-  if (relation === Relation.REACTION && isEmoji(text)) {
-    const { [by]: _, ...others } = message.reactions ?? {}
-    tx.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
-  } else if (relation === Relation.EDIT && by === author) {
-    tx.put('messages', {
-      ...message,
-      content: content.type === 'file' ? { ...content, text } : { type: 'text', text },
-      isEdited: true,
-    })
-  } else if (isDeletion) {
-    const isBySelf = by === (await getMetadata(tx, 'account'))?.user
-    tx.put('messages', {
-      ...message,
-      content: { type: 'deleted', isBySelf },
-      reactions: undefined,
-      reply: undefined,
-    })
-  }
 }
 
 /** Returns the message that a reference points to. */

@@ -2,10 +2,11 @@
 
 import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, validateContent } from './body.js'
+import { acceptPeer, hasCleared, scheduleClearing } from './chat_state.js'
 import { InvalidContentError, isEmoji } from './content.js'
 import {
-  applyRevision,
   deleteMessage,
+  findReferenced,
   getOrCreateChat,
   getUnansweredRow,
   indexMessageRef,
@@ -13,6 +14,7 @@ import {
   waitingFor,
 } from './messages.js'
 import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
+import { rebase, revise, toRevision } from './revisions.js'
 import { type Cursor, fromWire, type OutgoingMessage } from './session.js'
 import type { FileInfo } from './store.js'
 import {
@@ -24,10 +26,9 @@ import {
   type OutboxRow,
   type RelatesTo,
   SYSTEM_CHAT,
-  updateProfile,
   type WriteTransaction,
 } from './store.js'
-import { deleteFile, maybeAutoDownload } from './transfer_state.js'
+import { stopTransfer } from './transfer_state.js'
 
 /** An outgoing message, reaction, edit or deletion. An empty `emoji` removes the reaction. */
 export type Draft =
@@ -107,8 +108,7 @@ export async function enqueueMessage(
   }
   if (draft.replyTo)
     message.reply = { author: draft.replyTo.author, sortKey: draft.replyTo.sortKey }
-  if (!isGroup(to) && !(await tx.get('profiles', to))?.isContact)
-    await updateProfile(tx, to, { isContact: true })
+  await acceptPeer(tx, chat, nowMs)
   tx.put('messages', message)
   tx.put('chats', {
     ...chat,
@@ -204,10 +204,7 @@ async function handleAcceptance(
   acceptedAtMs: number,
 ): Promise<void> {
   const { to, sortKey, id } = row
-  if (row.original && row.relatesTo?.relation === Relation.DELETION) {
-    const target = await tx.get('messages', [to, row.original.sortKey])
-    if (target?.content.type === 'deleted') await deleteFile(tx, row.original)
-  }
+  await settleRevision(tx, row, messageRef?.seq)
   const lastRemoval =
     messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
   if (!row.statusOf)
@@ -223,13 +220,12 @@ async function handleAcceptance(
   const message = await tx.get('messages', [to, sortKey])
   if (!message || !messageRef) return
   const status = await resolveStatus(tx, message, messageRef, response.status)
-  tx.put('messages', {
-    ...message,
-    messageRef,
-    status,
-    sentAtMs: row.sentAtMs,
-    isStatusUnknown: undefined,
-  })
+  const sentAtMs = message.sentAtMs ?? row.sentAtMs
+  const accepted = { ...message, messageRef, status, sentAtMs, isStatusUnknown: undefined }
+  tx.put('messages', accepted)
+  const chat = await getOrCreateChat(tx, to, acceptedAtMs)
+  if (hasCleared(chat, accepted)) await scheduleClearing(tx, chat)
+  tx.put('chats', { ...chat, lastSentMs: Math.max(chat.lastSentMs ?? 0, sentAtMs ?? 0) })
   await indexMessageRef(tx, message, messageRef)
 }
 
@@ -301,70 +297,56 @@ async function enqueueRevision(
     throw new InvalidContentError('a reaction must be an emoji')
   const original = await tx.get('messages', [key.to, target.sortKey])
   const revision = { relation: RELATIONS[draft.type], by: user, text }
-  const apply = () => applyRevision(tx, key.to, target.sortKey, revision, { isPending: true })
+  const revised = original && revise(original, revision, user)
+  const apply = async (): Promise<void> => {
+    // The file of a deleted message is kept, because the server may reject the deletion.
+    if (revised?.content.type === 'deleted') await stopTransfer(tx, key.to, target.sortKey)
+    if (revised) tx.put('messages', revised)
+  }
   const row = { ...key, original, ...encodeBody({ type: 'text', text }) }
   const status = original?.messageRef ? undefined : original?.status?.type
-  if (!original || draft.type === 'reaction' || (status !== 'queued' && status !== 'rejected')) {
+  if (!revised || draft.type === 'reaction' || (status !== 'queued' && status !== 'rejected')) {
     tx.put('outbox', { ...row, relatesTo: referenceTo(revision.relation, original ?? target) })
     return apply()
   }
-  const isAwaited = (await getUnansweredRow(tx, original)) !== undefined
+  const isAwaited = (await getUnansweredRow(tx, revised)) !== undefined
   if (!isAwaited && draft.type === 'deletion') return deleteMessage(tx, key.to, target.sortKey)
   await apply()
-  const revised = (await tx.get('messages', [key.to, target.sortKey])) ?? original
-  if (isAwaited) tx.put('outbox', { ...row, ...waitingFor(original, revision.relation) })
+  if (isAwaited) tx.put('outbox', { ...row, ...waitingFor(revised, revision.relation) })
   else tx.put('messages', { ...revised, isEdited: undefined })
   const targetRow = await tx.get('outbox', [key.to, target.sortKey])
   if (targetRow) tx.put('outbox', { ...targetRow, ...encodeBody(revised.content), isAwaited })
 }
 
-/** Handles a rejection. A message keeps its status if only a status query was rejected. */
-async function handleRejection(
+/**
+ * Handles the answer to a row that has been deleted from the outbox, if it is a revision. `seq` is
+ * the position that the server has given it, or undefined if the server has rejected it.
+ */
+async function settleRevision(
   tx: WriteTransaction,
-  { to, sortKey, statusOf, isResend, relatesTo, original }: OutboxRow,
-  code: Code,
+  row: OutboxRow,
+  seq: number | undefined,
 ): Promise<void> {
-  const message = await tx.get('messages', [to, original?.sortKey ?? sortKey])
-  if (!message || statusOf) return
+  const { to, relatesTo, original, statusOf } = row
+  if (!relatesTo || relatesTo.relation === Relation.REPLY || statusOf) return
+  const me = (await getMetadata(tx, 'account'))?.user ?? ''
+  const target = original ?? (await findReferenced(tx, to, me, relatesTo))
+  const revision = seq === undefined ? undefined : toRevision(row, me, seq)
+  if (target) await rebase(tx, to, target.sortKey, revision, row)
+}
+
+/** Handles a rejection. A message keeps its status if only a status query was rejected. */
+async function handleRejection(tx: WriteTransaction, row: OutboxRow, code: Code): Promise<void> {
+  await settleRevision(tx, row, undefined)
+  const message = await tx.get('messages', [row.to, row.sortKey])
+  if (!message || row.statusOf) return
+  if (!row.isResend) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
   // The message was resent after a restore. If its id was rejected as too old, the restored cluster
   // may still have the message, so query its status. Any other rejection means that the message is
   // lost.
-  if (isResend)
-    return code === Code.ID_TOO_OLD
-      ? enqueueStatusQuery(tx, message)
-      : advanceStatus(tx, message, 'expired')
-  if (!original) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
-  const me = (await getMetadata(tx, 'account'))?.user ?? ''
-  const relation = relatesTo?.relation
-  // A later revision of the same message was applied on top, and must not restore this one.
-  for (const row of await tx.scan('outbox', { first: [to], last: [to, Infinity] })) {
-    if (row.original?.sortKey !== original.sortKey) continue
-    tx.put('outbox', { ...row, original: undo(row.original, original, relation, me) })
-    if (row.relatesTo?.relation === relation) return
-  }
-  tx.put('messages', undo(message, original, relation, me))
-  const chat = await tx.get('chats', to)
-  if (chat && relation === Relation.DELETION) await maybeAutoDownload(tx, chat, original)
-}
-
-/** Returns `message` without one of this user's revisions, given its state before that revision. */
-function undo(
-  message: Message,
-  original: Message,
-  relation: Relation | undefined,
-  me: string,
-): Message {
-  const { content, isEdited, reply, reactions } = original
-  if (relation === Relation.DELETION) return { ...message, content, isEdited, reply, reactions }
-  const current = message.content
-  if (current.type === 'deleted') return message
-  if (relation === Relation.EDIT) {
-    const isFile = current.type === 'file' && content.type === 'file'
-    return { ...message, isEdited, content: isFile ? { ...current, text: content.text } : content }
-  }
-  const { [me]: _, ...others } = message.reactions ?? {}
-  const emoji = reactions?.[me]
-  return { ...message, reactions: emoji ? { ...others, [me]: emoji } : others }
+  return code === Code.ID_TOO_OLD
+    ? enqueueStatusQuery(tx, message)
+    : advanceStatus(tx, message, 'expired')
 }
 
 function draftToContent(

@@ -98,9 +98,9 @@ export function advanceStatus(
  */
 export function enqueueStatusQuery(
   tx: WriteTransaction,
-  { chat, sortKey, id, messageRef, sentAtMs }: Message,
+  { chat, sortKey, id, messageRef, sentAtMs, queuePosition, isImported }: Message,
 ): void {
-  if (!messageRef || sentAtMs === undefined) return
+  if (!messageRef || sentAtMs === undefined || queuePosition || isImported) return
   tx.put('outbox', {
     sortKey,
     id,

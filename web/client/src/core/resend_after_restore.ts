@@ -10,6 +10,7 @@ import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody } from './body.js'
 import { storeCursor } from './inbox.js'
 import { findReferenced } from './messages.js'
+import { getConfirmed } from './revisions.js'
 import { fromWire } from './session.js'
 import {
   type AcceptedMessage,
@@ -17,6 +18,7 @@ import {
   getMetadata,
   isGroup,
   type KeyRange,
+  type Message,
   type OutboxRow,
   PRIMARY_KEYS,
   type ReadTransaction,
@@ -41,6 +43,8 @@ export async function applyWelcome(
     setMetadata(tx, 'serverHistoryMs', historyMs)
   if (welcome.acceptsReports !== ((await getMetadata(tx, 'acceptsReports')) ?? false))
     setMetadata(tx, 'acceptsReports', welcome.acceptsReports)
+  if (!(await getMetadata(tx, 'firstSessionMs')))
+    setMetadata(tx, 'firstSessionMs', Number(welcome.serverTimeMs))
   await pruneExpired(tx, welcome)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))
@@ -57,6 +61,7 @@ export async function applyWelcome(
   ]
   if (changedRestores.length === 0) return false
   setMetadata(tx, 'restores', serverRestores)
+  setMetadata(tx, 'accountFetch', Math.random())
   // The previous cursor may point to an entry that the restore discarded.
   tx.delete('metadata', 'previousCursor')
   // This is the first session with the restored cluster, so every stored send response predates the
@@ -184,7 +189,8 @@ async function currentContent(
     return message?.id === id && message.status?.type !== 'expired' ? message.content : undefined
   }
   if (relatesTo.relation === Relation.DELETION) return { type: 'text', text: '' }
-  const { content, reactions } = (await findReferenced(tx, to, me, relatesTo)) ?? {}
+  const target = await findReferenced(tx, to, me, relatesTo)
+  const { content, reactions } = target ? await getConfirmed(tx, target) : ({} as Partial<Message>)
   if (!content || !('text' in content)) return undefined
   return {
     type: 'text',

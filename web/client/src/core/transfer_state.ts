@@ -5,7 +5,6 @@
  * is complete. Later messages in the chat wait for it, so that both sides see the same order.
  */
 
-import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, isImage, mediaKind } from './body.js'
 import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
 import type {
@@ -220,7 +219,6 @@ export async function deleteFile(
   tx: WriteTransaction,
   { chat, sortKey, content }: Message,
 ): Promise<void> {
-  if (content.type === 'deleted') return finalizeDeletion(tx, chat, sortKey)
   if (content.type !== 'file') return
   const { id, owner, isDownloaded, isExpired } = content.file
   await takeFileChunks(tx, chat, sortKey)
@@ -241,20 +239,6 @@ export async function stopTransfer(
     tx.put('transfers', { ...transfer, type: 'cancel' })
   else if (transfer?.type === 'upload' || transfer?.type === 'download')
     tx.delete('transfers', [chat, sortKey])
-}
-
-/** Deletes the file and the text that a pending deletion of a message keeps for a rollback. */
-async function finalizeDeletion(
-  tx: WriteTransaction,
-  chat: string,
-  sortKey: number,
-): Promise<void> {
-  const rows = await tx.scan('outbox', { first: [chat], last: [chat, Infinity] })
-  for (const { original, ...row } of rows) {
-    if (original?.sortKey !== sortKey || row.relatesTo?.relation !== Relation.DELETION) continue
-    tx.put('outbox', row)
-    await deleteFile(tx, original)
-  }
 }
 
 /** Returns the message of a transfer, unless it was deleted or now has a different file. */

@@ -2,8 +2,10 @@
 
 import { create, toBinary } from '@bufbuild/protobuf'
 import { getText } from '../core/body.js'
+import { toWireState } from '../core/chat_state.js'
 import type { ExportPosition } from '../core/history_state.js'
 import { newestFirst } from '../core/messages.js'
+import { revert } from '../core/revisions.js'
 import {
   type Chat,
   isGroup,
@@ -66,12 +68,14 @@ async function fillPart(
 ): Promise<boolean> {
   const limit = position.doneBytes + PART_BYTES
   for (const chat of await tx.scan('chats', { first: position.chat })) {
-    const isDeleted = chat.emptiedAs === 'deleted' && chat.lastSortKey === undefined
-    if (chat.id === SYSTEM_CHAT || isDeleted) continue
+    if (chat.id === SYSTEM_CHAT) continue
     if (chat.id !== position.chat) Object.assign(position, { chat: chat.id, sortKey: Infinity })
     const archivedChat = await toArchivedChat(tx, chat)
     part.chats.push(archivedChat)
-    for await (const message of newestFirst(tx, chat.id, position.sortKey)) {
+    const outbox = await tx.scan('outbox', { first: [chat.id], last: [chat.id, Infinity] })
+    for await (const stored of newestFirst(tx, chat.id, position.sortKey)) {
+      const pending = outbox.find(({ original }) => original?.sortKey === stored.sortKey)
+      const message = revert(stored, pending)
       const { sortKey, content } = message
       if (sortKey !== position.sortKey) Object.assign(position, { sortKey, fileOffset: 0 })
       const freeBytes = limit - position.doneBytes
@@ -93,9 +97,16 @@ async function fillPart(
 }
 
 async function toArchivedChat(tx: ReadTransaction, chat: Chat): Promise<ArchivedChat> {
-  const name = isGroup(chat.id) ? (await tx.get('profiles', chat.id))?.name : undefined
+  const isDeleted = chat.emptiedAs === 'deleted' && chat.lastSortKey === undefined
+  const name =
+    isGroup(chat.id) && !isDeleted ? (await tx.get('profiles', chat.id))?.name : undefined
   // `create` copies only the fields of the schema, so the draft is not included.
-  return create(ChatSchema, { ...chat, name, timestampMs: BigInt(chat.timestampMs) })
+  return create(ChatSchema, {
+    ...chat,
+    name,
+    state: toWireState(chat),
+    timestampMs: BigInt(chat.timestampMs),
+  })
 }
 
 /** Estimates a message's share of the export, for reporting progress. */

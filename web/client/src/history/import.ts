@@ -3,9 +3,11 @@
  * overlap with the messages that this device has received, and can be imported repeatedly.
  */
 
+import { changeState, fromWireState, hasCleared } from '../core/chat_state.js'
 import type { ImportPosition } from '../core/history_state.js'
-import { applyRevision, messageRefKey, sideOf } from '../core/messages.js'
+import { messageRefKey, sideOf } from '../core/messages.js'
 import { nextStatus, RECEIPT_ORDER } from '../core/receipts.js'
+import { JUMP_SEQS_MIN, rebase } from '../core/revisions.js'
 import { type Cursor, fromWire } from '../core/session.js'
 import {
   type Chat,
@@ -27,6 +29,9 @@ import type {
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { fromArchived } from './message_format.js'
 
+/** Lowest seq of the messages that the server drops because their sender is blocked. */
+const DROPPED_SEQ_MIN = 2 ** 52
+
 export interface ImportOptions {
   /** Imported messages are placed before those that this device stores after this time. */
   startedAtMs: number
@@ -46,6 +51,8 @@ export async function importPart(
   options: ImportOptions,
 ): Promise<ImportPosition | undefined> {
   for (const { user, name } of part.contacts) {
+    // The archive may be older than the removal of the contact.
+    if ((await tx.get('chats', user))?.state?.accepted?.isSet === false) continue
     const contactName = (await tx.get('profiles', user))?.contactName ?? name
     await updateProfile(tx, user, { isContact: true, contactName })
   }
@@ -56,6 +63,7 @@ export async function importPart(
       id: archived.id,
       timestampMs: 0,
       unread: 0,
+      isHidden: !isGroup(archived.id) || archived.hasLeft,
     }
     if (position?.chat !== chat.id) {
       await mergeSettings(tx, chat, archived, options.isCurrent)
@@ -68,16 +76,14 @@ export async function importPart(
   return position
 }
 
-/** Copies a chat's settings. Choices that the user has made on this device take precedence. */
+/** Merges a chat's state, and copies the settings that this device does not know. */
 async function mergeSettings(
   tx: WriteTransaction,
   chat: Chat,
   archived: ArchivedChat,
   isCurrent: boolean,
 ): Promise<void> {
-  chat.isPinned ??= archived.isPinned
-  chat.isMuted ??= archived.isMuted
-  chat.isArchived ??= archived.isArchived
+  await changeState(tx, chat, fromWireState(archived.state))
   chat.hasLeft ??= archived.hasLeft
   chat.addedBy ??= archived.addedBy || undefined
   chat.hasSentMessage ||= archived.hasSentMessage
@@ -101,6 +107,8 @@ class ChatImporter {
   #receipts: ReceiptRange[] = []
   /** The sort keys between this one and `ceiling` are known to be unused. */
   #floor = Infinity
+  /** Whether this device has a message of the chat that was accepted after a restore. */
+  #hasJump = false
 
   constructor(
     private readonly tx: WriteTransaction,
@@ -115,6 +123,11 @@ class ChatImporter {
     const { tx, chat } = this
     const range = { first: [chat.id], last: [chat.id, Infinity] }
     this.#receipts = await tx.scan('receiptRanges', range)
+    for (const side of [0, 1]) {
+      const refs = { first: [chat.id, side], last: [chat.id, side, Infinity] }
+      const [last] = await tx.scan('messageRefs', { ...refs, reverse: true, limit: 1 })
+      this.#hasJump ||= (last?.seq ?? 0) >= JUMP_SEQS_MIN
+    }
     // The other device may have received a message before this device got its send response.
     const unconfirmedIds = new Set((await tx.scan('outbox', range)).map(({ id }) => id))
     const items = messages.flatMap((archived) => {
@@ -122,6 +135,7 @@ class ChatImporter {
       if (!archived.messageRef || isUnconfirmed) return []
       const ref = fromWire(archived.messageRef)
       const message = fromArchived(archived, ref, chat.id, this.me)
+      if (hasCleared(chat, message)) return []
       const side = message.noticePosition ? NOTICE_SIDE : sideOf(chat.id, message.isOwn)
       return [{ archived, message, indexRow: { chat: chat.id, side, ...ref } as MessageRefRow }]
     })
@@ -138,7 +152,7 @@ class ChatImporter {
       for (const revision of [unresolvedRow, storedRow].flatMap(
         (row) => row?.missedRevisions ?? [],
       ))
-        await applyRevision(tx, chat.id, sortKey, revision)
+        await rebase(tx, chat.id, sortKey, revision)
       if (unresolvedRow)
         tx.delete('messageRefs', messageRefKey(chat.id, message.isOwn, unresolvedRow))
       if (archived.fileChunk.length > 0) await this.#addFileChunk(sortKey, archived)
@@ -153,6 +167,8 @@ class ChatImporter {
     const indexed =
       indexedKey === undefined ? undefined : await tx.get('messages', [chat.id, indexedKey])
     if (indexed?.id === message.id) return this.#update(indexed, message)
+    const resent = await this.#findResent(message)
+    if (resent) return this.#update(resent, message)
     let sortKey = Math.min(message.sortKey, this.ceiling - 1)
     while (sortKey <= this.#floor) {
       const range = { first: [chat.id], last: [chat.id, sortKey], reverse: true, limit: 1 }
@@ -168,12 +184,25 @@ class ChatImporter {
     return sortKey
   }
 
+  /** Returns this device's copy of a message that may have had another ref before a restore. */
+  async #findResent(message: Message): Promise<Message | undefined> {
+    const { sentAtMs, chat, author, id, messageRef } = message
+    // A scan per message is slow, so it is limited to the chats that a restore has affected.
+    if (!sentAtMs || !(this.#hasJump || (messageRef?.seq ?? 0) >= JUMP_SEQS_MIN)) return undefined
+    const prefix = [sentAtMs, chat, author]
+    const rows = await this.tx.scan('dedup', { first: prefix, last: [...prefix, Infinity] })
+    const row = rows.find((row) => row.id === id)
+    return row && this.tx.get('messages', [chat, row.sortKey])
+  }
+
   #insert(message: Message): void {
     const { chat } = this
     const { sortKey, isOwn, queuePosition, messageRef } = message
     if (!this.isCurrent && message.status?.type === 'accepted') message.isStatusUnknown = true
     if (messageRef) this.#applyReceipts(message, messageRef)
     this.tx.put('messages', message)
+    const { sentAtMs, author, id } = message
+    if (sentAtMs) this.tx.put('dedup', { sentAtMs, chat: chat.id, author, device: 0, id, sortKey })
     chat.lastSortKey = Math.max(chat.lastSortKey ?? sortKey, sortKey)
     if (chat.unread > 0 && !isOwn && queuePosition)
       chat.lastIncoming ??= {
@@ -195,17 +224,24 @@ class ChatImporter {
   }
 
   /** Applies the changes that are certain to be newer than this device's copy. */
-  async #update(stored: Message, { content, isEdited, status }: Message): Promise<number> {
-    const { chat, sortKey, author: by } = stored
+  async #update(stored: Message, archived: Message): Promise<number> {
+    const { chat, sortKey, author } = stored
+    const { content, status, reactions, revisionSeqs = {} } = archived
     if (stored.status && (status?.type === 'delivered' || status?.type === 'read')) {
       const newStatus = nextStatus(stored.status, status.type)
       if (newStatus !== stored.status)
         this.tx.put('messages', { ...stored, status: newStatus, isStatusUnknown: undefined })
     }
-    const revise = (relation: Relation, text: string) =>
-      applyRevision(this.tx, chat, sortKey, { relation, by, text })
-    if (content.type === 'deleted') await revise(Relation.DELETION, '')
-    if ('text' in content && isEdited && !stored.isEdited) await revise(Relation.EDIT, content.text)
+    const apply = (relation: Relation, by: string, text: string, seq?: number) =>
+      rebase(this.tx, chat, sortKey, { relation, by, text, seq })
+    if (content.type === 'deleted') await apply(Relation.DELETION, author, '')
+    // The seqs of dropped messages are above all others, but they need not be newer.
+    const order = (seq = Number.NaN): number => (seq < DROPPED_SEQ_MIN ? seq : seq - 2 ** 53)
+    for (const [key, seq] of Object.entries(revisionSeqs)) {
+      if (order(stored.revisionSeqs?.[key]) >= order(seq)) continue
+      if (key) await apply(Relation.REACTION, key, reactions?.[key] ?? '', seq)
+      else if ('text' in content) await apply(Relation.EDIT, author, content.text, seq)
+    }
     return sortKey
   }
 

@@ -137,6 +137,8 @@ export class History {
       const options = { startedAtMs, isCurrent: false, position }
       position = await store.write((tx) => importPart(tx, part, options))
       broadcast({ type: 'changed', chats: part.chats.map(({ id }) => id) })
+      // The part may have changed the state of its chats.
+      broadcast({ type: 'flush', chat: account.user })
       onProgress?.(part.progress)
     }
   }

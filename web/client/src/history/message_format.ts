@@ -39,6 +39,8 @@ export async function toArchived(
     author,
     timestampMs: BigInt(message.timestampMs),
     storedAtUs: BigInt(message.sortKey),
+    sentAtMs: BigInt(message.sentAtMs ?? 0),
+    revisionSeqs: mapValues(message.revisionSeqs ?? {}, BigInt),
     messageRef: toWire(messageRef),
     queuePosition: queuePosition && toWire(queuePosition),
     content: toArchivedContent(message.content),
@@ -81,6 +83,9 @@ export function fromArchived(
   if (archived.isStatusUnknown) message.isStatusUnknown = true
   if (notDeliveredTo.length > 0) message.notDeliveredTo = notDeliveredTo
   if (archived.isEdited) message.isEdited = true
+  if (archived.sentAtMs) message.sentAtMs = Number(archived.sentAtMs)
+  if (Object.keys(archived.revisionSeqs).length > 0)
+    message.revisionSeqs = mapValues(archived.revisionSeqs, Number)
   if (reply)
     message.reply = {
       author: reply.author,
@@ -136,4 +141,8 @@ function validated(author: string, validate: () => Body): Content {
   } catch {
     return { type: 'unsupported' }
   }
+}
+
+function mapValues<A, B>(record: Record<string, A>, map: (value: A) => B): Record<string, B> {
+  return Object.fromEntries(Object.entries(record).map(([key, value]) => [key, map(value)]))
 }

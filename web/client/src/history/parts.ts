@@ -1,6 +1,6 @@
 /** Advances history transfers by handling signals and moving parts. Runs in the leader tab. */
 
-import type { ExportPosition, HistoryTransferRow } from '../core/history_state.js'
+import { type ExportPosition, type HistoryTransferRow, isActive } from '../core/history_state.js'
 import { isStoreFull } from '../core/store.js'
 import { isPermanent, type MediaClient } from '../media_client.js'
 import { PART_BYTES_MAX, sealPart, unsealPart } from './archive_file.js'
@@ -14,6 +14,9 @@ import {
   type HistoryContext,
   TransferTransaction,
 } from './transfer_store.js'
+
+/** A transfer fails once it has not advanced for this long, because the other device may be gone. */
+const STALL_TIMEOUT_MS = 60 * 60_000
 
 /** The server's file storage. */
 export type PartStorage = Pick<
@@ -40,6 +43,11 @@ export async function step(context: HistoryContext, media: PartStorage): Promise
   const [signal] = await context.store.read((tx) => tx.scan('historySignals', { limit: 1 }))
   if (signal) return handleSignal(context, signal).then(() => true)
   for (const row of await context.store.read((tx) => tx.scan('historyTransfers'))) {
+    if (isActive(row) && Date.now() - (row.changedAtMs ?? row.startedAtMs) > STALL_TIMEOUT_MS) {
+      // Another of the user's devices may be answering a request.
+      const isRequest = row.role === 'sender' && row.state === 'requested'
+      return changeTransfer(context, row, (it) => (isRequest ? it.remove() : it.abort('failed')))
+    }
     try {
       if (await movePart(context, media, row)) return true
     } catch (error) {

@@ -34,7 +34,7 @@ export class TransferTransaction {
   ) {}
 
   async set(patch: Partial<HistoryTransferRow>): Promise<void> {
-    this.tx.put('historyTransfers', Object.assign(this.row, patch))
+    this.tx.put('historyTransfers', Object.assign(this.row, patch, { changedAtMs: Date.now() }))
   }
 
   async remove(): Promise<void> {

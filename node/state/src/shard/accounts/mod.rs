@@ -1,6 +1,7 @@
 //! Accounts and their data: sign-up, devices, contacts, files, push targets and webhooks.
 
 pub(crate) mod app_users;
+pub(crate) mod chat_states;
 pub(crate) mod contacts;
 pub(crate) mod devices;
 pub(crate) mod erasure_tombstone;

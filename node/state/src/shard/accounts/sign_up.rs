@@ -12,7 +12,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings::LockPurpose;
-use super::{contacts, devices, lifecycle, settings};
+use super::{chat_states, contacts, devices, lifecycle, settings};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::engine::timers;
@@ -167,6 +167,7 @@ pub(crate) fn register(
     put(ctx, phone_hash, &row);
     if !is_same_owner {
         contacts::remove_all(ctx, &command.user)?;
+        chat_states::remove_all(ctx, &command.user)?;
     }
     let mut add_outcome = devices::replace_all(ctx, command, user)?;
     if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {

@@ -14,7 +14,7 @@ use super::rejection::{done, rejected};
 use super::txn::Txn;
 use super::{outbox, outbox_inbound, prefetch, timer_jobs};
 use crate::shard::accounts::{
-    app_users, contacts, devices, lifecycle, lookup_budget, media, peers, pubsub,
+    app_users, chat_states, contacts, devices, lifecycle, lookup_budget, media, peers, pubsub,
     push_targets_and_jobs, service_accounts, service_events, settings, sign_up, sms_budget,
 };
 use crate::shard::groups::management;
@@ -152,6 +152,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Suspend(suspend) => settings::suspend(ctx, suspend),
         Kind::RunJob(run) => timer_jobs::run(ctx, run),
         Kind::FinishJob(finish) => timer_jobs::finish(ctx, finish),
+        Kind::MergeChatStates(merge) => chat_states::merge(ctx, merge),
         Kind::SetContact(set) => contacts::set(ctx, set),
         Kind::Subscribe(subscribe) => contacts::subscribe(ctx, subscribe),
         Kind::SetProfile(set) => contacts::set_profile(ctx, set),

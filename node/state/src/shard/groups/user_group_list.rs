@@ -1,7 +1,7 @@
 //! The groups that a user belongs to.
 //!
 //! Groups live in other shards and can only invite a user; the user's shard decides whether the
-//! user joins. Inviters who are not in the user's contact list can together use at most half of the
+//! user joins. Inviters whom the user has not accepted can together use at most half of the
 //! user's group quota. No single inviter can use more of the quota than the amount that is still
 //! free.
 
@@ -12,9 +12,9 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccountSettings, GroupResponse, MembershipRow, Number, Recipient, User,
 };
-use roost_proto::v1::{Contact, Cursor, GroupNotice};
+use roost_proto::v1::{Cursor, GroupNotice};
 
-use crate::shard::accounts::settings;
+use crate::shard::accounts::{chat_states, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::recovery::seq_gaps;
@@ -226,10 +226,7 @@ fn reserve_quota(
         }
         return Ok(row);
     }
-    let contact: Option<Contact> =
-        ctx.txn
-            .row(&Key::Contact(ctx.prefix(), user_id, inviter_name))?;
-    let is_by_stranger = !contact.is_some_and(|contact| contact.is_listed);
+    let is_by_stranger = !chat_states::has_accepted(ctx, user_id, inviter_name)?;
     let inviter_hash = ctx.user_hash(inviter_name);
     let key = Key::InviterShare(ctx.prefix(), user_id, inviter_hash);
     let Number {

@@ -30,7 +30,7 @@ use crate::shard::engine::rejection::{rejected_with, rejection, retry_later};
 use crate::shard::engine::row_cache::RowIndex;
 use crate::shard::groups::{fan_out, group_receipts};
 use crate::shard::recovery::seq_gaps;
-use crate::shard::recovery::seq_gaps::DROPPED_SEQ;
+use crate::shard::recovery::seq_gaps::DROPPED_SEQ_MIN;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -309,7 +309,7 @@ impl<'a> PairRows<'a> {
         let message_ref = Cursor {
             incarnation: user.incarnation,
             seq: if is_dropped {
-                DROPPED_SEQ
+                next_dropped_seq(ctx)
             } else {
                 user.next_seq
             },
@@ -468,7 +468,7 @@ impl<'a> PairRows<'a> {
         if expired {
             return Ok(Status::Expired);
         }
-        if message_ref.seq == DROPPED_SEQ {
+        if message_ref.seq >= DROPPED_SEQ_MIN {
             return Ok(Status::Accepted);
         }
         let is_current = |user: &&User| user.incarnation == message_ref.incarnation;
@@ -508,6 +508,16 @@ fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
         day => u64::from(day) * DAY_MS + CLOCK_AHEAD_MAX_MS,
     };
     window_start_ms.max(retention_start_ms)
+}
+
+/// Returns the seq for a dropped message. The sender's devices need distinct, ascending seqs to edit
+/// such messages. They follow the time, so that a restore does not repeat them, and stay below 2^53
+/// for JavaScript clients.
+fn next_dropped_seq(ctx: &mut ApplyContext<'_, '_>) -> u64 {
+    const SEQS_PER_MS: u64 = 256;
+    let first = DROPPED_SEQ_MIN.saturating_add(ctx.now().saturating_mul(SEQS_PER_MS));
+    ctx.applied.last_dropped_seq = first.max(ctx.applied.last_dropped_seq.saturating_add(1));
+    ctx.applied.last_dropped_seq
 }
 
 fn is_valid(item: &SendItem) -> bool {

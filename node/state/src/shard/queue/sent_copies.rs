@@ -98,7 +98,7 @@ fn is_needed(ctx: &ApplyContext<'_, '_>, user: &User, copy: &Envelope) -> bool {
 }
 
 /// Appends the copy to the queue if it fits. The caller stores `user`.
-fn append(
+pub(crate) fn append(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,

@@ -14,6 +14,7 @@ use roost_proto::peer::{
     ReadPublishedItems, UserList, UserSummary,
 };
 use roost_proto::storage::{Access, FileRecipients, Media, MemberRow};
+use roost_proto::v1::ChatStates;
 use roost_proto::v1::{Cursor, ephemeral_event};
 
 use super::Reader;
@@ -344,6 +345,12 @@ pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
     Ok(GroupList {
         groups: groups.collect(),
     })
+}
+
+/// Returns the states of a user's chats.
+pub fn chat_states(reader: &Reader<'_>, user: &str) -> Result<ChatStates, Error> {
+    let chats = reader.chat_states(UserId::parse(user)?.as_str())?;
+    Ok(ChatStates { chats })
 }
 
 fn is_listed(reader: &Reader<'_>, user: &str, requester: &str) -> Result<bool, storage::Error> {

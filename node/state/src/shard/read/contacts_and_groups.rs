@@ -6,7 +6,7 @@ use roost_proto::storage::{
     AccessList, ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow,
     TopicRow,
 };
-use roost_proto::v1::Contact;
+use roost_proto::v1::{ChatState, Contact};
 
 use super::{Reader, decode_rows};
 use crate::shard::accounts::peers;
@@ -86,6 +86,26 @@ impl Reader<'_> {
                 Key::Contact(_, _, user) => Some(Contact {
                     user: user.to_owned(),
                     ..contact
+                }),
+                _ => None,
+            })
+        });
+        Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// Returns the states of a user's chats, in order.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn chat_states(&self, user_id: &str) -> Result<Vec<ChatState>, Error> {
+        let range = keys::chat_states_of(self.prefix, user_id);
+        let rows = self.store.scan(Column::State, range);
+        let rows = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let state: ChatState = value::decode(key.kind_name(), bytes, value)?;
+            Ok(match key {
+                Key::ChatState(_, _, chat) => Some(ChatState {
+                    chat: chat.to_owned(),
+                    ..state
                 }),
                 _ => None,
             })

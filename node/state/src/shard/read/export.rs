@@ -9,7 +9,7 @@ use roost_proto::storage::{
     AccountSettings, ChargedLookups, Device, Entry, ItemRow, Media, MembershipRow, ReadMarkRow,
     ReceiptRow, User,
 };
-use roost_proto::v1::{Contact, Kind, Range, Receipt};
+use roost_proto::v1::{ChatState, Contact, Kind, Range, Receipt};
 use serde_json::{Value, json};
 
 use super::{Reader, UserRow};
@@ -112,6 +112,19 @@ fn export_row(
         Key::Contact(_, _, user) => {
             let contact: Contact = value::decode(row_kind, &row.key, value)?;
             vec![json_row("contact", &contact_json(user, &contact))]
+        }
+        Key::ChatState(_, _, chat) => {
+            let state: ChatState = value::decode(row_kind, &row.key, value)?;
+            let json = json!({
+                "chat": chat,
+                "is_pinned": state.is_pinned(),
+                "is_muted": state.is_muted(),
+                "is_archived": state.is_archived(),
+                "is_accepted": state.is_accepted(),
+                "is_deleted": state.is_deleted(),
+                "cleared_ms": state.deleted.map(|flag| flag.changed_ms),
+            });
+            vec![json_row("chat", &json)]
         }
         Key::Profile(..) => {
             let profile: Profile = value::decode(row_kind, &row.key, value)?;

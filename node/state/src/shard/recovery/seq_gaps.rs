@@ -12,10 +12,9 @@ use roost_proto::v1::{Cursor, Range};
 /// surviving state and the time it is lost.
 pub const LEAP_DISTANCE_MIN: u64 = 1 << 32;
 
-/// Seq reported for a message that was dropped because the recipient blocked the sender. It is
-/// higher than every real seq, so a receipt never covers it, even after the sender is unblocked.
-/// JavaScript clients can still represent it exactly.
-pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
+/// Lowest seq of the messages that were dropped because the recipient blocked the sender. It is
+/// higher than every real seq, so a receipt never covers them, even after the sender is unblocked.
+pub const DROPPED_SEQ_MIN: u64 = 1 << 52;
 
 /// Maximum sum of a shard's leaps, enough for about 1,000 consecutive restores. The limit exists
 /// because JavaScript clients can represent seqs exactly only below 2^53, and device numbers must
@@ -129,7 +128,7 @@ pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
 pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
     let is_skipped = |range: &Range| (range.first..=range.last).contains(&message_ref.seq);
     if message_ref.incarnation == user.incarnation {
-        let is_beyond_end = message_ref.seq != DROPPED_SEQ
+        let is_beyond_end = message_ref.seq < DROPPED_SEQ_MIN
             && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
         is_beyond_end || user.lost_seqs.iter().any(is_skipped)
     } else {

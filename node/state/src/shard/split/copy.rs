@@ -238,6 +238,7 @@ impl SplitCopy {
             | Key::Access(_, user, ..)
             | Key::Block(_, user, _)
             | Key::FormerDevice(_, user, _)
+            | Key::ChatState(_, user, _)
             | Key::Contact(_, user, _)
             | Key::Profile(_, user)
             | Key::Topic(_, user, _)

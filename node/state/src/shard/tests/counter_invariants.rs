@@ -28,6 +28,7 @@ struct Totals {
     shares: BTreeMap<(String, UserHash), (u64, u64)>,
     read_marks: BTreeMap<String, u64>,
     blocked: BTreeMap<String, u32>,
+    chat_states: BTreeMap<String, u32>,
     contacts: BTreeMap<String, u32>,
     subscription_requests: BTreeMap<String, u32>,
     groups: BTreeMap<String, u32>,
@@ -72,6 +73,7 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
             }
             Key::AccountSettings(_, user_id) => {
                 let row = decode!(AccountSettings);
+                recorded.chat_states.insert(user_id.into(), row.chat_states);
                 recorded.contacts.insert(user_id.into(), row.contacts);
                 recorded
                     .subscription_requests
@@ -114,6 +116,9 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 *actual.read_marks.entry(user_id.into()).or_default() += 1
             }
             Key::Block(_, user_id, _) => *actual.blocked.entry(user_id.into()).or_default() += 1,
+            Key::ChatState(_, user_id, _) => {
+                *actual.chat_states.entry(user_id.into()).or_default() += 1
+            }
             Key::Contact(_, user_id, _) => {
                 let counts = if decode!(Contact).is_listed {
                     &mut actual.contacts
@@ -196,6 +201,7 @@ impl Totals {
         }
         for counts in [
             &mut self.blocked,
+            &mut self.chat_states,
             &mut self.contacts,
             &mut self.subscription_requests,
             &mut self.groups,

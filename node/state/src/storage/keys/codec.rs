@@ -62,6 +62,7 @@ pub(super) mod ordinal {
     pub(in super::super) const MESSAGE_ID: u8 = 38;
     pub(in super::super) const ACCESS: u8 = 39;
     pub(in super::super) const FILE_RECIPIENTS: u8 = 40;
+    pub(in super::super) const CHAT_STATE: u8 = 41;
 }
 
 impl<'a> Key<'a> {
@@ -133,6 +134,7 @@ impl<'a> Key<'a> {
             Self::MessageId(..) => "webhook message id",
             Self::Access(..) => "access list entry",
             Self::FileRecipients(..) => "file recipients",
+            Self::ChatState(..) => "chat state",
         }
     }
 
@@ -274,6 +276,9 @@ impl<'a> Key<'a> {
                     .hash(conversation)
                     .u64(conversation_seq)
             }
+            Self::ChatState(prefix, user, chat) => {
+                Writer::state(prefix, o::CHAT_STATE).text(user).text(chat)
+            }
             Self::FileRecipients(prefix, file) => {
                 Writer::state(prefix, o::FILE_RECIPIENTS).hash(file)
             }
@@ -413,6 +418,7 @@ impl<'a> Key<'a> {
                 reader.hash()?,
                 reader.u64()?,
             ),
+            ordinal::CHAT_STATE => Self::ChatState(prefix, reader.text()?, reader.text()?),
             ordinal::FILE_RECIPIENTS => Self::FileRecipients(prefix, reader.hash()?),
             ordinal::SENT_FILE => {
                 Self::SentFile(prefix, reader.text()?, reader.hash()?, reader.u64()?)

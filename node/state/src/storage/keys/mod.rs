@@ -19,7 +19,7 @@ use roost_proto::v1::Status;
 
 pub use self::codec::KeyBytes;
 pub use self::ranges::{
-    access_list_of, all_entries, blocks_of, contacts_of, dedup_entries_before,
+    access_list_of, all_entries, blocks_of, chat_states_of, contacts_of, dedup_entries_before,
     dedup_entries_of_day, dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of,
     entries_of_user, expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key,
     is_write_once, items_of, jobs_until, log_entries, media, media_of, memberships_of,
@@ -183,6 +183,9 @@ pub enum Key<'a> {
     /// State, `R G 40 #file`: `storage.FileRecipients`, under a hash of the group, the sender and
     /// the file's id. Kept until the file has expired, even if the group is deleted.
     FileRecipients(StatePrefix, UserHash),
+    /// State, `R G 41 user chat`: `v1.ChatState`, without the chat's id. Kept until the account is
+    /// erased or gets a new owner; `AccountSettings.chat_states` counts these rows.
+    ChatState(StatePrefix, &'a str, &'a str),
 }
 
 /// The components of a dedup entry's key.

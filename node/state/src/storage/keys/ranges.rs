@@ -144,7 +144,7 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
 /// All rows stored under a user's id, starting with the user row. **Every kind of row that belongs
 /// to a user must be in this list**: account erasure deletes these ranges, and exports read them.
 #[must_use]
-pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 25] {
+pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 26] {
     [
         ordinal::USER,
         ordinal::ENTRY,
@@ -171,6 +171,7 @@ pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 25] {
         ordinal::LOOKUPS,
         ordinal::MESSAGE_ID,
         ordinal::ACCESS,
+        ordinal::CHAT_STATE,
     ]
     .map(|kind| prefix_range(Writer::state(prefix, kind).text(user)))
 }
@@ -306,6 +307,12 @@ pub fn blocks_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
 #[must_use]
 pub fn contacts_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
     prefix_range(Writer::state(prefix, ordinal::CONTACT).text(user))
+}
+
+/// The states of a user's chats.
+#[must_use]
+pub fn chat_states_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::CHAT_STATE).text(user))
 }
 
 /// The topics that a user publishes.

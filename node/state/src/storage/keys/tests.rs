@@ -36,7 +36,7 @@ fn layouts_are_frozen() {
         id: "i",
     };
     let (replica, prefix) = (STATE_PREFIX.replica, STATE_PREFIX);
-    let golden: [(Key<'_>, &str); 49] = [
+    let golden: [(Key<'_>, &str); 50] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
         (Key::Replica(replica), "03 0000000000000102"),
@@ -196,6 +196,10 @@ fn layouts_are_frozen() {
             Key::FileRecipients(prefix, hash("c")),
             "0000000000000102 00000003 28 63000000000000000000000000000000",
         ),
+        (
+            Key::ChatState(prefix, "u", "c"),
+            "0000000000000102 00000003 29 7500 6300",
+        ),
     ];
     for (key, hex) in &golden {
         assert_eq!(hex::encode(key.encode()), hex.replace(' ', ""), "{key:?}");
@@ -233,7 +237,7 @@ struct KeyParts {
     status: Status,
 }
 
-const KIND_COUNT: u8 = 49;
+const KIND_COUNT: u8 = 50;
 
 impl KeyParts {
     fn key(&self) -> Key<'_> {
@@ -300,6 +304,7 @@ impl KeyParts {
             46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
             47 => Key::Access(prefix, a, AccessList::Bans, b),
             48 => Key::FileRecipients(prefix, hash(a)),
+            49 => Key::ChatState(prefix, a, b),
             _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
@@ -393,6 +398,7 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::MessageId(state_prefix, a, p, b, n) => {
             state(state_prefix, 38, vec![T(a), N(p), U(b), N(n)])
         }
+        Key::ChatState(state_prefix, a, b) => state(state_prefix, 41, vec![T(a), T(b)]),
         Key::FileRecipients(state_prefix, a) => state(state_prefix, 40, vec![U(a)]),
         Key::SentFile(state_prefix, a, b, n) => state(state_prefix, 36, vec![T(a), U(b), N(n)]),
     }
@@ -587,7 +593,7 @@ proptest! {
                 | Key::Member(_, u, _) | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _)
                 | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..) | Key::InviterShare(_, u, _)
                 | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..)
-                | Key::Access(_, u, ..) => u == a,
+                | Key::Access(_, u, ..) | Key::ChatState(_, u, _) => u == a,
                 _ => false,
             };
             prop_assert_eq!(user_ranges.iter().any(|range| range.contains(&bytes)), is_user_row);

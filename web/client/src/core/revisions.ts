@@ -1,0 +1,129 @@
+/**
+ * Applies reactions, edits and deletions to stored messages.
+ *
+ * A stored message is its *confirmed* state with the user's unanswered revisions on top. Every
+ * change to the confirmed state goes through `rebase`, so a rejected revision leaves no trace.
+ */
+
+import { getTextEncoding } from '@bufbuild/protobuf/wire'
+import { Relation } from '../gen/roost/v1/messaging_pb.js'
+import { isEmoji } from './content.js'
+import {
+  getMetadata,
+  isGroup,
+  type Message,
+  type OutboxRow,
+  type ReadTransaction,
+  type Revision,
+  type WriteTransaction,
+} from './store.js'
+import { deleteFile, maybeAutoDownload } from './transfer_state.js'
+
+/** Minimum size of the range of seqs that the server skips after a recovery or restore. */
+export const JUMP_SEQS_MIN = 2 ** 31
+
+/**
+ * Returns a message with a revision applied, unless that is not allowed or is older than the one it
+ * would replace.
+ */
+export function revise(
+  original: Message,
+  { relation, by, text, seq }: Revision,
+  me: string,
+): Message {
+  const { content, author, chat, revisionSeqs } = original
+  if (content.type === 'deleted') return original
+  // In a group, the server checks that the sender is the author or an admin.
+  if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
+    const deleted = { type: 'deleted', isBySelf: by === me } as const
+    return { ...original, content: deleted, reactions: undefined, reply: undefined }
+  }
+  const key = relation === Relation.REACTION ? by : ''
+  // A response and the copies from the user's other devices can overtake each other. Seqs on
+  // different sides of a jump are not comparable.
+  const age = (revisionSeqs?.[key] ?? Number.NaN) - (seq ?? Number.NaN)
+  if (age >= 0 && age < JUMP_SEQS_MIN) return original
+  const message = seq ? { ...original, revisionSeqs: { ...revisionSeqs, [key]: seq } } : original
+  if (relation === Relation.REACTION && isEmoji(text)) {
+    const { [by]: _, ...others } = message.reactions ?? {}
+    return { ...message, reactions: text ? { ...others, [by]: text } : others }
+  }
+  if (relation !== Relation.EDIT || by !== author) return original
+  return {
+    ...message,
+    content: content.type === 'file' ? { ...content, text } : { type: 'text', text },
+    isEdited: true,
+  }
+}
+
+/**
+ * Applies a revision that the server has accepted, or none, to the confirmed state of a message.
+ * Then applies the revisions that are in the outbox again.
+ *
+ * @param answered A row that has just been deleted from the outbox.
+ */
+export async function rebase(
+  tx: WriteTransaction,
+  chatId: string,
+  sortKey: number,
+  revision: Revision | undefined,
+  answered?: OutboxRow,
+): Promise<void> {
+  const stored = await tx.get('messages', [chatId, sortKey])
+  if (!stored) return
+  const me = (await getMetadata(tx, 'account'))?.user ?? ''
+  const rows = await pendingRevisions(tx, stored)
+  const isFirst = answered?.original && answered.sortKey < (rows[0]?.sortKey ?? Infinity)
+  const confirmed = revert(stored, isFirst ? answered : rows[0])
+  let message = revision ? revise(confirmed, revision, me) : confirmed
+  if (message.content.type === 'deleted') await deleteFile(tx, confirmed)
+  for (const row of rows) {
+    tx.put('outbox', { ...row, original: message })
+    message = revise(message, toRevision(row, me), me)
+  }
+  tx.put('messages', message)
+  const chat = stored.content.type === 'deleted' && (await tx.get('chats', chatId))
+  if (chat) await maybeAutoDownload(tx, chat, message)
+}
+
+/** Returns a message without the revisions that are in the outbox. */
+export async function getConfirmed(tx: ReadTransaction, message: Message): Promise<Message> {
+  return revert(message, (await pendingRevisions(tx, message))[0])
+}
+
+/** Deletes a message's file, and the text that its pending revisions keep for a rollback. */
+export async function forgetOriginals(tx: WriteTransaction, message: Message): Promise<void> {
+  const rows = await pendingRevisions(tx, message)
+  for (const { original: _, ...row } of rows) tx.put('outbox', row)
+  await deleteFile(tx, revert(message, rows[0]))
+}
+
+/** Returns the revision in an outbox row. */
+export function toRevision({ relatesTo, body }: OutboxRow, by: string, seq?: number): Revision {
+  const relation = relatesTo?.relation ?? Relation.UNSPECIFIED
+  return { relation, by, text: getTextEncoding().decodeUtf8(body), seq }
+}
+
+async function pendingRevisions(
+  tx: ReadTransaction,
+  { chat, sortKey }: Message,
+): Promise<OutboxRow[]> {
+  const rows = await tx.scan('outbox', { first: [chat, sortKey], last: [chat, Infinity] })
+  return rows.filter(({ original }) => original?.sortKey === sortKey)
+}
+
+/** Returns `message` with the fields that revisions change as they were before `row`. */
+export function revert(message: Message, row: OutboxRow | undefined): Message {
+  if (!row?.original) return message
+  const { content, isEdited, reply, reactions } = row.original
+  const current = message.content
+  // The state of a file's download is not part of a revision.
+  const isFile = current.type === 'file' && content.type === 'file'
+  return {
+    ...message,
+    content: isFile ? { ...current, text: content.text } : content,
+    isEdited,
+    reply,
+    reactions,
+  }
+}
