@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use self::generator::{FORGED, Generated, Generator};
 use crate::mock_app_backend::Webhook;
-use crate::sdk_devices::{Device, Shown};
+use crate::sdk_devices::{Device, Sdk, Shown};
 use crate::service_accounts::{api_client, run_account_command};
 use crate::xmpp_replies_and_edits::relating_to;
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
@@ -139,8 +139,18 @@ impl Group {
         let command = format!("webhook {SERVICE} {}", webhook.url("http://127.0.0.1")?);
         run_account_command(&cluster, &command, cli_runner::OK).await?;
         let devices = [
-            Device::native(&cluster, &cluster.add_device(ANN, "phone").await?).await?,
-            Device::typescript(&cluster, &cluster.add_device(BOB, "browser").await?)?,
+            Device::start(
+                Sdk::Native,
+                &cluster,
+                &cluster.add_device(ANN, "phone").await?,
+            )
+            .await?,
+            Device::start(
+                Sdk::TypeScript,
+                &cluster,
+                &cluster.add_device(BOB, "browser").await?,
+            )
+            .await?,
         ];
         let accounts = Accounts::new(cluster.local.client_urls())?;
         let carol = cluster.add_device(CAROL, "phone").await?;

@@ -1,0 +1,115 @@
+//! A seeded test of what users see. Devices with both SDKs act on a real node, and are compared
+//! with a reference [`model`] after each step:
+//!
+//! - **Convergence:** a device shows each message that it should hold, and each chat's state.
+//! - **Undo:** rejected and withdrawn actions leave no trace.
+//! - **Confidentiality:** a device shows nothing that the model does not give its user.
+//! - **Archives:** each archive can be imported, in any order and repeatedly.
+//!
+//! `ROOST_MODEL_SEEDS` selects a seed, or a range such as `1-200`. A failing run is shrunk, and
+//! printed as a list of actions.
+
+mod actions;
+mod check;
+mod link;
+mod model;
+mod steps;
+mod world;
+
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+
+use self::steps::Plan;
+use self::world::World;
+use crate::STEP_TIMEOUT;
+
+const SEEDS: RangeInclusive<u64> = 1..=4;
+/// While shrinking, most runs fail, and each failure takes a timeout.
+const SHRINK_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(180);
+
+/// A run in which a device did not agree with the model.
+struct Failure {
+    /// The plan without the steps that were skipped or not reached.
+    plan: Plan,
+    report: String,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn devices_agree_with_the_model() -> Result<()> {
+    for seed in seeds()? {
+        let timeout =
+            std::env::var("DEBUG_TIMEOUT").map_or(STEP_TIMEOUT, |_| SHRINK_STEP_TIMEOUT * 2);
+        if let Some(failure) = run(Plan::generate(seed), timeout).await? {
+            if timeout != STEP_TIMEOUT {
+                println!("FAILED SEED {seed}\n{}", failure.report);
+                continue;
+            }
+            println!("seed {seed} before shrinking:\n{}", failure.report);
+            bail!(
+                "ROOST_MODEL_SEEDS={seed}:\n{}",
+                shrink(failure).await?.report
+            );
+        }
+    }
+    Ok(())
+}
+
+fn seeds() -> Result<RangeInclusive<u64>> {
+    let Ok(text) = std::env::var("ROOST_MODEL_SEEDS") else {
+        return Ok(SEEDS);
+    };
+    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+    let parse = |seed: &str| seed.parse().context("ROOST_MODEL_SEEDS is malformed");
+    Ok(parse(first)?..=parse(last)?)
+}
+
+/// Runs a plan. An error means that the test could not be set up.
+async fn run(mut plan: Plan, timeout: Duration) -> Result<Option<Failure>> {
+    let mut world = World::start(&plan, timeout).await?;
+    let steps = std::mem::take(&mut plan.steps);
+    let result = async {
+        world.settle().await?;
+        for step in steps {
+            plan.steps.push(step);
+            if world.perform(step).await? {
+                world.check(false).await?;
+            } else {
+                plan.steps.pop();
+            }
+        }
+        world.finish().await?;
+        world.settle().await?;
+        world.check(true).await
+    };
+    let result = result.await;
+    world.phones.clear();
+    world.cluster.tear_down().await?;
+    Ok(result.err().map(|error| Failure {
+        plan,
+        report: format!("{}\n{error:#}", world.trace.join("\n")),
+    }))
+}
+
+/// Removes ever smaller runs of steps, as long as the rest still fails.
+async fn shrink(mut failure: Failure) -> Result<Failure> {
+    let deadline = Instant::now() + SHRINK_TIME_MAX;
+    let mut length = failure.plan.steps.len();
+    while length > 1 {
+        length = length.div_ceil(2);
+        let mut start = 0;
+        while start < failure.plan.steps.len() && Instant::now() < deadline {
+            let mut plan = failure.plan.clone();
+            plan.steps
+                .drain(start..plan.steps.len().min(start + length));
+            match run(plan, SHRINK_STEP_TIMEOUT).await? {
+                Some(shorter) => failure = shorter,
+                None => start += length,
+            }
+        }
+    }
+    Ok(failure)
+}

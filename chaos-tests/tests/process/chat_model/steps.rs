@@ -1,0 +1,133 @@
+//! Generates the steps of a run. A step that makes no sense in its state is skipped, so every
+//! subsequence of a run is also a run.
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::sdk_devices::{Sdk, Setting};
+
+const STEPS: usize = 60;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Send,
+    SendFile,
+    /// Sends a text that the server rejects.
+    SendTooLarge,
+    Reply,
+    React,
+    Edit,
+    /// Edits a message with a text that the server rejects.
+    EditTooLarge,
+    Delete,
+    /// Deletes a queued message locally.
+    Withdraw,
+    Toggle(Setting),
+    Accept,
+    Clear,
+    DeleteChat,
+    ToggleBlock,
+    NameContact,
+    ToggleMember,
+    Rename,
+    ToggleOnline,
+    Kill,
+    Link,
+    Transfer,
+    Export,
+    Import,
+    /// Imports all of the user's archives into two empty stores, in different orders.
+    MergeArchives,
+    Register {
+        has_lock: bool,
+    },
+    /// Takes a backup, or restores it if there is one.
+    BackUpOrRestore,
+}
+
+const WEIGHTS: [(Action, u32); 29] = [
+    (Action::Send, 24),
+    (Action::SendFile, 5),
+    (Action::SendTooLarge, 1),
+    (Action::Reply, 3),
+    (Action::React, 10),
+    (Action::Edit, 12),
+    (Action::EditTooLarge, 3),
+    (Action::Delete, 6),
+    (Action::Withdraw, 4),
+    (Action::Toggle(Setting::Pinned), 2),
+    (Action::Toggle(Setting::Muted), 2),
+    (Action::Toggle(Setting::Archived), 2),
+    (Action::Accept, 2),
+    (Action::Clear, 1),
+    (Action::DeleteChat, 2),
+    (Action::ToggleBlock, 3),
+    (Action::NameContact, 1),
+    (Action::ToggleMember, 6),
+    (Action::Rename, 1),
+    (Action::ToggleOnline, 14),
+    (Action::Kill, 2),
+    (Action::Link, 3),
+    (Action::Transfer, 3),
+    (Action::Export, 4),
+    (Action::Import, 3),
+    (Action::MergeArchives, 3),
+    (Action::Register { has_lock: false }, 1),
+    (Action::Register { has_lock: true }, 1),
+    (Action::BackUpOrRestore, 2),
+];
+
+/// The indexes are reduced to the number of devices, chats or messages that exist.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    pub(super) action: Action,
+    pub(super) device: usize,
+    pub(super) chat: usize,
+    pub(super) target: usize,
+    /// The SDK of a device that the step adds.
+    pub(super) sdk: Sdk,
+    /// Whether the device goes offline after the server, but not the device, has seen the action.
+    pub(super) loses_response: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct Plan {
+    pub(super) has_history: bool,
+    /// The SDKs of the initial devices: two of Ann, two of Bob and one of Carol.
+    pub(super) sdks: [Sdk; 5],
+    pub(super) steps: Vec<Step>,
+}
+
+impl Plan {
+    pub(super) fn generate(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let sdk = |rng: &mut StdRng| [Sdk::Native, Sdk::TypeScript][rng.random_range(0..2)];
+        let mut step = Step {
+            action: Action::Send,
+            device: 0,
+            chat: 0,
+            target: 0,
+            sdk: Sdk::Native,
+            loses_response: false,
+        };
+        let steps = (0..STEPS).map(|_| {
+            let action = WEIGHTS.choose_weighted(&mut rng, |(_, weight)| *weight);
+            step.action = action.expect("the weights are positive").0;
+            // Conflicts need several actions on the same device, chat and message.
+            for index in [&mut step.device, &mut step.chat, &mut step.target] {
+                if rng.random_bool(0.5) {
+                    *index = rng.random_range(0..840);
+                }
+            }
+            step.sdk = sdk(&mut rng);
+            step.loses_response = rng.random_bool(0.1);
+            step
+        });
+        Self {
+            steps: steps.collect(),
+            has_history: seed.is_multiple_of(3),
+            sdks: [(); 5].map(|()| sdk(&mut rng)),
+        }
+    }
+}
