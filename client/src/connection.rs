@@ -252,16 +252,14 @@ pub fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
     }
 }
 
+/// Only Roost's own error can end a session for good. A gateway may respond with any status.
 pub(crate) fn failure_from_status(server: &str, status: &tonic::Status) -> Failure {
-    let rejection = |code| ServerError::new(code, status.message());
-    match status.code() {
-        tonic::Code::Unauthenticated => {
-            Failure::Fatal(Error::Unauthenticated(rejection(Code::Unauthenticated)))
-        }
-        tonic::Code::InvalidArgument => {
-            Failure::Fatal(Error::SessionTerminated(rejection(Code::Invalid)))
-        }
-        _ => Failure::Lost(describe_grpc_status(server, status)),
+    match roost_api::status::decode_error(status) {
+        Some(error) => failure_from_goodbye(v1::Goodbye {
+            error: Some(error),
+            ..v1::Goodbye::default()
+        }),
+        None => Failure::Lost(describe_grpc_status(server, status)),
     }
 }
 

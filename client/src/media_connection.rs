@@ -241,7 +241,9 @@ fn parse_error(status: StatusCode, body: &[u8], is_head: bool) -> Error {
     let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let reason = json["message"].as_str().unwrap_or_default();
     // A proxy that cannot reach a node may return any status, but not a node's JSON body.
-    let has_no_body = is_head || status == StatusCode::RANGE_NOT_SATISFIABLE;
+    // Without a body, a refusal could be the gateway's.
+    let is_refusal = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
+    let has_no_body = is_head && !is_refusal || status == StatusCode::RANGE_NOT_SATISFIABLE;
     match code.filter(|_| has_no_body || json["code"].is_string()) {
         Some(code) => RpcError::Rejected(ServerError::new(code, reason)).into(),
         None => Error::Unreachable(format!("the server returned {status}: {reason}")),

@@ -221,13 +221,9 @@ impl RpcClient {
 /// Converts a gRPC status to a [`ServerError`]. A status without a Roost error did not come from a
 /// Roost server, so another server may succeed.
 pub fn status_to_error(server: &str, status: &Status) -> ServerError {
-    use tonic::Code as Grpc;
-    match (decode_error(status), status.code()) {
-        (Some(error), _) => ServerError::from(error),
-        (None, Grpc::Unauthenticated | Grpc::PermissionDenied) => {
-            ServerError::new(Code::Unauthenticated, status.message())
-        }
-        (None, _) => ServerError::new(Code::Unavailable, describe_grpc_status(server, status)),
+    match decode_error(status) {
+        Some(error) => ServerError::from(error),
+        None => ServerError::new(Code::Unavailable, describe_grpc_status(server, status)),
     }
 }
 
@@ -242,6 +238,8 @@ mod tests {
         for status in [
             Status::unknown("connection reset"),
             Status::unimplemented(""),
+            Status::unauthenticated("gateway"),
+            Status::permission_denied("gateway"),
             Status::internal("h2 protocol error"),
         ] {
             let error = RpcError::Rejected(status_to_error("http://a:1", &status));
