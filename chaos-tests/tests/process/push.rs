@@ -48,6 +48,13 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
         .set_push_target(PushService::Webhook, "Bob's phone")
         .await?;
 
+    // Only a contact can place a call.
+    let contact = roost_proto::accounts::SetContactRequest {
+        user: ANN.to_owned(),
+        ..Default::default()
+    };
+    account.set_contact(contact).await?;
+
     let ann = Client::connect(cluster.client_options(&ann).watch())?;
     sink.reject_next(503);
     sink.reject_next(503);
@@ -70,7 +77,8 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
             .attach(AttachOptions::default()),
     )?;
     let mut entries = phone.entries();
-    for _ in 0..2 {
+    // The notice about the contact precedes the messages.
+    for _ in 0..3 {
         let entry = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
         let cursor = entry.context("the client has stopped")?.cursor();
         phone.ack(cursor);

@@ -148,16 +148,19 @@ impl Content {
     pub fn of(envelope: &Envelope) -> Self {
         let relates_to = envelope.relates_to.as_deref();
         let content = if envelope.is_redacted {
-            Self::redacted(envelope.kind(), relates_to)
+            Self::redacted(
+                envelope.kind() == Kind::Data || envelope.is_hidden,
+                relates_to,
+            )
         } else {
             Self::parse(envelope.kind(), &envelope.body, relates_to)
         };
         content.unwrap_or(Self::UNSUPPORTED)
     }
 
-    fn redacted(kind: Kind, relates_to: Option<&Reference>) -> Result<Self, Invalid> {
+    fn redacted(is_hidden: bool, relates_to: Option<&Reference>) -> Result<Self, Invalid> {
         Ok(match Self::parse(Kind::Text, &Bytes::new(), relates_to)? {
-            Self::Post { reply_to, .. } if kind != Kind::Data => Self::Post {
+            Self::Post { reply_to, .. } if !is_hidden => Self::Post {
                 body: Body::Redacted,
                 reply_to,
             },

@@ -187,8 +187,11 @@ fn archived_message(message: Message) -> Option<wire::Message> {
         }),
         reactions: message.reactions,
         sent_at_ms: message.sent_at_ms.unwrap_or(0) as u64,
-        revision_seqs: (message.revision_seqs.into_iter())
-            .map(|(key, seq)| (key, seq as u64))
+        versions: (message.versions.into_iter())
+            .map(|(key, version)| {
+                let (seq, sent_at_ms) = (version.seq as u64, version.sent_at_ms as u64);
+                (key, wire::Version { seq, sent_at_ms })
+            })
             .collect(),
         ..wire::Message::default()
     })

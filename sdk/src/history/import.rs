@@ -11,10 +11,9 @@ use crate::store::chats::{ChatRow, ReadPosition};
 use crate::store::receipts::next_status;
 use crate::store::revisions::Revision;
 use crate::text::{is_address, is_group};
-use crate::{ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, body, clamp};
-
-/// Lowest seq of the messages that the server drops because their sender is blocked.
-const DROPPED_SEQ_MIN: i64 = 1 << 52;
+use crate::{
+    ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, Version, body, clamp,
+};
 
 /// The progress of an import.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -87,6 +86,10 @@ impl Importer {
     ) -> Result<()> {
         if let Some(state) = archived.state.as_ref().filter(|it| it.is_in_range()) {
             tx.change_state(chat, state)?;
+        }
+        if is_group(&chat.id) && chat.has_left.is_none() {
+            // The user may have left since the export.
+            tx.update_device(|device| device.contacts_fetch = Some(rand::random()))?;
         }
         chat.has_left.get_or_insert(archived.has_left);
         chat.has_sent_message |= archived.has_sent_message;
@@ -208,29 +211,29 @@ fn update(
     if matches!(status, Status::Delivered | Status::Read) {
         tx.advance_status(stored.clone(), status)?;
     }
-    let apply = |relation, by: &str, text: &str, seq| {
+    let apply = |relation, by: &str, text: &str, version| {
         let revision = Revision {
             relation,
             by,
             text,
-            seq,
+            version,
         };
         tx.apply_revision(tx.reload(stored)?, &revision)
     };
     if archived.is_deleted() {
         return apply(Relation::Deletion, &stored.author, "", None);
     }
-    // The seqs of dropped messages are above all others, but they need not be newer.
-    let order = |seq: &i64| (*seq < DROPPED_SEQ_MIN, *seq);
-    for (key, seq) in &archived.revision_seqs {
-        if stored.revision_seqs.get(key).map(order) >= Some(order(seq)) {
-            continue;
-        }
+    for (key, version) in &archived.versions {
         if !key.is_empty() {
             let emoji = archived.reactions.get(key).map_or("", String::as_str);
-            apply(Relation::Reaction, key, emoji, Some(*seq))?;
+            apply(Relation::Reaction, key, emoji, Some(*version))?;
         } else if archived.has_text() {
-            apply(Relation::Edit, &stored.author, &archived.text, Some(*seq))?;
+            apply(
+                Relation::Edit,
+                &stored.author,
+                &archived.text,
+                Some(*version),
+            )?;
         }
     }
     Ok(())
@@ -297,8 +300,11 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         message_ref: archived.message_ref.map(Into::into),
         queue_position: archived.queue_position.map(Into::into),
         sent_at_ms: Some(clamp(archived.sent_at_ms)).filter(|time| *time > 0),
-        revision_seqs: (archived.revision_seqs.into_iter())
-            .map(|(key, seq)| (key, clamp(seq)))
+        versions: (archived.versions.into_iter())
+            .map(|(key, version)| {
+                let (seq, sent_at_ms) = (clamp(version.seq), clamp(version.sent_at_ms));
+                (key, Version { seq, sent_at_ms })
+            })
             .collect(),
     }
 }

@@ -47,6 +47,10 @@ pub(crate) struct ChatRow {
     pub(crate) is_listed: Option<bool>,
     /// The members whom someone has removed and nobody has added since, oldest first.
     pub(crate) removals: Vec<Removal>,
+    /// The incarnation of a user's group. Anyone can take over the address of a deleted one.
+    pub(crate) incarnation: Option<i64>,
+    /// Sends up to this sort key were written for an earlier incarnation.
+    pub(crate) recreated_at: i64,
 }
 
 /// The removal of a group member. See "After a restore" in `docs/PROTOCOL.md`.
@@ -110,6 +114,15 @@ impl ChatRow {
         });
         self.removals
             .drain(..self.removals.len().saturating_sub(REMOVALS_MAX));
+    }
+
+    /// Returns the `Send.last_removal` that ties the send with this sort key to its group.
+    pub(super) fn intended_group(&self, sort_key: i64) -> Option<Cursor> {
+        let incarnation = self.incarnation? - i64::from(sort_key <= self.recreated_at);
+        Some(Cursor {
+            incarnation,
+            seq: 0,
+        })
     }
 
     /// Returns `Send.excluded` for the send with this sort key.

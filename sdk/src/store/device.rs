@@ -42,6 +42,8 @@ pub(crate) struct DeviceState {
     pub(crate) history_requests: Vec<(u32, i64)>,
     /// The server's time at this device's first session; 0 before it.
     pub(super) first_session_ms: i64,
+    /// See `Welcome.owner_since_ms`.
+    pub(super) owner_since_ms: i64,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use super::Transaction;
 use super::chats::ReadPosition;
 use super::device::JUMP_SEQS_MIN;
 use super::revisions::Revision;
-use crate::text::is_group;
-use crate::{Cursor, DeliveryStatus, Message, Quote, Result, body, clamp};
+use crate::text::{is_group, needs_consent};
+use crate::{Cursor, DeliveryStatus, Message, Quote, Result, Version, body, clamp};
 
 impl Transaction<'_> {
     /// Stores a frame's entries together with the new cursor. Returns the entries that are new to
@@ -64,7 +64,8 @@ impl Transaction<'_> {
             ..Message::default()
         };
         if envelope.kind() == Kind::Notice {
-            return self.apply_notice(&envelope.body, message);
+            self.apply_notice(&envelope.body, message)?;
+            return self.observe_group(envelope);
         }
         let mut chats = [&envelope.group, &envelope.to, &envelope.from].into_iter();
         let Some(chat) = chats.find(|chat| !chat.is_empty()) else {
@@ -79,9 +80,12 @@ impl Transaction<'_> {
                 relation,
                 by: &envelope.from,
                 text: content.text(),
-                seq: Some(envelope.message_ref.map_or(position, Into::into).seq),
+                version: Some(Version {
+                    seq: envelope.message_ref.map_or(position, Into::into).seq,
+                    sent_at_ms: clamp(envelope.sent_at_ms),
+                }),
             };
-            return self.handle_revision(chat, target, &revision);
+            return self.handle_revision(chat, target, &revision, clamp(envelope.owner_since_ms));
         };
         let Some(decoded) = body::decode(body) else {
             return Ok(());
@@ -103,10 +107,30 @@ impl Transaction<'_> {
             });
         }
         (message.chat, message.author) = (chat.clone(), envelope.from.clone());
+        self.observe_group(envelope)?;
         message.is_own = message.author == self.me.user;
         message.sent_at_ms = Some(clamp(envelope.sent_at_ms));
         message.message_ref = Some(envelope.message_ref.map_or(position, Into::into));
         self.store_once(envelope, message)
+    }
+
+    /// Records the incarnation of the group that an entry comes from.
+    fn observe_group(&self, envelope: &Envelope) -> Result<()> {
+        let message_ref = envelope
+            .message_ref
+            .filter(|_| needs_consent(&envelope.group));
+        let Some(incarnation) = message_ref.map(|it| clamp(it.incarnation)) else {
+            return Ok(());
+        };
+        self.update_chat(&envelope.group, |chat| {
+            if chat
+                .incarnation
+                .replace(incarnation)
+                .is_some_and(|old| old != incarnation)
+            {
+                chat.recreated_at = chat.sort_key_max;
+            }
+        })
     }
 
     fn store_once(&self, envelope: &Envelope, message: Message) -> Result<()> {

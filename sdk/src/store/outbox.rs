@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Transaction;
-use super::revisions::{RelatesTo, Revision};
+use super::revisions::{RelatesTo, Revision, is_by_former_owner};
 use crate::text::{is_address, is_group};
 use crate::{
     Content, Cursor, DeliveryStatus, Error, Message, Quote, Result, base64_bytes, body, clamp,
@@ -112,8 +112,16 @@ impl Transaction<'_> {
             relation,
             by: &self.me.user,
             text: &text,
-            seq: None,
+            version: None,
         };
+        let is_inherited = relation != Relation::Reaction
+            && target.is_own
+            && is_by_former_owner(&target, self.device()?.owner_since_ms);
+        if is_inherited {
+            return Err(Error::invalid(
+                "the message is older than this registration",
+            ));
+        }
         if !revision.is_allowed(&target) {
             return Err(Error::invalid(match relation {
                 _ if target.is_deleted() => "the message has been deleted",
@@ -315,11 +323,12 @@ impl Transaction<'_> {
             author: target.author,
             message_ref: Some(target.message_ref.into()),
         });
-        let excluded = if is_group(&row.chat) {
-            self.chat_row(&row.chat)?.excluded(row.sort_key)
-        } else {
-            Vec::new()
-        };
+        let (mut excluded, mut last_removal) = (Vec::new(), row.last_removal);
+        if is_group(&row.chat) {
+            let chat = self.chat_row(&row.chat)?;
+            last_removal = last_removal.or(chat.intended_group(row.sort_key));
+            excluded = chat.excluded(row.sort_key);
+        }
         Ok(v1::Send {
             excluded,
             id: row.id,
@@ -329,7 +338,7 @@ impl Transaction<'_> {
             sent_at_ms: row.sent_at_ms.unwrap_or_default() as u64,
             relates_to: relates_to.map(Box::new),
             status_of,
-            last_removal: row.last_removal.map(|position| Box::new(position.into())),
+            last_removal: last_removal.map(|position| Box::new(position.into())),
             ..v1::Send::default()
         })
     }

@@ -3,10 +3,12 @@
 //! A stored message is its *confirmed* state with these revisions on top. Every change to the
 //! confirmed state goes through [`Transaction::rebase`], so a rejected revision leaves no trace.
 
+use roost_api::v1::Code;
+
 use super::Transaction;
 use super::outbox::{OutboxRow, Payload};
 use super::revisions::Revision;
-use crate::{Message, Result};
+use crate::{Message, Result, Version};
 
 impl Transaction<'_> {
     /// Returns a message without the pending revisions.
@@ -69,6 +71,17 @@ impl Transaction<'_> {
         target.map_or(Ok(()), |it| self.rebase(it, Some(row.sort_key), revision))
     }
 
+    /// Rejects the edits that exceed the server's limit. Otherwise, a retry of the edited message
+    /// would carry the edit's text, and would be rejected too.
+    pub(super) fn reject_oversized_edits(&self, bytes_max: u32) -> Result<()> {
+        const SQL: &str = "SELECT data FROM outbox
+            WHERE octet_length(data ->> '$.payload.Revision.text') > ? LIMIT 1";
+        while let Some(row) = self.documents(SQL, [bytes_max])?.pop() {
+            self.reject(row, Code::TooLarge)?;
+        }
+        Ok(())
+    }
+
     /// Deletes the file and the text that the pending revisions of a message keep for a rollback.
     pub(super) fn forget_originals(&self, message: &Message) -> Result<()> {
         let confirmed = self.confirmed(message.clone())?;
@@ -105,7 +118,10 @@ impl OutboxRow {
             relation: self.relates_to.as_ref()?.relation(),
             by,
             text,
-            seq,
+            version: seq.map(|seq| Version {
+                seq,
+                sent_at_ms: self.sent_at_ms.unwrap_or(0),
+            }),
         })
     }
 }

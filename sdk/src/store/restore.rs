@@ -26,6 +26,7 @@ impl Transaction<'_> {
             "DELETE FROM dedup WHERE sent_at_ms < ?",
             [oldest_ms - clamp(welcome.ttl_max_ms)],
         )?;
+        self.reject_oversized_edits(welcome.body_bytes_max)?;
         let restores: Vec<_> = welcome
             .restores
             .iter()
@@ -44,6 +45,7 @@ impl Transaction<'_> {
             device.account.server_history_ms = clamp(welcome.history_ms);
             device.account.can_report = welcome.accepts_reports;
             device.restores = restores;
+            device.owner_since_ms = clamp(welcome.owner_since_ms);
             if device.first_session_ms == 0 {
                 device.first_session_ms = clamp(welcome.server_time_ms);
             }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Transaction;
 use super::device::JUMP_SEQS_MIN;
 use crate::text::is_group;
-use crate::{Content, Cursor, Message, Result};
+use crate::{Content, Cursor, Message, Result, Version};
 
 /// Maximum number of early revisions per chat. The oldest are dropped.
 const EARLY_REVISIONS_MAX: u32 = 4_096;
@@ -25,8 +25,8 @@ pub(crate) struct Revision<'a> {
     pub(crate) relation: Relation,
     pub(crate) by: &'a str,
     pub(crate) text: &'a str,
-    /// The seq in the revision's own ref. Unset until the server has accepted it.
-    pub(crate) seq: Option<i64>,
+    /// Unset until the server has accepted the revision.
+    pub(crate) version: Option<Version>,
 }
 
 /// The queue that a message ref points into.
@@ -86,7 +86,7 @@ impl Transaction<'_> {
         // Incarnation 0 cannot be resolved while the chat is empty.
         const TAKE: &str = "DELETE FROM early_revisions
             WHERE chat = ? AND side = ? AND incarnation IN (0, ?) AND seq = ?
-            RETURNING author, relation, text, awaits_response, revision_seq";
+            RETURNING author, relation, text, awaits_response, version";
         let Some(key @ (chat, side, incarnation, seq)) = ref_key(message) else {
             return Ok(());
         };
@@ -97,8 +97,8 @@ impl Transaction<'_> {
             "REPLACE INTO message_refs VALUES (?, ?, ?, ?, ?)"
         };
         self.execute(sql, (chat, side, incarnation, seq, message.sort_key))?;
-        for (by, relation, text, awaits_response, seq) in
-            self.rows::<(String, i32, String, bool, Option<i64>)>(TAKE, key)?
+        for (by, relation, text, awaits_response, version) in
+            self.rows::<(String, i32, String, bool, String)>(TAKE, key)?
         {
             // Otherwise, a sender could delete a message before it is written.
             if is_archived || awaits_response && message.is_own {
@@ -109,7 +109,7 @@ impl Transaction<'_> {
                         relation,
                         by: &by,
                         text: &text,
-                        seq,
+                        version: serde_json::from_str(&version)?,
                     },
                 )?;
             }
@@ -130,7 +130,7 @@ impl Transaction<'_> {
                     relation: Relation::Deletion,
                     by: &message.author,
                     text: "",
-                    seq: None,
+                    version: None,
                 },
                 false,
             )?;
@@ -144,9 +144,13 @@ impl Transaction<'_> {
         chat: &str,
         target: &Target,
         revision: &Revision<'_>,
+        owner_since_ms: i64,
     ) -> Result<()> {
         let key = self.resolve(chat, &target.author, target.message_ref.into())?;
         if let Some(message) = self.find_by_key(key)? {
+            if message.author == revision.by && is_by_former_owner(&message, owner_since_ms) {
+                return Ok(());
+            }
             return self.apply_revision(message, revision);
         }
         let awaits_response = target.author == self.me.user
@@ -183,7 +187,7 @@ impl Transaction<'_> {
             relation,
             by,
             mut text,
-            seq: revision_seq,
+            version,
         } = revision;
         if relation == Relation::Deletion {
             text = "";
@@ -200,7 +204,7 @@ impl Transaction<'_> {
                 relation as i32,
                 text,
                 awaits_response,
-                revision_seq,
+                serde_json::to_string(&version)?,
             ),
         )?;
         self.execute(PRUNE, (chat, EARLY_REVISIONS_MAX))
@@ -232,26 +236,26 @@ impl Revision<'_> {
             relation,
             by,
             text,
-            seq,
+            version,
         } = self;
         if !self.is_allowed(message) {
             return;
         }
-        if let Some(seq) = seq {
+        // A response, an archive and the copies from other devices can overtake each other.
+        if let Some(version) = version.filter(|_| relation != Relation::Deletion) {
             let key = if relation == Relation::Reaction {
                 by
             } else {
                 ""
             };
-            // A response and the copies from the user's other devices can overtake each other.
-            // Seqs on different sides of a jump are not comparable.
-            let is_newer = |last: &i64| *last >= seq && last.abs_diff(seq) < JUMP_SEQS_MIN;
-            if relation != Relation::Deletion
-                && message.revision_seqs.get(key).is_some_and(is_newer)
+            if message
+                .versions
+                .get(key)
+                .is_some_and(|last| !is_newer(version, *last))
             {
                 return;
             }
-            message.revision_seqs.insert(key.to_owned(), seq);
+            message.versions.insert(key.to_owned(), version);
         }
         match relation {
             Relation::Reaction if text.is_empty() => drop(message.reactions.remove(by)),
@@ -284,6 +288,20 @@ impl Revision<'_> {
             Relation::Deletion => self.by == message.author || is_group(&message.chat),
             Relation::Reply | Relation::Unspecified => false,
         }
+    }
+}
+
+/// Whether a message is older than its author's `Welcome.owner_since_ms`.
+pub(super) fn is_by_former_owner(message: &Message, owner_since_ms: i64) -> bool {
+    message.sent_at_ms.is_some_and(|time| time < owner_since_ms)
+}
+
+fn is_newer(version: Version, last: Version) -> bool {
+    // Seqs on different sides of a restore or a block are not comparable.
+    if version.seq.abs_diff(last.seq) < JUMP_SEQS_MIN {
+        version.seq > last.seq
+    } else {
+        (version.sent_at_ms, version.seq) > (last.sent_at_ms, last.seq)
     }
 }
 

@@ -46,7 +46,7 @@ CREATE TABLE early_revisions (
   chat TEXT, side INTEGER, incarnation INTEGER, seq INTEGER, author TEXT, relation INTEGER,
   text TEXT NOT NULL,
   awaits_response INTEGER NOT NULL,
-  revision_seq INTEGER,
+  version TEXT NOT NULL,
   PRIMARY KEY (chat, side, incarnation, seq, author, relation)
 ) STRICT;
 

@@ -100,7 +100,7 @@ fn apply(tx: &Transaction<'_>, message: &Message, step: Step) -> Result<()> {
         Step::DeleteLocally => tx.delete_locally(&tx.reload(message)?),
         Step::DeleteOnOtherDevice => {
             let deletion = Revision {
-                seq: None,
+                version: None,
                 relation: Relation::Deletion,
                 by: "ann",
                 text: "",

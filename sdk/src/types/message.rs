@@ -49,10 +49,18 @@ pub struct Message {
     /// The server's time when the author's device first sent the message. Unset until it is
     /// accepted.
     pub sent_at_ms: Option<i64>,
-    /// Orders concurrent changes: the seq of each user's last reaction, and under the key `""`, of
-    /// the last edit.
+    /// The version of each user's last reaction, and under the key `""`, of the last edit.
     #[serde(default)]
-    pub revision_seqs: HashMap<String, i64>,
+    pub versions: HashMap<String, Version>,
+}
+
+/// Orders the reactions or edits of one user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// The seq in the ref of the reaction or edit itself.
+    pub seq: i64,
+    /// The server's time when it was first sent.
+    pub sent_at_ms: i64,
 }
 
 /// A position in a user's queue or in a group.

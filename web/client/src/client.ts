@@ -12,7 +12,7 @@ import { userIdFromToken } from './app_ids.js'
 import { Bot, type BotReply } from './bot.js'
 import { getText, isImage, mediaKind } from './core/body.js'
 import {
-  acceptPeer,
+  acceptChat,
   changeState,
   clearChatStep,
   flagAfter,
@@ -35,7 +35,6 @@ import {
   type Chat,
   type Content,
   getMetadata,
-  isGroup,
   type Message,
   PRESENCE_HIDDEN,
   type ReadTransaction,
@@ -707,10 +706,10 @@ export class Roost {
     const flags = Object.entries({ pinned, muted, archived }).filter(([, it]) => it !== undefined)
     await this.#update([chat], async (tx) => {
       const stored = await getOrCreateChat(tx, chat, Date.now())
-      if (patch.isMessageRequest === false) await acceptRequest(tx, stored)
+      if (patch.isMessageRequest === false) await acceptChat(tx, stored, Date.now())
       for (const [name, isSet] of flags as ['pinned' | 'muted' | 'archived', boolean][])
         await changeState(tx, stored, {
-          [name]: flagAfter(stored.state?.[name], isSet, Date.now()),
+          [name]: await flagAfter(tx, stored.state?.[name], isSet, Date.now()),
         })
       tx.put('chats', { ...stored, ...local, isHidden: undefined })
     })
@@ -1001,21 +1000,12 @@ export class Roost {
   }
 }
 
-/**
- * Records that the user has accepted a chat. The server learns that a group was accepted from a
- * read mark, so one is scheduled even if there is nothing to read. The caller stores `chat`.
- */
-async function acceptRequest(tx: WriteTransaction, chat: Chat): Promise<void> {
-  if (!isGroup(chat.id)) return acceptPeer(tx, chat, Date.now())
-  if (!chat.isMessageRequest) return
-  chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
-  chat.readUpTo = undefined
-}
-
 /** Makes a user a contact or not, on all devices. Either way, they are no longer a stranger. */
 async function setAccepted(tx: WriteTransaction, id: string, isSet: boolean): Promise<void> {
   const chat = (await tx.get('chats', id)) ?? { id, timestampMs: 0, unread: 0, isHidden: true }
-  await changeState(tx, chat, { accepted: flagAfter(chat.state?.accepted, isSet, Date.now()) })
+  await changeState(tx, chat, {
+    accepted: await flagAfter(tx, chat.state?.accepted, isSet, Date.now()),
+  })
   tx.put('chats', chat)
 }
 

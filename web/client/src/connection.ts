@@ -172,11 +172,15 @@ export class Connection {
 
   #handleWelcome(welcome: Welcome): void {
     const { store, onOpened, onTransfersChanged } = this.#options
+    const nowMs = Date.now()
     this.#state = 'open'
     this.#acknowledgedCursor = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome)))
+      // The welcome may undo an edit.
+      const rows = await store.read((tx) => tx.scan('outbox'))
+      if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome, nowMs)))
         onTransfersChanged()
+      this.#notifyChanged(rows.filter(({ original }) => original).map(({ to }) => to))
       await this.#sendPending()
       for (const chat of await store.read((tx) => tx.scan('chats'))) await this.#markRead(chat)
     })
@@ -253,6 +257,9 @@ export class Connection {
     if (!chat?.lastIncoming) return
     const { id, lastIncoming, readUpTo = 0, unread, isMessageRequest } = chat
     this.#pendingReadMarks.delete(id)
+    // The other devices must learn of the acceptance even if the messages stay unread.
+    if (unread > 0 && chat.isAcceptancePending && this.#acknowledgedCursor)
+      this.#runEffects([this.#session.markRead(id, { ...this.#acknowledgedCursor, seq: 0 })])
     const lastSentReadMark = this.#sentReadMarks.get(id)
     if (
       unread > 0 ||
@@ -273,8 +280,10 @@ export class Connection {
   async #handleReadConfirmed(id: string, upTo: Cursor): Promise<void> {
     await this.#options.store.write(async (tx) => {
       const chat = await tx.get('chats', id)
-      if (chat?.lastIncoming && covers(upTo, chat.lastIncoming.queuePosition))
-        tx.put('chats', { ...chat, readUpTo: chat.lastIncoming.sortKey })
+      if (!chat?.lastIncoming) return
+      const isRead = covers(upTo, chat.lastIncoming.queuePosition)
+      const readUpTo = isRead ? chat.lastIncoming.sortKey : chat.readUpTo
+      tx.put('chats', { ...chat, readUpTo, isAcceptancePending: undefined })
     })
   }
 

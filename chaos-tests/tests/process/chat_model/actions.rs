@@ -80,7 +80,7 @@ impl World {
         let (&id, device) = devices.nth(step.device).expect("there are devices");
         let peers: Vec<_> = USERS.iter().filter(|user| **user != device.user).collect();
         // Most traffic is between Ann and Bob, who have several devices.
-        let peer = *peers[usize::from(step.chat % 5 == 0)];
+        let peer = *peers[usize::from(step.chat.is_multiple_of(5))];
         Actor {
             id,
             user: device.user,
@@ -275,9 +275,10 @@ impl World {
 
     async fn revise(&mut self, step: Step, actor: Actor) -> Result<bool> {
         let Actor { id, chat, .. } = actor;
+        let unsent = self.model.unsent(id);
         let is_possible = |message: &Shown, is_own: bool| match step.action {
             Action::React => !message.is_queued,
-            Action::EditTooLarge => is_own && !message.is_queued,
+            Action::EditTooLarge => is_own && !unsent.contains(&message.id),
             Action::Withdraw => message.is_queued,
             // In a group, the server decides who may delete a message.
             Action::Delete => is_own || chat == GROUP,
@@ -318,8 +319,10 @@ impl World {
     }
 
     fn start_losing_response(&mut self, step: Step, actor: Actor) -> bool {
-        // The server does not remember a rejection that is lost with a restore.
-        let is_deaf = step.loses_response && actor.is_online && self.model.backup.is_none();
+        // The server may accept the retry of a send that it has rejected, or forgotten in a restore.
+        let is_accepted = actor.chat != GROUP || self.model.members.contains(actor.user);
+        let is_deaf =
+            step.loses_response && actor.is_online && is_accepted && self.model.backup.is_none();
         if is_deaf {
             self.describe("(response lost)");
             self.phone(actor.id).link.set_mode(Mode::Deaf);
@@ -348,7 +351,7 @@ impl World {
         let is_member = self.model.members.contains(member);
         let has_backup = self.model.backup.is_some();
         // After a restore, a device that has missed the addition would exclude the member.
-        let may_add = !has_backup && !(self.has_restored && self.has_offline_device());
+        let may_add = !(has_backup || self.has_restored && self.has_offline_device());
         if step.action == Action::Rename && is_owner {
             let name = format!("Group {}", self.next_number());
             self.model.rename(&name);

@@ -35,6 +35,8 @@ pub(super) struct User {
     pub(super) blocked: BTreeSet<UserId>,
     /// The messages that arrived while all devices were offline.
     unacknowledged: BTreeSet<MessageId>,
+    /// The clock at the last registration, where the server's history starts.
+    registered_at: usize,
 }
 
 /// One user's view of a chat.
@@ -51,6 +53,8 @@ pub(super) struct Chat {
     pub(super) contact_name: String,
     /// The clock of the last message or group change.
     changed_at: usize,
+    /// The clock at which the user was last added to the group.
+    joined_at: usize,
 }
 
 #[derive(Clone)]
@@ -121,8 +125,9 @@ pub(super) struct Archive {
 impl Model {
     /// Adds an online device.
     pub(super) fn link(&mut self, id: DeviceId, user: UserId) {
-        let messages = self.users.entry(user).or_default().messages();
-        let history = messages.filter(|_| self.has_history);
+        let account = self.users.entry(user).or_default();
+        let history = (account.messages())
+            .filter(|it| self.has_history && it.accepted_at > account.registered_at);
         let device = DeviceState {
             user,
             is_online: true,
@@ -136,7 +141,8 @@ impl Model {
     /// same person.
     pub(super) fn register(&mut self, id: DeviceId, user_id: UserId, has_lock: bool) {
         self.devices.retain(|_, device| device.user != user_id);
-        let user = self.user(user_id);
+        let user = self.users.entry(user_id).or_default();
+        user.registered_at = self.clock;
         let held = std::mem::take(&mut user.unacknowledged);
         for (chat_id, chat) in &mut user.chats {
             chat.messages.retain(|id, _| held.contains(id));
@@ -219,6 +225,15 @@ impl Model {
         self.send(device, chat, id, Content::Revision(Revision::Deletion));
     }
 
+    /// Returns the messages in a device's outbox that have never been sent.
+    pub(super) fn unsent(&self, device: DeviceId) -> Vec<MessageId> {
+        let posts = self.devices[&device]
+            .outbox
+            .iter()
+            .filter(|send| send.is_post());
+        posts.map(|send| send.id.clone()).collect()
+    }
+
     pub(super) fn accept(&mut self, device: DeviceId, chat_id: ChatId) {
         let DeviceState { is_online, .. } = *self.device(device);
         let chat = self.chat_of(device, chat_id);
@@ -263,6 +278,11 @@ impl Model {
         let is_request = self.chat(member, ANN).is_accepted.map(|value| !value);
         // Another device may have accepted Ann without having synced that.
         let is_request = is_request.filter(|value| *value || self.is_all_online(member));
+        // A device on which the user has tried to write treats the group as accepted.
+        let mut devices = self.devices.values().filter(|device| device.user == member);
+        let has_written = devices.any(|it| !it.rejected.is_empty() || !it.outbox.is_empty());
+        let is_request = is_request.filter(|_| !has_written);
+        self.chat(member, GROUP).joined_at = self.clock;
         let settings = &mut self.chat(member, GROUP).settings;
         settings.insert(Setting::MessageRequest, is_request);
         // The SDKs unarchive a group whose invitation the user has declined.
@@ -390,6 +410,11 @@ impl Model {
     fn flush(&mut self, device: DeviceId) {
         let sender = self.device(device).user;
         for send in std::mem::take(&mut self.device(device).outbox) {
+            // The message may be older than the invitation that it would accept.
+            let settings = &mut self.chat(sender, send.chat).settings;
+            if send.is_post() && settings.get(&Setting::MessageRequest) == Some(&Some(true)) {
+                settings.insert(Setting::MessageRequest, None);
+            }
             if !self.is_allowed(sender, &send) {
                 let rejected = &mut self.device(device).rejected;
                 rejected.extend(send.is_post().then_some(send.id));
@@ -410,12 +435,19 @@ impl Model {
         let is_allowed_in_group =
             self.members.contains(sender) && self.members.is_disjoint(&send.excluded);
         let mut messages = self.users[sender].messages();
-        let is_author = messages.any(|it| it.shown.id == send.id && it.author == sender);
+        // A member who has rejoined is a new member.
+        let joined_at = self.users[sender]
+            .chats
+            .get(send.chat)
+            .map_or(0, |chat| chat.joined_at);
+        let is_author = messages
+            .any(|it| it.shown.id == send.id && it.author == sender && it.accepted_at > joined_at);
         (send.chat != GROUP || is_allowed_in_group)
             && match &send.content {
                 Content::Post { shown, .. } => !shown.is_rejected,
                 Content::Revision(Revision::Deletion) => is_author || sender == ANN,
-                Content::Revision(Revision::Reaction(_) | Revision::Edit(_)) => true,
+                Content::Revision(Revision::Edit(_)) => is_author,
+                Content::Revision(Revision::Reaction(_)) => true,
                 Content::Invalid => false,
             }
     }
@@ -433,6 +465,9 @@ impl Model {
         let (author, clock) = (self.devices[&writer].user, self.clock);
         let chat = self.chat(user, chat_id);
         match (&send.content, chat.messages.get_mut(&send.id)) {
+            // The server cannot tell whether a member who has rejoined has the message.
+            (Content::Revision(Revision::Edit(_)), Some(message))
+                if message.accepted_at < chat.joined_at => {}
             (Content::Revision(revision), Some(message)) => {
                 message.revised_at = clock;
                 revise(&mut message.shown, author, revision);

@@ -105,6 +105,7 @@ impl Replica {
             is_lookup_budget_exhausted: self.is_lookup_budget_exhausted(&request.user)?,
             newest_seq: row.next_seq - 1,
             lost_seqs: row.lost_seqs.clone(),
+            owner_since_ms: row.owner_since_ms,
         })
     }
 

@@ -1,12 +1,13 @@
 //! Apple Push Notification service, over HTTP/2 with token-based authentication.
 //!
-//! iOS shows an alert for every notification. The alert text is the app's localized string for the
-//! key `ROOST_MESSAGE` or `ROOST_CALL`. The app's notification service extension may replace it
-//! with the message that it fetches.
+//! The text of an alert is the app's localized string for the key `ROOST_MESSAGE` or `ROOST_CALL`.
+//! The app's notification service extension may replace it with the message that it fetches. Alerts
+//! have no collapse id, because each would then replace the previous one on the screen.
 
 use parking_lot::Mutex;
 use reqwest::{Client, StatusCode, header};
 use roost_base::config::Push;
+use roost_proto::storage::PushKind;
 use serde_json::{Value, json};
 
 use super::jwt::SigningKey;
@@ -56,17 +57,20 @@ impl Apns {
 
     pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
         let expires_at = (notification.now_ms / 1000).saturating_add(notification.ttl.as_secs());
-        let (text, level) = if notification.urgent {
-            ("ROOST_CALL", "time-sensitive")
-        } else {
-            ("ROOST_MESSAGE", "active")
+        let alert = |text, level| {
+            let aps = json!({
+                "alert": { "loc-key": text },
+                "interruption-level": level,
+                "mutable-content": 1,
+                "sound": "default",
+            });
+            (aps, "alert", 10)
         };
-        let body = json!({"aps": {
-            "alert": { "loc-key": text },
-            "interruption-level": level,
-            "mutable-content": 1,
-            "sound": "default",
-        }});
+        let (aps, push_type, priority) = match notification.kind {
+            PushKind::Alert => alert("ROOST_MESSAGE", "active"),
+            PushKind::Call => alert("ROOST_CALL", "time-sensitive"),
+            PushKind::Silent => (json!({ "content-available": 1 }), "background", 5),
+        };
         let request = self.http.post(format!(
             "{}/3/device/{}",
             self.url, notification.target.token
@@ -77,11 +81,10 @@ impl Apns {
                 format!("bearer {}", self.provider_token(notification.now_ms)),
             )
             .header("apns-topic", &self.topic)
-            .header("apns-push-type", "alert")
-            .header("apns-priority", 10)
+            .header("apns-push-type", push_type)
+            .header("apns-priority", priority)
             .header("apns-expiration", expires_at)
-            .header("apns-collapse-id", "messages")
-            .body(body.to_string());
+            .body(json!({ "aps": aps }).to_string());
         let response = request.send().await;
         let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
         match response.status() {

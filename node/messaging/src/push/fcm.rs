@@ -3,6 +3,7 @@
 
 use reqwest::{Client, StatusCode, header};
 use roost_base::config::Push;
+use roost_proto::storage::PushKind;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
@@ -57,14 +58,20 @@ impl Fcm {
 
     pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
         let token = self.access_token(notification.now_ms).await?;
+        // Android delays normal-priority messages while the phone is asleep, and downgrades an app
+        // whose high-priority messages show nothing.
+        let (reason, priority) = match notification.kind {
+            PushKind::Alert => ("message", "HIGH"),
+            PushKind::Call => ("call", "HIGH"),
+            PushKind::Silent => ("data", "NORMAL"),
+        };
         let body = json!({"message": {
             "token": notification.target.token,
-            "data": { "wake": if notification.urgent { "call" } else { "message" } },
+            "data": { "wake": reason },
             "android": {
-                // Android delays lower-priority messages while the phone is asleep.
-                "priority": "HIGH",
+                "priority": priority,
                 "ttl": format!("{}s", notification.ttl.as_secs()),
-                "collapse_key": "messages",
+                "collapse_key": reason,
             },
         }});
         let request = self.http.post(&self.url).bearer_auth(token);

@@ -20,7 +20,7 @@ use roost_base::metrics;
 use roost_cluster::replica::ExternalJob;
 use roost_cluster::router::Router;
 use roost_proto::accounts::PushService;
-use roost_proto::storage::{PushTarget, SendPush, job};
+use roost_proto::storage::{PushKind, PushTarget, SendPush, job};
 
 use crate::jobs::http_client::SetupError;
 use crate::jobs::{AttemptOutcome, JobHandler};
@@ -105,7 +105,7 @@ pub fn validate_token(
 struct Notification<'a> {
     user: &'a str,
     target: &'a PushTarget,
-    urgent: bool,
+    kind: PushKind,
     /// Wall-clock time, in milliseconds since the Unix epoch.
     now_ms: u64,
     /// Maximum time that the service may store the notification while the device is unreachable.
@@ -211,7 +211,7 @@ impl PushHandler {
         let notification = Notification {
             user: &wake.user,
             target,
-            urgent: wake.urgent,
+            kind: wake.kind(),
             now_ms: (self.router.context.wall_clock)(),
             ttl: Duration::from_millis(remaining_ms),
         };

@@ -124,7 +124,11 @@ async fn deliver(settings: &Push, target: &PushTarget, urgent: bool) -> Result<(
     let notification = Notification {
         user: "+4915100000001",
         target,
-        urgent,
+        kind: if urgent {
+            PushKind::Call
+        } else {
+            PushKind::Alert
+        },
         now_ms: NOON_MS,
         ttl: Duration::from_secs(60),
     };
@@ -345,7 +349,7 @@ async fn retries_later_when_service_is_down() {
             job: Some(job::Job::SendPush(SendPush {
                 user: "+4915100000001".to_owned(),
                 target: Some(target(PushService::Webhook, "phone")),
-                urgent: false,
+                kind: PushKind::Alert.into(),
                 scheduled_ms: NOON_MS,
                 expires_ms: NOON_MS + 86_400_000,
                 resend_count: 0,

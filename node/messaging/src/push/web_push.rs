@@ -5,6 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use reqwest::{Client, StatusCode, Url, header};
 use roost_base::config::{Push, is_loopback};
+use roost_proto::storage::PushKind;
 use serde_json::json;
 
 use super::jwt::SigningKey;
@@ -40,10 +41,11 @@ impl WebPush {
         // could be inside the cluster's own network.
         let endpoint = allowed_endpoint(&self.hosts, &notification.target.token);
         let endpoint = endpoint.ok_or(Error::NotConfigured)?;
-        let urgency = if notification.urgent {
-            "high"
-        } else {
-            "normal"
+        let urgency = match notification.kind {
+            PushKind::Call => "high",
+            PushKind::Alert => "normal",
+            // Browsers require a visible notification for every push.
+            PushKind::Silent => return Ok(()),
         };
         let request = self.http.post(endpoint.clone());
         let request = request

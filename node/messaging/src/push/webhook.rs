@@ -2,6 +2,7 @@
 
 use reqwest::Client;
 use roost_base::config::Push;
+use roost_proto::storage::PushKind;
 use serde_json::json;
 
 use super::{Error, Notification, send_request};
@@ -34,7 +35,8 @@ impl Webhook {
             "user": notification.user,
             "device": notification.target.device,
             "token": notification.target.token,
-            "urgent": notification.urgent,
+            "urgent": notification.kind == PushKind::Call,
+            "silent": notification.kind == PushKind::Silent,
         });
         let request = self.http.post(&self.url);
         let request = sign_request(request, &self.secret, notification.now_ms / 1000, &body);

@@ -119,6 +119,7 @@ async fn handle_hello(
         ttl_default_ms: settings.queue.ttl_max_ms,
         ttl_max_ms: settings.queue.ttl_max_ms,
         history_ms: settings.queue.history_ms,
+        owner_since_ms: authenticated.owner_since_ms,
         accepts_reports: !accounts.router.context.config.app.report_service.is_empty(),
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,

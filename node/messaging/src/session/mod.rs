@@ -126,6 +126,8 @@ struct SessionContext {
     /// Whether the user has other devices, which get copies of the messages that this device sends.
     /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
+    /// See `Welcome.owner_since_ms`.
+    owner_since_ms: u64,
     /// Whether the user's lookup budget may be exhausted. Updated each time the session attaches.
     is_lookup_budget_exhausted: AtomicBool,
     /// Tracks work that outlives the session.
@@ -358,12 +360,14 @@ impl Sessions {
     }
 
     fn start_session<'a>(&self, login: Login, outgoing: &'a Outgoing) -> Session<'a> {
+        let owner_since_ms = login.welcome.owner_since_ms;
         outgoing.send(Out::Welcome(login.welcome));
         let context = Arc::new(SessionContext {
             router: Arc::clone(&self.router),
             settings: Arc::clone(&self.settings),
             limiter: Arc::clone(&self.limiter),
             identity: login.identity,
+            owner_since_ms,
             has_other_devices: AtomicBool::new(login.has_other_devices),
             is_lookup_budget_exhausted: AtomicBool::new(login.is_lookup_budget_exhausted),
             tasks: self.tasks.clone(),

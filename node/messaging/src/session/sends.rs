@@ -21,9 +21,9 @@ use roost_base::ids::{ShardId, UserId, validate_message_id};
 use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
-use roost_proto::content::{Content, Invalid};
+use roost_proto::content::{Body, Content, Invalid};
 use roost_proto::storage::{self, SendItem, outcome};
-use roost_proto::v1::{Code, Error, Kind, Relation, Send, SendResponse, Status};
+use roost_proto::v1::{Code, Error, Kind, Send, SendResponse, Status};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -348,21 +348,28 @@ impl Sends {
             Code::Unspecified => (send.body, send.relates_to, send.excluded),
             _ => Default::default(),
         };
-        // If a deletion expired, it would redact the queued message but leave the delivered one.
-        let is_deletion = relates_to
-            .as_ref()
-            .is_some_and(|target| target.relation() == Relation::Deletion);
+        // If an edit or deletion expired, it would redact the queued message but leave the
+        // delivered one.
+        let redacts = relates_to.as_ref().is_some_and(|target| target.redacts());
+        let violation = validation.as_ref().err().copied();
+        let Summary { file_id, is_hidden } = validation.unwrap_or_default();
         QueuedSend {
             received_at: Instant::now(),
-            violation: validation.as_ref().err().copied(),
+            violation,
             item: SendItem {
                 producer_id: send.producer_id,
                 position: send.position,
                 kind: send.kind,
-                file_id: validation.ok().flatten().unwrap_or_default(),
+                file_id,
+                is_hidden,
+                owner_since_ms: if redacts {
+                    self.context.owner_since_ms
+                } else {
+                    0
+                },
                 body,
                 sent_at_ms: send.sent_at_ms,
-                ttl_ms: if send.ttl_ms == 0 || is_deletion {
+                ttl_ms: if send.ttl_ms == 0 || redacts {
                     queue.ttl_max_ms
                 } else {
                     send.ttl_ms
@@ -471,8 +478,16 @@ fn record_metrics(response: &SendResponse, received_at: Instant) {
     }
 }
 
-/// Checks a message's content and options. Returns the id of its file, if that is well-formed.
-fn validate(send: &Send, ttl_max_ms: u64) -> Result<Option<String>, Invalid> {
+/// The facts about a body that the shard needs, so that it never has to decode one.
+#[derive(Default)]
+struct Summary {
+    /// Empty unless the message has a file with a well-formed id.
+    file_id: String,
+    is_hidden: bool,
+}
+
+/// Checks a message's content and options.
+fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
     let content = Content::parse(send.kind(), &send.body, send.relates_to.as_deref())?;
     if send.ttl_ms > ttl_max_ms {
         return Err(Invalid("the time to live exceeds Welcome.ttl_max_ms"));
@@ -496,7 +511,17 @@ fn validate(send: &Send, ttl_max_ms: u64) -> Result<Option<String>, Invalid> {
             content.file().map(|file| &file.id)
         }
     };
-    Ok(id.filter(|id| BlobId::parse(id).is_some()).cloned())
+    let id = id.filter(|id| BlobId::parse(id).is_some());
+    Ok(Summary {
+        file_id: id.cloned().unwrap_or_default(),
+        is_hidden: matches!(
+            content,
+            Content::Post {
+                body: Body::Data,
+                ..
+            }
+        ),
+    })
 }
 
 #[cfg(test)]

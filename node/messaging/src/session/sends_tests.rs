@@ -512,7 +512,8 @@ fn file_id_is_extracted_from_files_and_stanzas() {
             body: body.into(),
             ..Send::default()
         };
-        super::validate(&send, 0).expect("the message is valid")
+        let summary = super::validate(&send, 0).expect("the message is valid");
+        Some(summary.file_id).filter(|id| !id.is_empty())
     };
     let id = "ab".repeat(16);
     let stanza = Stanza {

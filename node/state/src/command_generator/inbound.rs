@@ -186,6 +186,8 @@ impl Generator<'_> {
             group: group.to_owned(),
             member: 0,
             urgent: self.rarely(),
+            is_hidden: false,
+            owner_since_ms: 0,
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
             file_id: self.rarely_with(Self::name),
             is_redacted: false,

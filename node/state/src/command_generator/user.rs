@@ -45,6 +45,8 @@ impl Generator<'_> {
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
             rejection: self.rarely_with(|_| Code::TooLarge.into()),
             urgent: self.rarely(),
+            is_hidden: self.rarely(),
+            owner_since_ms: if self.rarely() { self.now_ms } else { 0 },
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
             content_hash: self.number_below(3),
             status_of: self.rarely_with(Self::cursor),

@@ -29,11 +29,16 @@ const CLOCK_SKEW_MARGIN_MS = 300_000
 /** The acceptance that follows from an action on another device. Any explicit choice replaces it. */
 export const INFERRED_ACCEPTANCE: SharedState = { accepted: { isSet: true, changedMs: 0 } }
 
-/** Returns a flag that replaces `old` in a merge, even if the clock is behind. */
-export const flagAfter = (old: Flag | undefined, isSet: boolean, nowMs: number): Flag => ({
-  isSet,
-  changedMs: Math.max(nowMs, (old?.changedMs ?? -1) + 1),
-})
+/** Returns a flag that replaces `old` in a merge. `nowMs` is this device's time, which may be wrong. */
+export async function flagAfter(
+  tx: WriteTransaction,
+  old: Flag | undefined,
+  isSet: boolean,
+  nowMs: number,
+): Promise<Flag> {
+  const serverTimeMs = nowMs + ((await getMetadata(tx, 'clockOffsetMs')) ?? 0)
+  return { isSet, changedMs: Math.max(serverTimeMs, (old?.changedMs ?? -1) + 1) }
+}
 
 /** Returns the fields of `other` that win a merge with `state`. */
 export function newerFields(state: SharedState = {}, other: SharedState = {}): SharedState {
@@ -67,12 +72,19 @@ export async function applyStates(tx: WriteTransaction, states: ChatState[]): Pr
   return states.map(({ chat }) => chat)
 }
 
-/** Records that the user wants a direct chat's messages. The caller stores `chat`. */
-export async function acceptPeer(tx: WriteTransaction, chat: Chat, nowMs: number): Promise<void> {
-  const accepted = chat.state?.accepted
-  // The profile also changes when an XMPP client removes the contact.
-  if (!isGroup(chat.id) && !(accepted?.isSet && (await tx.get('profiles', chat.id))?.isContact))
-    await changeState(tx, chat, { accepted: flagAfter(accepted, true, nowMs) })
+/** Records that the user wants a chat's messages. The caller stores `chat`. */
+export async function acceptChat(tx: WriteTransaction, chat: Chat, nowMs: number): Promise<void> {
+  if (!isGroup(chat.id)) {
+    const accepted = chat.state?.accepted
+    // The profile also changes when an XMPP client removes the contact.
+    if (!(accepted?.isSet && (await tx.get('profiles', chat.id))?.isContact))
+      await changeState(tx, chat, { accepted: await flagAfter(tx, accepted, true, nowMs) })
+  } else if (chat.isMessageRequest) {
+    // The server learns from a read mark that a group was accepted, even if there is nothing to read.
+    chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
+    chat.readUpTo = undefined
+    chat.isAcceptancePending = true
+  }
 }
 
 /** Records that the user has cleared or deleted a chat, so that the other devices follow. */
@@ -85,10 +97,10 @@ export async function markCleared(
   const chat = await getOrCreateChat(tx, id, nowMs)
   const { deleted, pinned, archived } = chat.state ?? {}
   await changeState(tx, chat, {
-    deleted: flagAfter(deleted, isDeletion, Math.max(nowMs, chat.timestampMs)),
+    deleted: await flagAfter(tx, deleted, isDeletion, nowMs),
     ...(isDeletion && {
-      pinned: flagAfter(pinned, false, nowMs),
-      archived: flagAfter(archived, false, nowMs),
+      pinned: await flagAfter(tx, pinned, false, nowMs),
+      archived: await flagAfter(tx, archived, false, nowMs),
     }),
     clearedEntries: (await getMetadata(tx, 'cursor')) ?? (await getMetadata(tx, 'previousCursor')),
     // Both are the server's times. This device's clock could cover future messages.

@@ -52,11 +52,11 @@ export class InvalidContentError extends Error {
 }
 
 /** Returns the meaning of a received message. An invalid one is `unsupported`. */
-export function meaningOf({ kind, body, relatesTo, isRedacted }: Envelope): Meaning {
+export function meaningOf({ kind, body, relatesTo, isRedacted, isHidden }: Envelope): Meaning {
   try {
     if (!isRedacted) return parseContent(kind, body, relatesTo)
     const meaning = parseContent(Kind.TEXT, new Uint8Array(), relatesTo)
-    if (meaning.type === 'post' && kind !== Kind.DATA)
+    if (meaning.type === 'post' && kind !== Kind.DATA && !isHidden)
       return { ...meaning, body: { type: 'redacted' } }
     return relatesTo?.relation === Relation.DELETION ? meaning : { type: 'superseded' }
   } catch {

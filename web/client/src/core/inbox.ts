@@ -211,11 +211,21 @@ class EntryHandler {
     const { kind, group, to, from, device } = this.envelope
     // A message to oneself is also delivered to the device that sent it.
     if (this.#isOwn && device === this.account.device) return undefined
+    if (needsConsent(group)) await this.#observeGroup(group)
     if (kind === Kind.NOTICE) return this.#handleNotice()
     if (!this.isHistory && isHistorySignal(this.envelope, this.account.user))
       return this.#storeHistorySignal(device, new Uint8Array(this.envelope.body))
     const chat = group || to || from
     return chat ? this.#handleMessage(chat) : undefined
+  }
+
+  /** Records the incarnation of the group that the entry comes from. */
+  async #observeGroup(id: string): Promise<void> {
+    const incarnation = Number(this.envelope.messageRef?.incarnation ?? 0)
+    const chat = await getOrCreateChat(this.tx, id, this.nowMs)
+    if (!incarnation || chat.incarnation === incarnation) return
+    const recreatedAt = chat.incarnation && nextSortKey(chat, 0)
+    this.tx.put('chats', { ...chat, incarnation, recreatedAt })
   }
 
   #storeHistorySignal(device: number, body?: Uint8Array): undefined {
@@ -233,8 +243,15 @@ class EntryHandler {
       case 'revision': {
         const { target, text } = meaning
         const seq = Number(this.envelope.messageRef?.seq ?? this.queuePosition.seq)
-        const revision = { relation: target.relation, by, text, seq }
-        await handleRevision(this.tx, chat, this.account.user, target, revision)
+        const version = { seq, sentAtMs: Number(this.envelope.sentAtMs) }
+        const revision = { relation: target.relation, by, text, version }
+        const { user } = this.account
+        const ownerSinceMs = Number(this.envelope.ownerSinceMs)
+        const message = ownerSinceMs ? await findReferenced(this.tx, chat, user, target) : undefined
+        // The sender is a later owner of the author's id.
+        if (message?.author === by && (message.sentAtMs ?? Infinity) < ownerSinceMs)
+          return undefined
+        await handleRevision(this.tx, chat, user, target, revision)
         return chat
       }
       case 'superseded':

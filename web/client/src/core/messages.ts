@@ -40,6 +40,7 @@ export function nextSortKey(chat: Chat, nowMs: number): number {
     chat.lastIncoming?.sortKey,
     chat.handledUpTo,
     chat.lastRevisionKey,
+    chat.recreatedAt,
     ...(chat.removals ?? []).map(({ sortKey }) => sortKey),
   ]
   return Math.max(nowMs * 1000, ...usedKeys.map((sortKey) => (sortKey ?? 0) + 1))

@@ -2,7 +2,7 @@
 
 import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, validateContent } from './body.js'
-import { acceptPeer, hasCleared, scheduleClearing } from './chat_state.js'
+import { acceptChat, hasCleared, scheduleClearing } from './chat_state.js'
 import { InvalidContentError, isEmoji } from './content.js'
 import {
   deleteMessage,
@@ -108,7 +108,7 @@ export async function enqueueMessage(
   }
   if (draft.replyTo)
     message.reply = { author: draft.replyTo.author, sortKey: draft.replyTo.sortKey }
-  await acceptPeer(tx, chat, nowMs)
+  await acceptChat(tx, chat, nowMs)
   tx.put('messages', message)
   tx.put('chats', {
     ...chat,
@@ -230,6 +230,24 @@ async function handleAcceptance(
 }
 
 /**
+ * Rejects the edits that exceed the server's limit. Otherwise, a retry of the edited message would
+ * carry the edit's text, and would be rejected too.
+ */
+export async function rejectOversizedEdits(tx: WriteTransaction, bytesMax: number): Promise<void> {
+  for (const { to, sortKey, original, body } of await tx.scan('outbox')) {
+    if (!original || body.length <= bytesMax) continue
+    // Undoing a revision changes the later rows.
+    const row = await tx.get('outbox', [to, sortKey])
+    tx.delete('outbox', [to, sortKey])
+    if (row) await handleRejection(tx, row, Code.TOO_LARGE)
+    const targetRow = await tx.get('outbox', [to, original.sortKey])
+    const target = await tx.get('messages', [to, original.sortKey])
+    if (targetRow && target && !targetRow.statusOf)
+      tx.put('outbox', { ...targetRow, ...encodeBody(target.content) })
+  }
+}
+
+/**
  * Abandons the messages that a removed device sent without getting a response. The server
  * deduplicates per device, so resending them from a new device could create duplicates. The new
  * device may receive copies of everything that the removed one sent, so this also adds dedup
@@ -296,6 +314,9 @@ async function enqueueRevision(
   if (draft.type === 'reaction' && !isEmoji(text))
     throw new InvalidContentError('a reaction must be an emoji')
   const original = await tx.get('messages', [key.to, target.sortKey])
+  const ownerSinceMs = draft.type === 'reaction' ? 0 : await getMetadata(tx, 'ownerSinceMs')
+  if (original?.isOwn && (original.sentAtMs ?? Infinity) < (ownerSinceMs ?? 0))
+    throw new InvalidContentError('the message is older than this registration')
   const revision = { relation: RELATIONS[draft.type], by: user, text }
   const revised = original && revise(original, revision, user)
   const apply = async (): Promise<void> => {

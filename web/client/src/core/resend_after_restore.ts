@@ -10,6 +10,7 @@ import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody } from './body.js'
 import { storeCursor } from './inbox.js'
 import { findReferenced } from './messages.js'
+import { rejectOversizedEdits } from './outbox.js'
 import { getConfirmed } from './revisions.js'
 import { fromWire } from './session.js'
 import {
@@ -29,11 +30,15 @@ import {
 /** Messages accepted up to this long before a backup are also resent, to allow for clock skew. */
 const CLOCK_SKEW_MARGIN_MS = 300_000
 
+/** A smaller difference between the clocks may be the network's latency. */
+const CLOCK_ERROR_MAX_MS = 2_000
+
 /** Handles restores that this device has not seen yet. Returns whether there were any. */
 export async function applyWelcome(
   tx: WriteTransaction,
   me: string,
   welcome: Welcome,
+  nowMs: number,
 ): Promise<boolean> {
   // The server accepted this device, so any earlier removal was undone by a restore.
   tx.delete('metadata', 'isRemoved')
@@ -45,7 +50,14 @@ export async function applyWelcome(
     setMetadata(tx, 'acceptsReports', welcome.acceptsReports)
   if (!(await getMetadata(tx, 'firstSessionMs')))
     setMetadata(tx, 'firstSessionMs', Number(welcome.serverTimeMs))
+  const ownerSinceMs = Number(welcome.ownerSinceMs)
+  if (ownerSinceMs !== ((await getMetadata(tx, 'ownerSinceMs')) ?? 0))
+    setMetadata(tx, 'ownerSinceMs', ownerSinceMs)
+  const offsetMs = Number(welcome.serverTimeMs) - nowMs
+  if (Math.abs(offsetMs - ((await getMetadata(tx, 'clockOffsetMs')) ?? 0)) > CLOCK_ERROR_MAX_MS)
+    setMetadata(tx, 'clockOffsetMs', offsetMs)
   await pruneExpired(tx, welcome)
+  if (welcome.bodyBytesMax > 0) await rejectOversizedEdits(tx, welcome.bodyBytesMax)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))
   const knownRestores = (await getMetadata(tx, 'restores')) ?? []
@@ -101,6 +113,10 @@ export async function listSendable(
     if (blockedChats.has(to) || row.waitsFor !== undefined) continue
     const chat = isGroup(to) ? await tx.get('chats', to) : undefined
     const removals = chat?.removals?.filter((other) => other.isInDoubt && other.sortKey < sortKey)
+    if (chat?.incarnation) {
+      const incarnation = chat.incarnation - Number(sortKey < (chat.recreatedAt ?? 0))
+      row.lastRemoval ??= { incarnation, seq: 0 }
+    }
     if (removals?.length) row.excluded = removals.map(({ user }) => user)
     const target = relatesTo && (await findReferenced(tx, to, me, relatesTo))
     const waitsForTarget =

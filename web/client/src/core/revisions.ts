@@ -15,6 +15,7 @@ import {
   type OutboxRow,
   type ReadTransaction,
   type Revision,
+  type Version,
   type WriteTransaction,
 } from './store.js'
 import { deleteFile, maybeAutoDownload } from './transfer_state.js'
@@ -28,10 +29,10 @@ export const JUMP_SEQS_MIN = 2 ** 31
  */
 export function revise(
   original: Message,
-  { relation, by, text, seq }: Revision,
+  { relation, by, text, version }: Revision,
   me: string,
 ): Message {
-  const { content, author, chat, revisionSeqs } = original
+  const { content, author, chat, versions } = original
   if (content.type === 'deleted') return original
   // In a group, the server checks that the sender is the author or an admin.
   if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
@@ -39,11 +40,10 @@ export function revise(
     return { ...original, content: deleted, reactions: undefined, reply: undefined }
   }
   const key = relation === Relation.REACTION ? by : ''
-  // A response and the copies from the user's other devices can overtake each other. Seqs on
-  // different sides of a jump are not comparable.
-  const age = (revisionSeqs?.[key] ?? Number.NaN) - (seq ?? Number.NaN)
-  if (age >= 0 && age < JUMP_SEQS_MIN) return original
-  const message = seq ? { ...original, revisionSeqs: { ...revisionSeqs, [key]: seq } } : original
+  const last = versions?.[key]
+  // A response, an archive and the copies from other devices can overtake each other.
+  if (version && last && !isNewer(version, last)) return original
+  const message = version ? { ...original, versions: { ...versions, [key]: version } } : original
   if (relation === Relation.REACTION && isEmoji(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
     return { ...message, reactions: text ? { ...others, [by]: text } : others }
@@ -98,10 +98,22 @@ export async function forgetOriginals(tx: WriteTransaction, message: Message): P
   await deleteFile(tx, revert(message, rows[0]))
 }
 
-/** Returns the revision in an outbox row. */
-export function toRevision({ relatesTo, body }: OutboxRow, by: string, seq?: number): Revision {
-  const relation = relatesTo?.relation ?? Relation.UNSPECIFIED
-  return { relation, by, text: getTextEncoding().decodeUtf8(body), seq }
+/** Returns the revision in an outbox row. `seq` is set if the server has accepted it. */
+export function toRevision(row: OutboxRow, by: string, seq?: number): Revision {
+  return {
+    relation: row.relatesTo?.relation ?? Relation.UNSPECIFIED,
+    by,
+    text: getTextEncoding().decodeUtf8(row.body),
+    version: seq === undefined ? undefined : { seq, sentAtMs: row.sentAtMs ?? 0 },
+  }
+}
+
+function isNewer(version: Version, last: Version): boolean {
+  // Seqs on different sides of a restore or a block are not comparable.
+  const isComparable = Math.abs(version.seq - last.seq) < JUMP_SEQS_MIN
+  return isComparable || version.sentAtMs === last.sentAtMs
+    ? version.seq > last.seq
+    : version.sentAtMs > last.sentAtMs
 }
 
 async function pendingRevisions(

@@ -58,12 +58,18 @@ export interface Chat {
    * the group.
    */
   isMessageRequest?: boolean
+  /** Whether the user has accepted this group, and the server has not confirmed a read mark since. */
+  isAcceptancePending?: boolean
   /** Whether the user is no longer a member of the group. */
   hasLeft?: boolean
   /** How the user last emptied this chat. A deleted chat is hidden until it has a new message. */
   emptiedAs?: 'cleared' | 'deleted'
   /** The members whom someone has removed and nobody has added since, oldest first. */
   removals?: Removal[]
+  /** The incarnation of a user's group. Anyone can take over the address of a deleted one. */
+  incarnation?: number
+  /** Sends below this sort key were written for an earlier incarnation. */
+  recreatedAt?: number
 }
 
 /** See `ChatState` in `messaging.proto`. */
@@ -274,11 +280,15 @@ export interface Message {
   reply?: { author: string; sortKey?: number; messageRef?: Cursor }
   /** Reaction emoji, keyed by the id of the user who reacted. */
   reactions?: Record<string, string>
-  /**
-   * Orders concurrent changes: the seq of each user's last reaction, and under the key `''`, of the
-   * last edit.
-   */
-  revisionSeqs?: Record<string, number>
+  /** The version of each user's last reaction, and under the key `''`, of the last edit. */
+  versions?: Record<string, Version>
+}
+
+/** Orders the reactions or edits of one user. */
+export interface Version {
+  /** The seq in the ref of the reaction or edit itself. */
+  seq: number
+  sentAtMs: number
 }
 
 /** The `side` under which group changes are indexed by `Message.noticePosition`. */
@@ -310,8 +320,8 @@ export interface Revision {
   relation: Relation
   by: string
   text: string
-  /** The seq in the revision's own ref. Unset until the server has accepted it. */
-  seq?: number
+  /** Unset until the server has accepted the revision. */
+  version?: Version
 }
 
 /**
@@ -395,6 +405,10 @@ export interface Metadata {
   restores: { id: string; backupMs: number }[]
   /** The server's time at this device's first session. */
   firstSessionMs: number
+  /** The server's time minus this device's, as of the last session. */
+  clockOffsetMs: number
+  /** See `Welcome.ownerSinceMs`. */
+  ownerSinceMs: number
   /**
    * Set while the contacts, groups and chat states must be fetched. Each notice about a contact or
    * group changes the value, which invalidates a fetch in progress.

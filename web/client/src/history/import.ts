@@ -17,7 +17,9 @@ import {
   NOTICE_SIDE,
   type ReceiptRange,
   SYSTEM_CHAT,
+  setMetadata,
   updateProfile,
+  type Version,
   type WriteTransaction,
 } from '../core/store.js'
 import { storeFile, takeFileChunks } from '../core/transfer_state.js'
@@ -28,9 +30,6 @@ import type {
 } from '../gen/roost/history/v1/history_pb.js'
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { fromArchived } from './message_format.js'
-
-/** Lowest seq of the messages that the server drops because their sender is blocked. */
-const DROPPED_SEQ_MIN = 2 ** 52
 
 export interface ImportOptions {
   /** Imported messages are placed before those that this device stores after this time. */
@@ -84,6 +83,8 @@ async function mergeSettings(
   isCurrent: boolean,
 ): Promise<void> {
   await changeState(tx, chat, fromWireState(archived.state))
+  // The user may have left since the export.
+  if (isGroup(chat.id) && chat.hasLeft === undefined) setMetadata(tx, 'accountFetch', Math.random())
   chat.hasLeft ??= archived.hasLeft
   chat.addedBy ??= archived.addedBy || undefined
   chat.hasSentMessage ||= archived.hasSentMessage
@@ -226,21 +227,18 @@ class ChatImporter {
   /** Applies the changes that are certain to be newer than this device's copy. */
   async #update(stored: Message, archived: Message): Promise<number> {
     const { chat, sortKey, author } = stored
-    const { content, status, reactions, revisionSeqs = {} } = archived
+    const { content, status, reactions, versions = {} } = archived
     if (stored.status && (status?.type === 'delivered' || status?.type === 'read')) {
       const newStatus = nextStatus(stored.status, status.type)
       if (newStatus !== stored.status)
         this.tx.put('messages', { ...stored, status: newStatus, isStatusUnknown: undefined })
     }
-    const apply = (relation: Relation, by: string, text: string, seq?: number) =>
-      rebase(this.tx, chat, sortKey, { relation, by, text, seq })
+    const apply = (relation: Relation, by: string, text: string, version?: Version) =>
+      rebase(this.tx, chat, sortKey, { relation, by, text, version })
     if (content.type === 'deleted') await apply(Relation.DELETION, author, '')
-    // The seqs of dropped messages are above all others, but they need not be newer.
-    const order = (seq = Number.NaN): number => (seq < DROPPED_SEQ_MIN ? seq : seq - 2 ** 53)
-    for (const [key, seq] of Object.entries(revisionSeqs)) {
-      if (order(stored.revisionSeqs?.[key]) >= order(seq)) continue
-      if (key) await apply(Relation.REACTION, key, reactions?.[key] ?? '', seq)
-      else if ('text' in content) await apply(Relation.EDIT, author, content.text, seq)
+    for (const [key, version] of Object.entries(versions)) {
+      if (key) await apply(Relation.REACTION, key, reactions?.[key] ?? '', version)
+      else if ('text' in content) await apply(Relation.EDIT, author, content.text, version)
     }
     return sortKey
   }

@@ -40,7 +40,10 @@ export async function toArchived(
     timestampMs: BigInt(message.timestampMs),
     storedAtUs: BigInt(message.sortKey),
     sentAtMs: BigInt(message.sentAtMs ?? 0),
-    revisionSeqs: mapValues(message.revisionSeqs ?? {}, BigInt),
+    versions: mapValues(message.versions ?? {}, ({ seq, sentAtMs }) => ({
+      seq: BigInt(seq),
+      sentAtMs: BigInt(sentAtMs),
+    })),
     messageRef: toWire(messageRef),
     queuePosition: queuePosition && toWire(queuePosition),
     content: toArchivedContent(message.content),
@@ -84,8 +87,11 @@ export function fromArchived(
   if (notDeliveredTo.length > 0) message.notDeliveredTo = notDeliveredTo
   if (archived.isEdited) message.isEdited = true
   if (archived.sentAtMs) message.sentAtMs = Number(archived.sentAtMs)
-  if (Object.keys(archived.revisionSeqs).length > 0)
-    message.revisionSeqs = mapValues(archived.revisionSeqs, Number)
+  if (Object.keys(archived.versions).length > 0)
+    message.versions = mapValues(archived.versions, ({ seq, sentAtMs }) => ({
+      seq: Number(seq),
+      sentAtMs: Number(sentAtMs),
+    }))
   if (reply)
     message.reply = {
       author: reply.author,

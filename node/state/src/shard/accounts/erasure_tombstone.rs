@@ -63,6 +63,7 @@ pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<User
             .max(ctx.applied.skipped_device_count)
             .max(1),
         next_seq: 1,
+        owner_since_ms: tombstone.erased_ms,
         // Revisions do not restart at 1, because receipt acks do not include the incarnation.
         next_revision: tombstone.next_revision.max(skipped_numbers).max(1),
         ..User::default()

@@ -3,19 +3,65 @@
 //! The shard does not track which devices are offline. For each new message it reports the devices
 //! that would need a push ([`Effects::push_candidates`](crate::shard::Effects::push_candidates)),
 //! and the leader proposes `WakeDevices` for those that are not attached
-//! ([`push_targets`](super::push_targets_and_jobs)). Until a device reconnects, it gets another
-//! push only for an urgent message, or after a delay in case the earlier push was lost.
+//! ([`push_targets`](super::push_targets_and_jobs)). The recipient decides what a message causes:
+//! see [`decide`].
 
 use roost_base::ids::{DeviceId, UserId};
-use roost_proto::storage::{Device, SendPush, User};
-use roost_proto::v1::{Envelope, Kind, Reference};
+use roost_proto::storage::{Device, PushKind, SendPush, User};
+use roost_proto::v1::{Envelope, Kind, Relation};
 
+use super::chat_states;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
+use crate::shard::queue::entries;
+use crate::storage::Error;
 
 /// Time during which an urgent message triggers pushes. A user who places a call rarely waits
 /// longer.
 const URGENT_TTL_MS: u64 = 2 * 60 * 1000;
+
+/// The effect of an entry on the recipient's chat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// A new message.
+    Shown,
+    /// Data for the app.
+    Hidden,
+    /// A notice, a copy of the user's own message, or a change to an earlier message.
+    Update,
+}
+
+/// The recipient's relationship to a sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// Another of the recipient's devices.
+    Own,
+    /// A contact, an accepted user, or a service account.
+    Accepted,
+    Stranger,
+}
+
+/// The inputs of [`decide`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    pub(crate) effect: Effect,
+    pub(crate) sender: Sender,
+    pub(crate) is_urgent: bool,
+    pub(crate) is_muted: bool,
+}
+
+/// Returns the push that an entry causes. Only an accepted sender can cause a call, and an alert
+/// always has a message to show. iOS displays every alert, so the app cannot filter them itself.
+pub(crate) fn decide(arrival: Arrival) -> Option<PushKind> {
+    match (arrival.effect, arrival.sender) {
+        _ if arrival.is_muted => None,
+        (Effect::Update, _) => None,
+        (_, Sender::Own | Sender::Accepted) if arrival.is_urgent => Some(PushKind::Call),
+        (Effect::Shown, Sender::Accepted | Sender::Stranger) => Some(PushKind::Alert),
+        (Effect::Hidden, Sender::Accepted) => Some(PushKind::Silent),
+        (Effect::Hidden, Sender::Stranger) | (_, Sender::Own) => None,
+    }
+}
 
 /// Records a new entry and reports the devices that need a push for it if they are offline. The
 /// caller stores `user`.
@@ -26,25 +72,23 @@ pub(crate) fn on_append(
     seq: u64,
     envelope: &Envelope,
     expires_ms: u64,
-) {
-    if !user.devices.iter().any(|device| device.has_push) {
-        return;
+) -> Result<(), Error> {
+    if !user.devices.iter().any(|device| device.has_push) || !entries::has_sender(envelope) {
+        return Ok(());
     }
-    // Notices, copies of the user's own messages, and changes to earlier messages do not trigger a
-    // push.
-    let relates_to = envelope.relates_to.as_deref();
-    let is_redaction = relates_to.is_some_and(Reference::redacts);
-    if envelope.from.is_empty() || !envelope.to.is_empty() || is_redaction {
-        return;
-    }
-    // Data that a user's devices exchange, such as a history transfer, is not displayed.
-    if envelope.from == user_id && envelope.kind() == Kind::Data && !envelope.urgent {
-        return;
-    }
-    user.last_push_seq = seq;
-    if envelope.urgent {
-        user.urgent_seq = seq;
-        user.urgent_until_ms = expires_ms.min(ctx.now().saturating_add(URGENT_TTL_MS));
+    let arrival = describe(ctx, user_id, envelope)?;
+    match decide(arrival) {
+        None => return Ok(()),
+        Some(PushKind::Silent) => user.silent_seq = seq,
+        Some(PushKind::Alert) => user.alert_seq = seq,
+        Some(PushKind::Call) => {
+            user.urgent_seq = seq;
+            user.urgent_until_ms = expires_ms.min(ctx.now().saturating_add(URGENT_TTL_MS));
+            // The message is still unread when the call is over.
+            if arrival.effect == Effect::Shown {
+                user.alert_seq = seq;
+            }
+        }
     }
     for device in &user.devices {
         if required_push(user, device, ctx.now()).is_some()
@@ -55,15 +99,36 @@ pub(crate) fn on_append(
                 .push((user_id, DeviceId(device.device)));
         }
     }
+    Ok(())
 }
 
-/// The kind of push notification that an offline device needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushKind {
-    /// A message is pending.
-    Message,
-    /// An urgent message is pending.
-    Urgent,
+fn describe(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: &str,
+    envelope: &Envelope,
+) -> Result<Arrival, Error> {
+    let Envelope { from, group, .. } = envelope;
+    let relation = envelope.relates_to.as_ref().map(|it| it.relation());
+    let effect = match relation {
+        _ if envelope.kind() == Kind::Notice => Effect::Update,
+        Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => Effect::Update,
+        _ if envelope.is_hidden => Effect::Hidden,
+        Some(Relation::Reply | Relation::Unspecified) | None => Effect::Shown,
+    };
+    let sender = if from == user_id {
+        Sender::Own
+    } else if UserId::is_service(from) || chat_states::has_accepted(ctx, user_id, from)? {
+        Sender::Accepted
+    } else {
+        Sender::Stranger
+    };
+    let chat = if group.is_empty() { from } else { group };
+    Ok(Arrival {
+        effect,
+        sender,
+        is_urgent: envelope.urgent,
+        is_muted: chat_states::load(ctx, user_id, chat)?.is_muted(),
+    })
 }
 
 /// Returns the push that a device needs if it is offline. `now_ms` is shard time.
@@ -74,14 +139,20 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
     }
     let is_urgent = user.urgent_seq > seen_seq(user, device) && now_ms < user.urgent_until_ms;
     if is_urgent && now_ms >= device.next_urgent_push_ms {
-        return Some(PushKind::Urgent);
+        return Some(PushKind::Call);
     }
-    (has_pending_message(user, device) && device.push_job.is_none()).then_some(PushKind::Message)
+    // An alert that is not due yet covers the later messages too.
+    let is_newer = user.alert_seq > device.pushed_seq && now_ms >= device.last_alert_ms;
+    if has_pending_message(user, device) && (device.push_job.is_none() || is_newer) {
+        return Some(PushKind::Alert);
+    }
+    let has_new_data = user.silent_seq > seen_seq(user, device).max(device.pushed_seq);
+    (has_new_data && device.push_job.is_none()).then_some(PushKind::Silent)
 }
 
-/// Whether a message that triggers a push is pending for this device.
+/// Whether a message that triggers an alert is pending for this device.
 pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
-    user.last_push_seq > seen_seq(user, device)
+    user.alert_seq > seen_seq(user, device)
 }
 
 /// Clears the push state of a device that has reconnected, so that the next message can wake it
@@ -91,6 +162,8 @@ pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
         timers::remove(ctx, job);
     }
     device.next_urgent_push_ms = 0;
+    device.missed_alerts = 0;
+    device.last_alert_ms = 0;
 }
 
 /// Returns the number of the device to wake.

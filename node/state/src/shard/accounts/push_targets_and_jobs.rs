@@ -6,11 +6,11 @@
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{
-    Device, Job, JobId, Outcome, PushTarget, SendPush, SetPushTarget, WakeDevices, job,
+    Device, Job, JobId, Outcome, PushKind, PushTarget, SendPush, SetPushTarget, WakeDevices, job,
 };
 use roost_proto::v1::Code;
 
-use super::push_eligibility::{PushKind, has_pending_message, required_push, reset, target_device};
+use super::push_eligibility::{has_pending_message, required_push, reset, target_device};
 use super::settings;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
@@ -22,6 +22,10 @@ const PUSH_TTL_MS: u64 = 7 * DAY_MS;
 /// Maximum number of times that the delay between pushes doubles while a device stays offline. This
 /// caps the delay at 16 days.
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+/// Minimum interval between the first two alerts to a device that stays offline. It doubles with
+/// each further alert, up to 64 minutes.
+const ALERT_INTERVAL_MS: u64 = 15 * 1000;
+const ALERT_DOUBLINGS_MAX: u32 = 8;
 /// Minimum interval between urgent pushes to a device.
 const URGENT_INTERVAL_MS: u64 = 20 * 1000;
 /// Maximum length of a push token, in bytes.
@@ -49,30 +53,48 @@ pub(crate) fn schedule(
         let Some(target) = targets.find(|target| target.device == candidate.device) else {
             continue;
         };
-        let is_urgent = kind == PushKind::Urgent;
+        let device = &mut user.devices[index];
+        let due_ms = charge(device, kind, now);
         let wake = SendPush {
             user: candidate.user.clone(),
             target: Some(target),
-            urgent: is_urgent,
-            scheduled_ms: now,
-            expires_ms: if is_urgent {
-                user.urgent_until_ms
-            } else {
-                now.saturating_add(PUSH_TTL_MS)
+            kind: kind.into(),
+            scheduled_ms: due_ms,
+            expires_ms: match kind {
+                PushKind::Call => user.urgent_until_ms,
+                PushKind::Alert | PushKind::Silent => due_ms.saturating_add(PUSH_TTL_MS),
             },
             resend_count: 0,
         };
-        let job = timers::add(ctx, now, job::Job::SendPush(wake));
-        let device = &mut user.devices[index];
+        let job = timers::add(ctx, due_ms, job::Job::SendPush(wake));
         if let Some(previous_job) = device.push_job.replace(job) {
             timers::remove(ctx, previous_job);
         }
-        if is_urgent {
-            device.next_urgent_push_ms = now.saturating_add(URGENT_INTERVAL_MS);
-        }
+        device.pushed_seq = user.next_seq - 1;
         ctx.txn.put_user(&candidate.user, user);
     }
     Ok(done(false))
+}
+
+/// Counts a push against a device's rate limits, and returns the time at which it may be sent.
+fn charge(device: &mut Device, kind: PushKind, now_ms: u64) -> u64 {
+    match kind {
+        PushKind::Silent => now_ms,
+        PushKind::Call => {
+            device.next_urgent_push_ms = now_ms.saturating_add(URGENT_INTERVAL_MS);
+            // The call replaces any alert that is not due yet.
+            device.last_alert_ms = device.last_alert_ms.min(now_ms);
+            now_ms
+        }
+        PushKind::Alert => {
+            let doublings = device.missed_alerts.checked_sub(1);
+            let interval_ms =
+                doublings.map_or(0, |n| ALERT_INTERVAL_MS << n.min(ALERT_DOUBLINGS_MAX));
+            device.missed_alerts = device.missed_alerts.saturating_add(1);
+            device.last_alert_ms = now_ms.max(device.last_alert_ms.saturating_add(interval_ms));
+            device.last_alert_ms
+        }
+    }
 }
 
 /// Abandons a push that the push service did not accept in time, or that is no longer relevant. If
@@ -85,7 +107,8 @@ pub(crate) fn abandon(
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
         && user.devices[index].push_job == Some(id)
     {
-        reset(ctx, &mut user.devices[index]);
+        // The device has not reconnected, so its rate limits stay.
+        user.devices[index].push_job = None;
         if required_push(&user, &user.devices[index], ctx.now()).is_some()
             && let Ok(user_id) = UserId::parse(&wake.user)
         {
@@ -117,8 +140,8 @@ pub(crate) fn reschedule(
 }
 
 /// Schedules a follow-up after a push service has accepted a push. The device may never receive
-/// that push, and must not miss its messages forever as a result. While a message is pending, the
-/// push is therefore repeated after a day, and then with increasing delays.
+/// that push, and must not miss its messages forever as a result. Even if no other message
+/// arrives, the push is therefore repeated after a day, and then with increasing delays.
 pub(crate) fn schedule_repeat(
     ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
@@ -133,7 +156,7 @@ pub(crate) fn schedule_repeat(
     let delay_ms = DAY_MS << wake.resend_count.min(BACKOFF_DOUBLINGS_MAX);
     let due_ms = ctx.now().saturating_add(delay_ms);
     let next_wake = SendPush {
-        urgent: false,
+        kind: PushKind::Alert.into(),
         scheduled_ms: due_ms,
         expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
         resend_count: wake.resend_count + 1,

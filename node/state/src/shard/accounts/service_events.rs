@@ -14,9 +14,6 @@ use crate::shard::queue::eviction::Capacity;
 use crate::shard::queue::{entries, eviction, notices};
 use crate::storage::Error;
 
-/// The name under which all events together get one sender's share of the queue.
-const EVENTS_HOLDER: &str = "#events";
-
 /// Number of a service account's latest reports whose retries are ignored. The webhook receives a
 /// later retry again, under the same id.
 const RECENT_REPORTS_MAX: usize = 64;
@@ -36,11 +33,14 @@ pub(crate) fn emit(
     {
         return Ok(());
     }
-    let envelope = envelope(ctx, event());
-    let (holder, bytes) = (
-        ctx.user_hash(EVENTS_HOLDER),
-        entries::entry_bytes(&envelope),
-    );
+    let event = event();
+    // Each type gets one sender's share of the queue. Any user can cause receipts at will.
+    let holder = ctx.user_hash(match event {
+        Event::Receipt(_) => "#receipts",
+        Event::MemberLeft(_) | Event::Report(_) => "#events",
+    });
+    let envelope = envelope(ctx, event);
+    let bytes = entries::entry_bytes(&envelope);
     if let Some(is_counted) =
         eviction::ensure_capacity_without_retry(ctx, service, user, holder, bytes)?
     {

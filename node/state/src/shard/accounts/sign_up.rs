@@ -166,6 +166,10 @@ pub(crate) fn register(
     }
     put(ctx, phone_hash, &row);
     if !is_same_owner {
+        if user.next_device > 1 {
+            user.owner_since_ms = ctx.client_now();
+            user.former_owner_seq = user.delivered_seq.max(user.trimmable_seq);
+        }
         contacts::remove_all(ctx, &command.user)?;
         chat_states::remove_all(ctx, &command.user)?;
     }

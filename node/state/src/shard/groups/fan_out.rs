@@ -6,6 +6,7 @@
 //! many members. Invited users are included, because only their own shard has a record of whether
 //! they have joined.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use roost_proto::storage::{
     User,
 };
 use roost_proto::v1::{
-    Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice,
+    Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice, Relation,
     UndeliveredNotice, notice,
 };
 
@@ -59,6 +60,8 @@ pub(crate) struct GroupSender {
     /// The sender's member number and row, or the reason why their messages are rejected.
     sender: Result<(u64, MemberRow), Rejection>,
     recipients: Vec<Recipient>,
+    /// `MemberRow.added_at_seq` of each recipient.
+    added_at_seqs: Vec<u64>,
 }
 
 impl GroupSender {
@@ -79,6 +82,7 @@ impl GroupSender {
             }
             Some(sender) => Ok(sender),
         };
+        let added_at_seqs = members.iter().map(|(_, it)| it.added_at_seq).collect();
         let recipients = members.into_iter().map(|(number, member)| Recipient {
             user: member.user,
             member_number: number,
@@ -87,16 +91,34 @@ impl GroupSender {
         Ok(Self {
             sender,
             recipients: recipients.collect(),
+            added_at_seqs,
         })
     }
 
-    /// Whether a restore has undone a removal that the sender knew of when they wrote the message.
+    /// Returns the members who get a message. An edit repeats its message, so it goes only to those
+    /// who were sent that.
+    fn recipients_of(&self, envelope: &Envelope) -> Cow<'_, [Recipient]> {
+        let edit = envelope
+            .relates_to
+            .as_ref()
+            .filter(|it| it.relation() == Relation::Edit);
+        let Some(target) = edit.and_then(|edit| edit.message_ref) else {
+            return Cow::Borrowed(&self.recipients);
+        };
+        let recipients = self.recipients.iter().zip(&self.added_at_seqs);
+        let earlier = recipients.filter(|(_, added_at_seq)| **added_at_seq < target.seq);
+        earlier.map(|(recipient, _)| recipient.clone()).collect()
+    }
+
+    /// Whether a restore has undone a removal that the sender knew of when they wrote the message,
+    /// or someone has created another group at this address.
     fn has_removed_member(&self, group: &User, item: &SendItem) -> bool {
         let removal = item.last_removal.as_deref();
         let excluded: BTreeSet<_> = item.excluded.iter().collect();
         let is_excluded = |recipient: &Recipient| excluded.contains(&recipient.user);
-        removal.is_some_and(|&removal| seq_gaps::is_lost(group, removal))
-            || !excluded.is_empty() && self.recipients.iter().any(is_excluded)
+        removal.is_some_and(|&removal| {
+            removal.incarnation != group.incarnation || seq_gaps::is_lost(group, removal)
+        }) || !excluded.is_empty() && self.recipients.iter().any(is_excluded)
     }
 }
 
@@ -116,7 +138,7 @@ pub(crate) fn post(
         Err(rejection) => return Ok(Err(rejection.clone())),
     };
     if group_sender.has_removed_member(user, item) {
-        let reason = "a restore brought back a member who was removed before this message";
+        let reason = "the group was restored or created again, and may have a removed member";
         return Ok(Err(rejection(Code::Forbidden, reason)));
     }
     let relates_to = envelope.relates_to.as_deref();
@@ -128,21 +150,13 @@ pub(crate) fn post(
     )? {
         return Ok(Err(error));
     }
-    if let Err(error) =
-        file_recipients::record(ctx, group, &envelope, &group_sender.recipients, ttl_ms)?
-    {
+    let recipients = group_sender.recipients_of(&envelope);
+    if let Err(error) = file_recipients::record(ctx, group, &envelope, &recipients, ttl_ms)? {
         return Ok(Err(error));
     }
-    group_receipts::start_tracking(
-        ctx,
-        group,
-        user,
-        number,
-        &group_sender.recipients,
-        relates_to,
-    )?;
+    group_receipts::start_tracking(ctx, group, user, number, &recipients, relates_to)?;
     let envelope = assign_seq(group, user, envelope);
-    let skipped_users = send(ctx, &group_sender.recipients, &envelope, ttl_ms)?;
+    let skipped_users = send(ctx, &recipients, &envelope, ttl_ms)?;
     notify_undelivered(ctx, group, &envelope, skipped_users)?;
     Ok(Ok(()))
 }

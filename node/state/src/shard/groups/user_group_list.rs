@@ -3,10 +3,10 @@
 //! Groups live in other shards and can only invite a user; the user's shard decides whether the
 //! user joins. Inviters whom the user has not accepted can together use at most half of the
 //! user's group quota. No single inviter can use more of the quota than the amount that is still
-//! free.
+//! free. App groups have a separate quota, which only the app's backend can spend.
 
 use bytes::Bytes;
-use roost_base::ids::UserHash;
+use roost_base::ids::{APP_GROUP_PREFIX, UserHash};
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
@@ -21,7 +21,8 @@ use crate::shard::recovery::seq_gaps;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
-/// Maximum number of groups that a user can belong to. Further invitations are declined.
+/// Maximum number of app groups, and of other groups, that a user can belong to. Further
+/// invitations are declined.
 const GROUPS_MAX: u32 = 1000;
 
 /// Maximum number of groups that strangers can add a user to.
@@ -191,7 +192,7 @@ fn insert(
     if let Some(stale_row) = ctx.txn.row(&member.key(ctx))? {
         remove(ctx, member, &stale_row)?;
     }
-    let Some(row) = reserve_quota(ctx, member.user, &notice.by)? else {
+    let Some(row) = reserve_quota(ctx, member, &notice.by)? else {
         return Ok(None);
     };
     let row = MembershipRow {
@@ -213,13 +214,15 @@ fn insert(
 /// the quota is exhausted.
 fn reserve_quota(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    member: &Member<'_>,
     inviter_name: &str,
 ) -> Result<Option<MembershipRow>, Error> {
+    let user_id = member.user;
     let mut account = settings::load(ctx, user_id)?;
-    let group_quota = fair_share(GROUPS_MAX, account.groups);
-    if inviter_name == user_id {
-        account.groups += 1;
+    let count = group_count(&mut account, member.group);
+    let group_quota = fair_share(GROUPS_MAX, *count);
+    if inviter_name == user_id || member.group.starts_with(APP_GROUP_PREFIX) {
+        *count += 1;
         let row = group_quota.has_capacity(1).then(MembershipRow::default);
         if row.is_some() {
             settings::put(ctx, user_id, &account);
@@ -268,13 +271,9 @@ fn remove(
 ) -> Result<(), Error> {
     let user_id = member.user;
     ctx.txn.delete_row(&member.key(ctx));
-    let account = settings::load(ctx, user_id)?;
-    let account = AccountSettings {
-        groups: account.groups - 1,
-        groups_added_by_strangers: account.groups_added_by_strangers
-            - u32::from(row.is_inviter_stranger),
-        ..account
-    };
+    let mut account = settings::load(ctx, user_id)?;
+    *group_count(&mut account, member.group) -= 1;
+    account.groups_added_by_strangers -= u32::from(row.is_inviter_stranger);
     settings::put(ctx, user_id, &account);
     if let Ok(inviter_hash) = <[u8; 16]>::try_from(&row.inviter_hash[..]) {
         let key = Key::InviterShare(ctx.prefix(), user_id, UserHash(inviter_hash));
@@ -292,6 +291,15 @@ fn remove(
         }
     }
     Ok(())
+}
+
+/// Returns the counter that a group belongs to.
+fn group_count<'a>(account: &'a mut AccountSettings, group: &str) -> &'a mut u32 {
+    if group.starts_with(APP_GROUP_PREFIX) {
+        &mut account.app_groups
+    } else {
+        &mut account.groups
+    }
 }
 
 fn fair_share(max: u32, used: u32) -> FairShare {

@@ -305,7 +305,8 @@ impl<'a> PairRows<'a> {
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(rejection(Code::NotFound, "no such user or group")));
         };
-        let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?;
+        let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?
+            || redaction::is_edit_for_former_owner(user, item);
         let message_ref = Cursor {
             incarnation: user.incarnation,
             seq: if is_dropped {
@@ -323,6 +324,8 @@ impl<'a> PairRows<'a> {
             file_id: item.file_id.clone(),
             sent_at_ms: item.sent_at_ms,
             urgent: item.urgent,
+            is_hidden: item.is_hidden,
+            owner_since_ms: item.owner_since_ms,
             relates_to: item.relates_to.clone(),
             ..Envelope::default()
         };

@@ -93,7 +93,7 @@ pub(crate) fn append(
     ctx.applied.queued_entries += 1;
     ctx.applied.queued_bytes += bytes;
     cleanup_schedule::schedule_expiry(ctx, user_id, user, expires_ms);
-    push_eligibility::on_append(ctx, user_id, user, seq, &envelope, expires_ms);
+    push_eligibility::on_append(ctx, user_id, user, seq, &envelope, expires_ms)?;
     webhooks::on_append(ctx, user_id, user, seq, &mut envelope)?;
     message_index::insert(ctx, user_id, seq, &envelope)?;
     let entry = Entry {

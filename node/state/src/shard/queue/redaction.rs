@@ -27,6 +27,21 @@ pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
     }
 }
 
+/// Whether an item edits a direct message that went to an earlier owner of the recipient's id. Its
+/// text is not meant for the current one.
+pub(crate) fn is_edit_for_former_owner(recipient: &User, item: &SendItem) -> bool {
+    let edit = item
+        .relates_to
+        .as_ref()
+        .filter(|it| it.relation() == Relation::Edit);
+    edit.and_then(|edit| edit.message_ref)
+        .is_some_and(|target| {
+            let is_former_account = (1..recipient.incarnation).contains(&target.incarnation);
+            let is_former_entry = (1..=recipient.former_owner_seq).contains(&target.seq);
+            !recipient.is_group && (is_former_account || is_former_entry)
+        })
+}
+
 /// Like [`authorize`], but for a group message. The group records the sender of each message for 30
 /// days.
 pub(crate) fn authorize_in_group(
@@ -85,11 +100,31 @@ pub(crate) fn redact(
     for seq in seqs {
         if seq > user.trimmable_seq {
             entries::redact_body(ctx, user_id, user, seq, author, |target| {
-                remove_content(target, relates_to.relation())
+                if is_superseded(target, envelope, message_ref.seq) {
+                    remove_content(target, relates_to.relation());
+                }
             })?;
         }
     }
     Ok(())
+}
+
+/// Whether `target` is the message with the seq `message_seq` or an edit of it, and devices would
+/// apply `revision` to it. Otherwise, a sender could make a late device differ from an early one.
+fn is_superseded(target: &Envelope, revision: &Envelope, message_seq: u64) -> bool {
+    let is_message_or_edit = target
+        .relates_to
+        .as_ref()
+        .is_none_or(|it| match it.relation() {
+            Relation::Unspecified | Relation::Reply => true,
+            Relation::Edit => it
+                .message_ref
+                .is_some_and(|edited| edited.seq == message_seq),
+            Relation::Reaction | Relation::Deletion => false,
+        });
+    let is_by_former_owner =
+        target.from == revision.from && target.sent_at_ms < revision.owner_since_ms;
+    is_message_or_edit && !is_by_former_owner
 }
 
 /// Removes what an edit or deletion supersedes. An edit replaces only the caption of a file.

@@ -31,6 +31,8 @@ pub struct Slice {
     max_gap_seq: u64,
     /// Like `max_gap_seq`, but ignores entries that expired after a short time to live.
     max_missed_seq: u64,
+    /// The owner of the queue. Set only if `discarded_copies_seq` is.
+    user: String,
     /// See `User.discarded_copies_seq`.
     discarded_copies_seq: u64,
     /// The user's devices.
@@ -88,6 +90,9 @@ impl Reader<'_> {
             return Ok(slice);
         };
         (slice.discarded_copies_seq, slice.devices) = (user.discarded_copies_seq, user.devices);
+        if slice.discarded_copies_seq > 0 {
+            slice.user = user_id.to_owned();
+        }
         slice.skip_to(user.trimmable_seq + 1);
         let mut bytes = 0;
         if slice.next_seq >= user.next_seq || entries_max == 0 {
@@ -210,9 +215,11 @@ impl Slice {
             let envelope = entry.envelope.as_ref();
             let is_own = envelope.is_some_and(|message| {
                 let is_copy = !message.to.is_empty();
+                let is_to_self = message.from == self.user && message.group.is_empty();
                 let is_account_notice = message.kind() == Kind::Notice && message.group.is_empty();
                 is_copy && message.device == device.0
-                    || (is_copy || is_account_notice) && *seq <= self.discarded_copies_seq
+                    || (is_copy || is_account_notice || is_to_self)
+                        && *seq <= self.discarded_copies_seq
             });
             if is_own {
                 delivery_tracking::push_seq(own_seqs, *seq);

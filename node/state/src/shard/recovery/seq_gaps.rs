@@ -12,8 +12,8 @@ use roost_proto::v1::{Cursor, Range};
 /// surviving state and the time it is lost.
 pub const LEAP_DISTANCE_MIN: u64 = 1 << 32;
 
-/// Lowest seq of the messages that were dropped because the recipient blocked the sender. It is
-/// higher than every real seq, so a receipt never covers them, even after the sender is unblocked.
+/// Lowest seq of the messages that were dropped, usually because the recipient blocked the sender.
+/// It is higher than every real seq, so no receipt covers them, even after the sender is unblocked.
 pub const DROPPED_SEQ_MIN: u64 = 1 << 52;
 
 /// Maximum sum of a shard's leaps, enough for about 1,000 consecutive restores. The limit exists

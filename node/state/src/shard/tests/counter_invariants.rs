@@ -78,7 +78,9 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 recorded
                     .subscription_requests
                     .insert(user_id.into(), row.subscription_requests);
-                recorded.groups.insert(user_id.into(), row.groups);
+                recorded
+                    .groups
+                    .insert(user_id.into(), row.groups + row.app_groups);
                 let stranger_groups = row.groups_added_by_strangers;
                 recorded
                     .groups_of_strangers

@@ -4,14 +4,17 @@ use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    DeviceRef, FinishJob, JobId, RunJob, SendItem, SendPush, SetPushTarget, TouchDevice,
-    WakeDevices, job,
+    DeviceRef, FinishJob, JobId, MergeChatStates, PushKind, RunJob, SendItem, SendPush,
+    SetPushTarget, TouchDevice, WakeDevices, job,
 };
-use roost_proto::v1::{Code, Status};
+use roost_proto::v1::{ChatState, Code, Flag, Status};
 
+use crate::shard::accounts::push_eligibility::{Arrival, Effect, Sender, decide};
 use crate::shard::is_external;
 use crate::testing::shard_fixture::*;
 
+/// A name would be that of a service account, which needs no acceptance.
+const ALICE: &str = "+15550001";
 const MINUTE_MS: u64 = 60_000;
 
 fn set_push(service: PushService, token: &str) -> Command {
@@ -37,7 +40,27 @@ fn send_to_bob(shard: &mut Shard, number: u64, urgent: bool) {
         ttl_ms: if urgent { MINUTE_MS } else { TTL_MS },
         ..item(number)
     };
-    assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
+    assert_eq!(shard.send_one(ALICE, "bob", item), Ok(Status::Accepted));
+}
+
+fn send_to_bob_as(shard: &mut Shard, sender: &str) {
+    assert_eq!(shard.send_one(sender, "bob", item(1)), Ok(Status::Accepted));
+}
+
+/// Makes Bob accept Alice's chat, and mute it or not.
+fn set_chat_with_alice(shard: &mut Shard, is_muted: bool) {
+    let flag = |is_set| Some(Flag::after(None, is_set, NOON_MS));
+    let command = Command::MergeChatStates(MergeChatStates {
+        user: "bob".to_owned(),
+        by_device: 1,
+        chats: vec![ChatState {
+            chat: ALICE.to_owned(),
+            accepted: flag(true),
+            muted: flag(is_muted),
+            ..ChatState::default()
+        }],
+    });
+    assert_eq!(shard.execute(command), Ok(false));
 }
 
 /// Schedules the pushes that the shard requested, as the leader does while Bob is offline.
@@ -89,28 +112,100 @@ fn touch(push_job: Option<JobId>) -> Command {
 }
 
 #[test]
-fn device_gets_one_push_until_it_reconnects() {
+fn decision_table() {
+    use Effect::{Hidden, Shown, Update};
+    use PushKind::{Alert, Call, Silent};
+    use Sender::{Accepted, Own, Stranger};
+    // The pushes for an ordinary and for an urgent message.
+    let table = [
+        (Shown, Accepted, [Some(Alert), Some(Call)]),
+        (Shown, Stranger, [Some(Alert), Some(Alert)]),
+        (Shown, Own, [None, Some(Call)]),
+        (Hidden, Accepted, [Some(Silent), Some(Call)]),
+        (Hidden, Stranger, [None, None]),
+        (Hidden, Own, [None, Some(Call)]),
+        (Update, Accepted, [None, None]),
+        (Update, Stranger, [None, None]),
+        (Update, Own, [None, None]),
+    ];
+    for (effect, sender, pushes) in table {
+        for (is_urgent, push) in [false, true].into_iter().zip(pushes) {
+            for is_muted in [false, true] {
+                let arrival = Arrival {
+                    effect,
+                    sender,
+                    is_urgent,
+                    is_muted,
+                };
+                assert_eq!(decide(arrival), push.filter(|_| !is_muted), "{arrival:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn recipient_decides_with_the_chat_state() {
     let mut shard = shard_with_push_token();
-    send_to_bob(&mut shard, 1, false);
+    let mut number = 0;
+    let mut push = |shard: &mut Shard, is_hidden, urgent| {
+        number += 1;
+        let item = SendItem {
+            is_hidden,
+            urgent,
+            ..item(number)
+        };
+        assert_eq!(shard.send_one(ALICE, "bob", item), Ok(Status::Accepted));
+        schedule_pushes(shard);
+        let kind = due_pushes(shard).pop().map(|(id, wake)| {
+            finish_job(shard, id, 0, false);
+            wake.kind()
+        });
+        // Finishing a job can make the device a candidate again.
+        schedule_pushes(shard);
+        assert_eq!(due_pushes(shard), [], "a push must not repeat at once");
+        shard.ack("bob", 1, number).unwrap();
+        kind
+    };
+    assert_eq!(push(&mut shard, true, true), None);
+    assert_eq!(push(&mut shard, false, true), Some(PushKind::Alert));
+    set_chat_with_alice(&mut shard, false);
+    assert_eq!(push(&mut shard, true, false), Some(PushKind::Silent));
+    assert_eq!(push(&mut shard, true, true), Some(PushKind::Call));
+    set_chat_with_alice(&mut shard, true);
+    assert_eq!(push(&mut shard, false, true), None);
+}
+
+/// A missed push must not silence a phone, and a busy chat must not flood it.
+#[test]
+fn later_messages_push_again_with_backoff() {
+    let mut shard = shard_with_push_token();
+    let mut number = 0;
+    let mut send_two = |shard: &mut Shard| {
+        for _ in 0..2 {
+            number += 1;
+            send_to_bob(shard, number, false);
+            schedule_pushes(shard);
+        }
+    };
+    send_to_bob_as(&mut shard, "carol");
     let bob = (UserId::parse("bob").unwrap(), DeviceId(1));
     assert_eq!(shard.effects.push_candidates, [bob]);
     schedule_pushes(&mut shard);
-    let (id, wake) = due_pushes(&shard).remove(0);
-    assert_eq!(wake.target.unwrap().token, "token");
-    finish_job(&mut shard, id, 0, false);
-    send_to_bob(&mut shard, 2, false);
-    assert_eq!(
-        shard.effects.push_candidates,
-        [],
-        "a second message should not trigger another push"
-    );
-    assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    send_to_bob(&mut shard, 3, false);
+    for delay_s in [15, 30, 60] {
+        let (id, wake) = due_pushes(&shard).remove(0);
+        assert_eq!(wake.target.unwrap().token, "token");
+        finish_job(&mut shard, id, 0, false);
+        send_two(&mut shard);
+        shard.now_ms += delay_s * 1000 - 1;
+        assert_eq!(due_pushes(&shard), []);
+        shard.now_ms += 1;
+    }
+    // The device reconnects before the push service responds.
+    assert_eq!(shard.ack("bob", 1, 7), Ok((7, false)));
+    assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
+    send_to_bob_as(&mut shard, "dave");
     schedule_pushes(&mut shard);
     assert_eq!(due_pushes(&shard).len(), 1);
-    // The device reconnects before the push service responds.
-    assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
-    assert_eq!(shard.reader().due_jobs(u64::MAX, None, 9).unwrap(), []);
 }
 
 /// A device whose push was lost eventually gets its messages, but only a few pushes are wasted on
@@ -184,6 +279,7 @@ fn recording_an_earlier_connection_keeps_a_later_push() {
 #[test]
 fn urgent_message_triggers_new_push_with_rate_limit() {
     let mut shard = shard_with_push_token();
+    set_chat_with_alice(&mut shard, false);
     send_to_bob(&mut shard, 1, false);
     schedule_pushes(&mut shard);
     send_to_bob(&mut shard, 2, true);
@@ -194,9 +290,14 @@ fn urgent_message_triggers_new_push_with_rate_limit() {
         1,
         "the urgent push should replace the regular push"
     );
-    assert!(urgent_pushes[0].1.urgent);
+    assert_eq!(urgent_pushes[0].1.kind(), PushKind::Call);
     assert_eq!(urgent_pushes[0].1.expires_ms, NOON_MS + MINUTE_MS);
-    send_to_bob(&mut shard, 3, true);
+    let hidden_call = SendItem {
+        urgent: true,
+        is_hidden: true,
+        ..item(3)
+    };
+    shard.send_one(ALICE, "bob", hidden_call).unwrap();
     assert_eq!(shard.effects.push_candidates, []);
     shard.now_ms += MINUTE_MS;
     assert_eq!(
@@ -274,22 +375,6 @@ fn undeliverable_push_expires() {
         sent_at_ms: shard.now_ms,
         ..item(1)
     };
-    assert_eq!(
-        shard.send_one("alice", "bob", message),
-        Ok(Status::Accepted)
-    );
+    assert_eq!(shard.send_one(ALICE, "bob", message), Ok(Status::Accepted));
     assert_eq!(shard.effects.push_candidates.len(), 1);
-}
-
-#[test]
-fn data_from_an_own_device_does_not_trigger_a_push() {
-    let mut shard = shard_with_push_token();
-    let data = SendItem {
-        kind: roost_proto::v1::Kind::Data.into(),
-        ..item(1)
-    };
-    for (from, candidates) in [("bob", 0), ("alice", 1)] {
-        shard.send_one(from, "bob", data.clone()).unwrap();
-        assert_eq!(shard.effects.push_candidates.len(), candidates);
-    }
 }

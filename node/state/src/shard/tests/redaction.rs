@@ -272,3 +272,75 @@ fn index_rows_are_deleted_with_their_entries() {
     });
     assert!(!kinds.into_iter().any(|kind| kind == "message index"));
 }
+
+/// Returns Alice's item with this relation to the message with `seq`.
+fn revision(position: u64, relation: Relation, seq: u64) -> SendItem {
+    let reference = Reference {
+        relation: relation.into(),
+        author: "alice".to_owned(),
+        message_ref: cursor_at(seq),
+    };
+    SendItem {
+        relates_to: Some(Box::new(reference)),
+        ..item(position)
+    }
+}
+
+/// Devices ignore a revision of a revision, and one by a later owner of the author's id.
+#[test]
+fn revision_that_devices_ignore_redacts_nothing() {
+    let mut shard = Shard::new();
+    let items = [
+        item(1),
+        revision(2, Relation::Reaction, 1),
+        revision(3, Relation::Deletion, 2),
+        SendItem {
+            owner_since_ms: NOON_MS + 1,
+            ..revision(4, Relation::Deletion, 1)
+        },
+        revision(5, Relation::Edit, 99),
+        revision(6, Relation::Deletion, 5),
+    ];
+    for item in items {
+        shard.send_one("alice", "bob", item).unwrap();
+    }
+    assert_eq!(
+        queued_messages(&shard, "bob"),
+        to_owned_messages(&[("hello", false); 6])
+    );
+}
+
+#[test]
+fn edit_reaches_only_those_who_were_sent_its_message() {
+    let mut shard = Shard::new();
+    shard.send_one("alice", "bob", item(1)).unwrap();
+    shard.execute(remove_account("bob")).unwrap();
+    shard.add("bob", "phone");
+    let edit = revision(2, Relation::Edit, 1);
+    shard.send_one("alice", "bob", edit).unwrap();
+    assert_eq!(queued_messages(&shard, "bob"), []);
+
+    shard.execute(create_group(GROUP, "alice", &[])).unwrap();
+    shard.drain_outbox();
+    let seq = shard.user(GROUP).next_seq;
+    shard.send_one("alice", GROUP, item(1)).unwrap();
+    let add = roost_proto::storage::GroupEdit {
+        add: vec!["bob".to_owned()],
+        ..Default::default()
+    };
+    let add = roost_proto::storage::change_group::Action::Edit(add);
+    shard.execute(in_group(GROUP, "alice", add)).unwrap();
+    shard.drain_outbox();
+    for item in [revision(2, Relation::Edit, seq), item(3)] {
+        shard.send_one("alice", GROUP, item).unwrap();
+    }
+    shard.drain_outbox();
+    assert_eq!(queued_messages(&shard, "bob").len(), 1);
+
+    let for_another_group = SendItem {
+        last_removal: Some(Box::new(roost_proto::v1::Cursor::default())),
+        ..item(4)
+    };
+    let result = shard.send_one("alice", GROUP, for_another_group);
+    assert_eq!(result, Err(Code::Forbidden));
+}
