@@ -17,6 +17,7 @@ use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::engine::timers;
 use crate::shard::engine::timers::pin_expires_ms;
+use crate::shard::groups::user_group_list;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -169,6 +170,7 @@ pub(crate) fn register(
         if user.next_device > 1 {
             user.owner_since_ms = ctx.client_now();
             user.former_owner_seq = user.delivered_seq.max(user.trimmable_seq);
+            user_group_list::change_owner(ctx, &command.user, &user)?;
         }
         contacts::remove_all(ctx, &command.user)?;
         chat_states::remove_all(ctx, &command.user)?;

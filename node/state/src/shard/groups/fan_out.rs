@@ -312,6 +312,11 @@ fn append(
     let Some(mut user) = ctx.account(user_id)? else {
         return Ok(false);
     };
+    if user.owner_since_ms > 0
+        && user_group_list::is_edit_for_former_owner(ctx, user_id, &envelope)?
+    {
+        return Ok(true);
+    }
     // Remove the text that the message redacts, even if the message itself has expired or does not
     // fit in the queue.
     redaction::redact(ctx, user_id, &mut user, &envelope)?;

@@ -5,6 +5,8 @@
 //! user's group quota. No single inviter can use more of the quota than the amount that is still
 //! free. App groups have a separate quota, which only the app's backend can spend.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use roost_base::ids::{APP_GROUP_PREFIX, UserHash};
 use roost_base::rate_limiters::FairShare;
@@ -12,11 +14,12 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccountSettings, GroupResponse, MembershipRow, Number, Recipient, User,
 };
-use roost_proto::v1::{Cursor, GroupNotice};
+use roost_proto::v1::{Cursor, Envelope, GroupNotice, Relation};
 
 use crate::shard::accounts::{chat_states, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
+use crate::shard::queue::entries::{self, GroupRef};
 use crate::shard::recovery::seq_gaps;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -27,6 +30,10 @@ const GROUPS_MAX: u32 = 1000;
 
 /// Maximum number of groups that strangers can add a user to.
 const STRANGER_GROUPS_MAX: u32 = GROUPS_MAX / 2;
+
+/// Maximum number of waiting entries that a registration examines. The new owner gets no edits of
+/// the messages of groups that appear only later.
+const INHERITED_SCAN_MAX: usize = 4096;
 
 /// A member as identified by its group.
 pub(crate) struct Member<'a> {
@@ -135,6 +142,62 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Resu
         remove(ctx, member, row)?;
     }
     Ok(row.is_some())
+}
+
+/// Records which of each group's messages the account's former owner has received. The caller has
+/// set `user.former_owner_seq`.
+pub(crate) fn change_owner(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    user: &User,
+) -> Result<(), Error> {
+    let first = user.former_owner_seq + 1;
+    let inherited =
+        entries::load_headers(ctx, user_id, first, user.next_seq - 1, INHERITED_SCAN_MAX)?;
+    let mut first_seqs = BTreeMap::new();
+    for entry in inherited.into_iter().filter(|entry| entry.has_sender) {
+        if let Some(GroupRef {
+            group, message_ref, ..
+        }) = entry.in_group
+        {
+            first_seqs
+                .entry((group, message_ref.incarnation))
+                .or_insert(message_ref.seq);
+        }
+    }
+    for (group, mut row) in load_all(ctx, user_id)? {
+        let first_seq = first_seqs.get(&(group.clone(), row.incarnation));
+        row.former_owner_seq = first_seq.map_or(u64::MAX, |seq| seq.saturating_sub(1));
+        ctx.txn
+            .put_row(&Key::Membership(ctx.prefix(), user_id, &group), &row);
+    }
+    Ok(())
+}
+
+/// Whether a group message edits one that went to an earlier owner of the account.
+pub(crate) fn is_edit_for_former_owner(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+    envelope: &Envelope,
+) -> Result<bool, Error> {
+    let key = Key::Membership(ctx.prefix(), user_id, &envelope.group);
+    let Some(mut row) = ctx.txn.row::<MembershipRow>(&key)? else {
+        return Ok(false);
+    };
+    if row.former_owner_seq == u64::MAX {
+        row.former_owner_seq = envelope
+            .message_ref
+            .unwrap_or_default()
+            .seq
+            .saturating_sub(1);
+        ctx.txn.put_row(&key, &row);
+    }
+    let edit = envelope
+        .relates_to
+        .as_ref()
+        .filter(|it| it.relation() == Relation::Edit);
+    let target = edit.and_then(|edit| edit.message_ref);
+    Ok(target.is_some_and(|target| target.seq <= row.former_owner_seq))
 }
 
 /// Notifies all of a user's groups that the account is being removed. The rows are deleted with the

@@ -553,3 +553,49 @@ fn registration_discards_the_history() {
     let user = shard.user(PHONE);
     assert_eq!((user.history_entries, user.receipt_bytes), (0, 0));
 }
+
+/// An edit repeats its message, so the next owner of a number gets it only with that message.
+#[test]
+fn next_owner_gets_no_edits_of_acknowledged_messages() {
+    use roost_proto::v1::{Reference, Relation};
+    for (chat, has_waiting) in [(PHONE, true), (PHONE, false), (GROUP, true), (GROUP, false)] {
+        let mut shard = registered_shard();
+        shard
+            .execute(create_group(GROUP, "alice", &[PHONE]))
+            .unwrap();
+        shard.drain_outbox();
+        let mut position = 0;
+        let mut send = |shard: &mut Shard, edited_seq: Option<u64>| {
+            let seq = shard.user(chat).next_seq;
+            position += 1;
+            let relates_to = edited_seq.map(|seq| Reference {
+                relation: Relation::Edit.into(),
+                author: "alice".to_owned(),
+                message_ref: cursor_at(seq),
+            });
+            let item = SendItem {
+                relates_to: relates_to.map(Box::new),
+                sent_at_ms: shard.now_ms,
+                ..item(position)
+            };
+            shard.send_one("alice", chat, item).unwrap();
+            shard.drain_outbox();
+            seq
+        };
+        let acknowledged = send(&mut shard, None);
+        shard.ack(PHONE, 1, shard.user(PHONE).next_seq - 1).unwrap();
+        let waiting = has_waiting.then(|| send(&mut shard, None));
+        request_pin(&mut shard, 2, 2).unwrap();
+        register(&mut shard, with_correct_pin(2, 2)).unwrap();
+        let mut is_edit_delivered = |shard: &mut Shard, seq| {
+            let end = shard.user(PHONE).next_seq;
+            send(shard, Some(seq));
+            shard.user(PHONE).next_seq > end
+        };
+        assert!(!is_edit_delivered(&mut shard, acknowledged), "{chat}");
+        assert!(
+            waiting.is_none_or(|seq| is_edit_delivered(&mut shard, seq)),
+            "{chat}"
+        );
+    }
+}
