@@ -16,7 +16,8 @@ use tonic::Status;
 
 use crate::error::{Error, ServerError, describe_grpc_status};
 use crate::server_list::ServerList;
-use crate::tls::{TlsVerifier, Trust, endpoint, is_plaintext_server};
+use crate::tls::{Trust, is_plaintext_server};
+use crate::transport::{Proxy, Transport};
 
 /// Number of frames buffered between the client's task and the transport.
 const OUTBOUND_CHANNEL_CAPACITY: usize = 64;
@@ -59,8 +60,7 @@ pub enum Failure {
 #[derive(Clone, Debug)]
 pub struct Dialer {
     servers: ServerList,
-    /// `None` without TLS.
-    verifier: Option<TlsVerifier>,
+    transport: Transport,
 }
 
 impl Dialer {
@@ -70,8 +70,15 @@ impl Dialer {
     /// [`Error::Invalid`] if either fails.
     pub fn new(servers: &[String], trust: &Trust) -> Result<Self, Error> {
         let servers = ServerList::new(servers)?;
-        let verifier = servers.load_verifier(trust)?;
-        Ok(Self { servers, verifier })
+        let transport = servers.load_transport(trust)?;
+        Ok(Self { servers, transport })
+    }
+
+    /// Connects through an HTTP proxy, if one is given.
+    #[must_use]
+    pub fn proxy(mut self, proxy: Option<Proxy>) -> Self {
+        self.transport.proxy = proxy;
+        self
     }
 
     /// Opens a session with the next server, and returns that server's address with the result.
@@ -81,9 +88,9 @@ impl Dialer {
         timeout: Duration,
     ) -> (String, Result<(Connection, v1::Welcome), Failure>) {
         let (primary, fallback) = (self.servers.next(), self.servers.peek());
-        let verifier = self.verifier.clone();
+        let transport = self.transport.clone();
         let (server, result) =
-            Connection::open_hedged(primary, fallback.clone(), verifier, hello, timeout).await;
+            Connection::open_hedged(primary, fallback.clone(), transport, hello, timeout).await;
         if server == fallback {
             // The fallback server has just been tried, so skip it in the rotation.
             self.servers.next();
@@ -112,14 +119,14 @@ impl Connection {
     async fn open_hedged(
         server: String,
         fallback_server: String,
-        verifier: Option<TlsVerifier>,
+        transport: Transport,
         hello: v1::Hello,
         connect_timeout: Duration,
     ) -> (String, Result<(Self, v1::Welcome), Failure>) {
         let open = |server: &String| {
             Self::open(
                 server.clone(),
-                verifier.clone(),
+                transport.clone(),
                 hello.clone(),
                 connect_timeout,
             )
@@ -143,16 +150,11 @@ impl Connection {
     /// Connects and sends the hello. The first frame received must be a welcome.
     async fn open(
         server: String,
-        verifier: Option<TlsVerifier>,
+        transport: Transport,
         hello: v1::Hello,
         connect_timeout: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
-        match timeout(
-            connect_timeout,
-            Self::handshake(&server, verifier.as_ref(), hello),
-        )
-        .await
-        {
+        match timeout(connect_timeout, Self::handshake(&server, &transport, hello)).await {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
                 "{server} did not respond within {connect_timeout:?}"
@@ -162,20 +164,22 @@ impl Connection {
 
     async fn handshake(
         server: &str,
-        verifier: Option<&TlsVerifier>,
+        transport: &Transport,
         hello: v1::Hello,
     ) -> Result<(Self, v1::Welcome), Failure> {
         let lost = |error: &dyn std::error::Error| {
             Failure::Lost(format!("{server}: {}", root_cause(error)))
         };
-        let channel = endpoint(server, verifier)
+        let endpoint = transport
+            .endpoint(server)
             .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a valid URL"))))?
             .tcp_nodelay(true)
             // A session is a single gRPC call, so the server does not need to keep an HPACK header
             // table for later calls.
             .http2_header_table_size(0)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .connect()
+            .initial_stream_window_size(STREAM_WINDOW_BYTES);
+        let channel = transport
+            .connect(endpoint)
             .await
             .map_err(|error| lost(&error))?;
         let (outbound, frames) = mpsc::channel(OUTBOUND_CHANNEL_CAPACITY);

@@ -56,6 +56,7 @@ mod suspend_aware_clock;
 mod tests;
 mod thumbnail;
 mod tls;
+mod transport;
 
 pub use accounts::{AccountClient, Accounts, SentPin};
 pub use client::{Client, SendHandle};
@@ -86,4 +87,5 @@ pub mod wire {
     pub use crate::media_connection::MediaConnection;
     pub use crate::suspend_aware_clock::uptime;
     pub use crate::tls::crypto_provider;
+    pub use crate::transport::Proxy;
 }

@@ -383,6 +383,11 @@ fn format_group_notice(notice: &v1::GroupNotice) -> String {
             text += &format!(", {label}: {}", users.join(", "));
         }
     }
+    match notice.mute_ends_ms {
+        Some(0) => text += ", your mute has ended",
+        Some(_) => text += ", you are muted",
+        None => {}
+    }
     let roles = notice.roles.iter();
     let roles =
         roles.map(|member| format!(", {} is now {}", member.user, role_name(member.role())));

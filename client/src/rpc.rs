@@ -12,7 +12,8 @@ use tonic::{Request, Response, Status};
 use crate::connection::root_cause;
 use crate::error::{Error, ServerError, describe_grpc_status};
 use crate::server_list::{ServerList, ServerListError};
-use crate::tls::{Trust, endpoint};
+use crate::tls::Trust;
+use crate::transport::Proxy;
 
 /// Timeout for one call to one server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,6 +104,12 @@ impl RpcClient {
         Self { trust, ..self }
     }
 
+    /// Connects through an HTTP proxy, if one is given.
+    pub fn proxy(mut self, proxy: Option<Proxy>) -> Self {
+        self.servers.proxy = proxy;
+        self
+    }
+
     /// Sets the `authorization` header for all calls. Returns `None` if `value` is not a valid
     /// header value.
     pub fn authorization(self, value: &str) -> Option<Self> {
@@ -126,12 +133,15 @@ impl RpcClient {
 
     /// Connects to the next of these servers, for requests other than gRPC.
     pub(crate) async fn connect(&self, servers: &mut ServerList) -> Result<Channel, RpcError> {
-        let verifier = servers.load_verifier(&self.trust);
-        let verifier = verifier.map_err(|error| RpcError::Invalid(error.to_string()))?;
+        let transport = servers.load_transport(&self.trust);
+        let transport = transport.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let server = servers.next();
-        let endpoint = endpoint(&server, verifier.as_ref())
+        let endpoint = transport
+            .endpoint(&server)
             .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
-        let connect_result = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
+        let connect_result = transport
+            .connect(endpoint.connect_timeout(CALL_TIMEOUT))
+            .await;
         connect_result.map_err(|error| {
             RpcError::unavailable(format!(
                 "failed to connect to {server}: {}",
@@ -174,8 +184,8 @@ impl RpcClient {
     ) -> Result<A, RpcError> {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
         let mut servers = self.servers.clone();
-        let verifier = servers.load_verifier(&self.trust);
-        let verifier = verifier.map_err(|error| RpcError::Invalid(error.to_string()))?;
+        let transport = servers.load_transport(&self.trust);
+        let transport = transport.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let mut last_error = RpcError::unavailable("no server was tried");
         for attempt in 0..ROUNDS * servers.len() {
             if Instant::now() >= deadline {
@@ -185,11 +195,12 @@ impl RpcClient {
                 tokio::time::sleep(ROUND_DELAY).await;
             }
             let server = servers.next();
-            let channel = endpoint(&server, verifier.as_ref())
+            let endpoint = transport
+                .endpoint(&server)
                 .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?
                 .connect_timeout(CALL_TIMEOUT)
                 .timeout(CALL_TIMEOUT);
-            let channel = match channel.connect().await {
+            let channel = match transport.connect(endpoint).await {
                 Ok(channel) => channel,
                 Err(error) => {
                     let reason = format!("failed to connect to {server}: {}", root_cause(&error));

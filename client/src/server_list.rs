@@ -6,6 +6,7 @@ use rand::Rng;
 use tonic::transport::Uri;
 
 use crate::tls::{CaLoadError, TlsVerifier, Trust};
+use crate::transport::{Proxy, Transport};
 
 /// Maximum number of server hints retained from a `Goodbye`.
 const HINTS_MAX: usize = 16;
@@ -20,7 +21,7 @@ pub enum ServerListError {
          https://"
     )]
     MixedSchemes,
-    #[error("{0:?} is not a valid server address: use host:port, or https://host:port for TLS")]
+    #[error("{0:?} is not a valid server address: use host:port, or https://host[:port] for TLS")]
     InvalidAddress(String),
 }
 
@@ -32,6 +33,7 @@ pub(crate) struct ServerList {
     next: usize,
     hints: VecDeque<String>,
     use_tls: bool,
+    pub(crate) proxy: Option<Proxy>,
 }
 
 impl ServerList {
@@ -52,6 +54,7 @@ impl ServerList {
             urls: list,
             hints: VecDeque::new(),
             use_tls,
+            proxy: None,
         })
     }
 
@@ -85,10 +88,13 @@ impl ServerList {
         self.urls.len()
     }
 
-    /// Loads the verifier for the servers' certificates. Returns `None` without TLS.
-    pub(crate) fn load_verifier(&self, trust: &Trust) -> Result<Option<TlsVerifier>, CaLoadError> {
+    /// Loads the trusted certificates, if the servers use TLS.
+    pub(crate) fn load_transport(&self, trust: &Trust) -> Result<Transport, CaLoadError> {
         let load = || TlsVerifier::load(trust);
-        self.use_tls.then(load).transpose()
+        Ok(Transport {
+            verifier: self.use_tls.then(load).transpose()?,
+            proxy: self.proxy.clone(),
+        })
     }
 
     fn parse_hint(&self, server: &str) -> Result<String, ServerListError> {
@@ -104,7 +110,7 @@ fn is_https(url: &str) -> bool {
     url.starts_with("https:")
 }
 
-/// Normalizes `host:port`, `http://host:port` or `https://host:port` to a URL. Rejects other
+/// Normalizes `host:port`, `http://host:port` or `https://host[:port]` to a URL. Rejects other
 /// schemes, paths and userinfo, because the transport would ignore them.
 fn parse_url(server: &str, default_scheme: &str) -> Result<String, ServerListError> {
     let invalid = || ServerListError::InvalidAddress(server.to_owned());
@@ -114,6 +120,15 @@ fn parse_url(server: &str, default_scheme: &str) -> Result<String, ServerListErr
         return Err(invalid());
     }
     let address = rest.strip_suffix('/').unwrap_or(rest);
+    let has_port = address
+        .rsplit(']')
+        .next()
+        .is_some_and(|it| it.contains(':'));
+    let address = if has_port || !server.contains("://") || scheme != "https" {
+        address.to_owned()
+    } else {
+        format!("{address}:443")
+    };
     let url = format!("{scheme}://{address}");
     let uri: Uri = url.parse().map_err(|_| invalid())?;
     let is_host_port = uri.authority().is_some_and(|authority| {
@@ -163,6 +178,8 @@ mod tests {
             ("http://roost.example:7400/", "http://roost.example:7400"),
             ("HTTP://[::1]:7400", "http://[::1]:7400"),
             ("HTTPS://a:1", "https://a:1"),
+            ("https://chat.example.com/", "https://chat.example.com:443"),
+            ("https://[::1]", "https://[::1]:443"),
         ] {
             assert_eq!(parse_url(server, "http").as_deref(), Ok(expected));
         }
@@ -170,6 +187,8 @@ mod tests {
             "",
             "a",
             "http://a",
+            "https://",
+            "https://a/chat",
             "a:0",
             "a:port",
             ":7400",

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use roost_api::v1::{EphemeralEvent, Epoch};
 use roost_client::Trust;
 use roost_client::rpc::RpcClient;
-use roost_client::wire::{Dialer, basic_auth_header};
+use roost_client::wire::{Dialer, Proxy, basic_auth_header};
 use tokio::sync::{Notify, broadcast, watch};
 
 use crate::crypto::Key;
@@ -72,6 +72,8 @@ pub(crate) struct Control {
 #[derive(Clone)]
 pub(crate) struct Login {
     pub(crate) me: Identity,
+    /// False if the storage key has changed. The server then rejects every call.
+    pub(crate) has_credentials: bool,
     /// Selects the server for file transfers, and increases when that server fails.
     pub(crate) media_attempt: Arc<AtomicUsize>,
     /// The uptime at which the last chunk of a file was transferred.
@@ -94,6 +96,7 @@ impl Context {
             servers,
             storage_key,
             ca_file,
+            proxy,
             is_background,
         } = options;
         let key = storage_key
@@ -112,7 +115,8 @@ impl Context {
             ));
         }
         let trust = ca_file.map_or_else(platform_trust, |path| Ok(Trust::File(path.into())))?;
-        let dialer = Dialer::new(&servers, &trust)?;
+        let proxy = proxy.as_deref().map(Proxy::parse).transpose()?;
+        let dialer = Dialer::new(&servers, &trust)?.proxy(proxy.clone());
         let mut store = Store::open(&path, Key(key))?;
         let state = match store.transact(0, |tx| tx.account())?.0 {
             _ if is_background => ConnectionState::Paused,
@@ -123,7 +127,8 @@ impl Context {
             database: Database::start(store)?,
             rpc: RpcClient::new(&servers)
                 .map_err(Error::invalid)?
-                .trust(trust),
+                .trust(trust)
+                .proxy(proxy),
             dialer,
             is_background,
             control: watch::Sender::new(Control {
@@ -147,13 +152,16 @@ impl Context {
             .database
             .transact(|tx| Ok((tx.me.clone(), tx.credentials().ok())))
             .await?;
-        let header = basic_auth_header(&credentials.ok_or(Error::NotSignedIn)?);
-        let rpc = self
-            .rpc
-            .clone()
-            .authorization(&header)
-            .expect("Base64 is valid in a header");
+        if me.user.is_empty() {
+            return Err(Error::NotSignedIn);
+        }
+        let mut rpc = self.rpc.clone();
+        if let Some(credentials) = &credentials {
+            let authorized = rpc.authorization(&basic_auth_header(credentials));
+            rpc = authorized.expect("Base64 is valid in a header");
+        }
         Ok(Login {
+            has_credentials: credentials.is_some(),
             media_attempt: Arc::default(),
             transferred_at: Arc::default(),
             database: self.database.fenced(me.clone()),

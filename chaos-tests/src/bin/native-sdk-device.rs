@@ -36,6 +36,7 @@ async fn main() -> Result<()> {
         servers: nodes,
         storage_key: vec![7; 32],
         ca_file: Some(certificate),
+        proxy: None,
         is_background: false,
     };
     let roost = Roost::open(options).await?;

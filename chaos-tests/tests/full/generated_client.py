@@ -7,7 +7,7 @@ import pkgutil
 
 import roost
 import roost.api.default
-from roost.models import GroupChange, NewBroadcast, NewMessage, UserChange
+from roost.models import GroupChange, NewBroadcast, NewMessage, NewMute, Recipients, UserChange
 from roost.types import File
 
 client = roost.AuthenticatedClient(os.environ["API"], os.environ["TOKEN"])
@@ -40,6 +40,9 @@ assert [result.status for result in sent.results] == ["accepted", "failed"]
 assert call("get_message_status", "user:42", "a/1").status == "accepted"
 other = NewMessage(id="a/1", to="user:42", text="Other")
 assert call("send_message", body=other, statuses=[409]).code == "ALREADY_EXISTS"
+call("delete_direct_message", "42", "shop", sent.results[0].seq)
+call("delete_own_message", "user:42", "a/1")
+assert call("delete_broadcast", "a/1", body=Recipients(["user:42"])).results[0].status == "deleted"
 call("export_file", "42", file.id, statuses=[404])
 call("delete_file", "shop", file.id)
 
@@ -50,8 +53,8 @@ assert [member.role for member in call("list_members", "team").items] == ["membe
 assert addresses("list_user_groups", "42") == ["group:team"]
 post = call("send_message", body=NewMessage(id="1", to="group:team", text="Hello"))
 call("delete_message", "team", post.seq)
-for action in ["mute", "ban"]:
-    call(f"{action}_user", "team", "user:42")
+for action, options in [("mute", {"body": NewMute(duration_ms=60_000)}), ("ban", {})]:
+    call(f"{action}_user", "team", "user:42", **options)
     assert addresses(f"list_{action}s", "team") == ["user:42"]
     call(f"un{action}_user", "team", "user:42")
 call("delete_group", "team")

@@ -14,7 +14,7 @@ use crate::mock_app_backend::{ApiClient, api_request};
 use crate::service_accounts::{api_client, run_account_command};
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
-const SHOP: &str = "shop --scopes send,users,groups,moderate,export,erase";
+pub(crate) const SHOP: &str = "shop --scopes send,users,groups,moderate,export,erase";
 
 /// Returns every operation in the OpenAPI description, such as `GET users/{id}`, with its scope.
 fn operations() -> Result<Vec<(String, String)>> {
@@ -93,7 +93,8 @@ async fn kill_and_restart_all(cluster: &mut TestCluster) -> Result<()> {
     Ok(cluster.local.wait_ready().await?)
 }
 
-/// Each operation works with its scope alone, and is forbidden with all other scopes together.
+/// Each operation works with its scope alone, and is forbidden with all other scopes together. It
+/// rejects an unknown field in its query or JSON body.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn every_operation_requires_exactly_its_scope() -> Result<()> {
@@ -116,6 +117,12 @@ async fn every_operation_requires_exactly_its_scope() -> Result<()> {
                 .await?;
             let (status, body) = api_request(&url, &with.1, &call, &json!({})).await?;
             ensure!([200, 204, 400, 404].contains(&status), "{call}: {body}");
+            let mut requests = vec![(format!("{call}?typo=1"), Value::Null)];
+            requests.extend((call != "POST files").then(|| (call.clone(), json!({"typo": 1}))));
+            for (call, body) in requests {
+                let error = with.call(1, &call, body, 400).await?.to_string();
+                ensure!(error.contains("unknown field `typo`"), "{call}: {error}");
+            }
         }
     }
     cluster.finish().await
@@ -146,8 +153,12 @@ async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
             shop.call(1, "PUT users/42", json!({}), 200).await?;
             shop.call(1, "PUT groups/42", json!({}), 200).await?;
             let call = fill(&template, id, ANN, &file);
-            let (status, body) =
-                api_request(&url, &shop.1, &call, &json!({"suspended": true})).await?;
+            let change = match &*template {
+                "PUT users/{id}" => json!({"suspended": true, "avatar": null}),
+                "PUT groups/{id}" => json!({"name": "Renamed"}),
+                _ => Value::Null,
+            };
+            let (status, body) = api_request(&url, &shop.1, &call, &change).await?;
             ensure!(!body.to_string().contains(SECRET), "{call}: {body}");
             ensure!(
                 !template.contains("{user}") || status == 400,

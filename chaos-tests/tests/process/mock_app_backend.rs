@@ -104,7 +104,9 @@ pub(crate) async fn api_request(
     body: &Value,
 ) -> Result<(u16, Value)> {
     let address = url.trim_start_matches("http://").parse()?;
-    let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
+    let line = call.replace(' ', " /api/v1/");
+    let body = Some(body.to_string()).filter(|_| !body.is_null());
+    let body = body.unwrap_or_default();
     let request = format!(
         "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()

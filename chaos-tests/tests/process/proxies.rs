@@ -28,6 +28,7 @@ use tokio::process::{Child, Command};
 use tokio_rustls::TlsConnector;
 
 use crate::doc_examples::project_root;
+use crate::media::SAMPLE_MEDIA_DIR;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const PUBLIC_URL: &str = "https://example.com/chat";
@@ -110,7 +111,6 @@ struct Deployment {
     bundled_config: String,
     certificate: PathBuf,
     web: SocketAddr,
-    grpc: SocketAddr,
     xmpp: SocketAddr,
     xmpps: SocketAddr,
     _sms_inbox: SmsInbox,
@@ -135,15 +135,14 @@ impl Deployment {
         }
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
-        let base_port = roost_local::free_base_port(4)?;
-        let [web, grpc, xmpp, xmpps] =
-            [1, 2, 3, 4].map(|offset| (Ipv4Addr::LOCALHOST, base_port + offset).into());
+        let base_port = roost_local::free_base_port(3)?;
+        let [web, xmpp, xmpps] =
+            [1, 2, 3].map(|offset| (Ipv4Addr::LOCALHOST, base_port + offset).into());
         Ok(Self {
             certificate: cluster.directory().join("tls.crt"),
             cluster,
             bundled_config,
             web,
-            grpc,
             xmpp,
             xmpps,
             _sms_inbox: sms_inbox,
@@ -163,7 +162,7 @@ impl Deployment {
         let mut text = self.bundled_config.clone();
         for (public_port, proxy, node_port, node) in [
             (443, self.web, 7700, node_web),
-            (7400, self.grpc, 7400, node.client_address()),
+            (443, self.web, 7400, node.client_address()),
             (5222, self.xmpp, 5222, node.xmpp_address()),
             (5223, self.xmpps, 5223, node.xmpps_address()),
         ] {
@@ -204,9 +203,9 @@ impl Deployment {
             "the proxy to accept connections",
             async || {
                 ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
-                let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
+                let (web, xmpps) = (self.web, self.xmpps);
                 let connect = TcpStream::connect;
-                Ok(tokio::try_join!(connect(web), connect(grpc), connect(xmpps)).ok())
+                Ok(tokio::try_join!(connect(web), connect(xmpps)).ok())
             },
         )
         .await?;
@@ -217,9 +216,12 @@ impl Deployment {
         let ann = self.cluster.add_device(ANN, "phone").await?;
         let bob = self.cluster.add_device(BOB, "phone").await?;
         self.check_grpc_sessions(&ann, &bob).await?;
+        let photo = std::path::Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg");
+        let account = self.accounts_client(self.web)?.login(&ann)?;
+        account.upload(&photo, BOB, |_, _| ()).await?;
         self.check_public_urls(&ann).await?;
         self.check_client_addresses().await?;
-        let account = Account::add(&self.accounts_client(self.grpc)?, &ann).await?;
+        let account = Account::add(&self.accounts_client(self.web)?, &ann).await?;
         let mut xmpp = XmppClient::log_in_tls(self.xmpps, &self.certificate, &account).await?;
         xmpp.bind().await
     }
@@ -227,7 +229,7 @@ impl Deployment {
     async fn check_grpc_sessions(&self, from: &Credentials, to: &Credentials) -> Result<()> {
         let options = |device: &Credentials| Options {
             trust: Trust::File(self.certificate.clone()),
-            ..Options::new(vec![format!("https://{}", self.grpc)], device.clone())
+            ..Options::new(vec![format!("https://{}", self.web)], device.clone())
         };
         let history = &self.cluster.history;
         let sender = RecordingClient::connect(history, options(from))?;
@@ -293,7 +295,7 @@ impl Deployment {
     /// forged `X-Forwarded-For` header.
     async fn check_client_addresses(&self) -> Result<()> {
         for (request_number, (source, is_granted)) in (1..).zip(PIN_REQUESTS) {
-            let accounts = self.accounts_client(relay(source, self.grpc).await?)?;
+            let accounts = self.accounts_client(relay(source, self.web).await?)?;
             let result = accounts.request_pin("+4915100000001").await;
             ensure!(
                 result.is_ok() == is_granted,

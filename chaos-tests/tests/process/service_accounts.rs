@@ -47,7 +47,7 @@ pub(crate) async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Resu
 }
 
 /// Logs in on the given node with a device whose name and key are derived from `device`.
-async fn log_in(
+pub(crate) async fn log_in(
     cluster: &TestCluster,
     node_number: u16,
     token: &str,

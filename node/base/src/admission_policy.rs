@@ -234,7 +234,9 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         // Already charged as a frame, or charged to `FailedLogins` afterward.
         Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
         // Already charged to `ApiCalls`, unless an administrator asks.
-        Query::ExportUser(_) | Query::ReadAccessList(_) => Cost::FREE,
+        Query::ExportUser(_) | Query::ExportRestrictions(_) | Query::ReadAccessList(_) => {
+            Cost::FREE
+        }
         // The cost is determined by the proposed command.
         Query::Propose(_) => Cost::FREE,
         Query::ChargeBudget(_)
@@ -420,6 +422,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::Trim(trim) => Policy::for_subject(&trim.user),
         Command::SetPeer(set) => Policy::for_subject(&set.user),
         Command::RemoveAllDevices(remove) => Policy::for_subject(&remove.user).requiring_time(),
+        Command::DeleteMessage(delete) => Policy::for_subject(&delete.to).requiring_time(),
         Command::Suspend(suspend) => Policy::for_subject(&suspend.user),
         Command::ChangeService(change) => Policy::for_subject(&change.user).requiring_time(),
         Command::ReserveSms(_)
@@ -428,6 +431,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         | Command::WakeDevices(_)
         | Command::RaiseFeatureLevel(_) => Policy::INTERNAL.requiring_time(),
         Command::Expire(_)
+        | Command::RevokeTokens(_)
         | Command::OutboxTrim(_)
         | Command::SweepDedupEntries(_)
         | Command::CheckConsistency(_)

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::auth::ClusterSecret;
+use crate::ids::UserHash;
 
 /// The action that an administrator or a service account requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -69,10 +70,23 @@ pub struct AuditRecord {
     /// Outcome of the command. Absent in the record that is written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
+    /// The app tokens that are revoked after a sign-out or erasure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked_tokens: Option<RevokedTokens>,
     /// Position at which this cluster's Raft log starts. Set only if a restore replayed this record
     /// and copied it here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replayed_at: Option<Position>,
+}
+
+/// The JSON form of [`roost_proto::storage::RevokedTokens`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RevokedTokens {
+    /// Milliseconds since the Unix epoch.
+    pub issued_before_ms: u64,
+    /// Keyed hashes, which cannot be used to log in.
+    pub hashes: Vec<u64>,
 }
 
 /// Result of an account change. If the result is unknown, the second record is not written.
@@ -103,6 +117,13 @@ pub struct Position {
 #[must_use]
 pub fn audit_id(secret: &ClusterSecret, user: &str) -> String {
     format!("#{:032x}", u128::from_be_bytes(secret.user_hash(user).0))
+}
+
+/// Returns the hash in an [`audit_id`], or `None` for any other text.
+#[must_use]
+pub fn parse_audit_id(text: &str) -> Option<UserHash> {
+    let hash = u128::from_str_radix(text.strip_prefix('#')?, 16).ok()?;
+    Some(UserHash(hash.to_be_bytes()))
 }
 
 /// The audit log of one node.

@@ -84,6 +84,12 @@ impl UserId {
         Self::is_valid(text) && !prefixes.iter().any(|prefix| text.starts_with(prefix))
     }
 
+    /// Whether `text` is the id of a user who signed up by phone number.
+    #[must_use]
+    pub fn is_phone_user(text: &str) -> bool {
+        text.starts_with('+')
+    }
+
     /// Whether [`UserId::parse`] accepts `text`.
     #[must_use]
     pub fn is_valid(text: &str) -> bool {

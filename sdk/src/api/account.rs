@@ -195,8 +195,9 @@ impl Roost {
             })
             .await;
             login.database.reset().await?;
-            Ok(result
-                .is_ok_and(|result| result.err().is_none_or(|error| error.is_device_removed())))
+            let is_removed = result
+                .is_ok_and(|result| result.err().is_none_or(|error| error.is_device_removed()));
+            Ok(is_removed && login.has_credentials)
         });
         match result.await {
             Err(Error::NotSignedIn) => Ok(true),

@@ -1,5 +1,6 @@
 //! Chats, messages and files. All of these calls work offline.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
@@ -242,6 +243,44 @@ impl Roost {
     pub async fn download(&self, message: Message) -> Result<()> {
         self.write(move |tx| tx.enqueue_download(&tx.reload(&message)?))
             .await
+    }
+
+    /// Stops a download, and discards the part that has arrived. `download` starts it again.
+    pub async fn cancel_download(&self, message: Message) -> Result<()> {
+        self.write(move |tx| tx.cancel_download(&message)).await
+    }
+
+    /// Turns automatic downloads on or off, for example on a metered network. The setting is
+    /// stored. It does not affect the downloads that are already queued.
+    pub async fn set_auto_download(&self, is_enabled: bool) -> Result<()> {
+        self.read(move |tx| {
+            tx.update_device(|device| device.downloads_only_on_request = !is_enabled)
+        })
+        .await
+    }
+
+    /// Returns the size of the stored files in bytes, for each chat that has any.
+    pub async fn get_file_usage(&self) -> Result<HashMap<String, i64>> {
+        self.read(|tx| tx.file_usage()).await
+    }
+
+    /// Frees the space of a message's file, and keeps the message. **This may be the last copy:**
+    /// the server deletes a file once all devices have downloaded it. Returns false, and keeps the
+    /// file, if the message is queued or can be resent.
+    pub async fn evict_file(&self, message: Message) -> Result<bool> {
+        self.write(move |tx| tx.evict_file(&message.chat, message.sort_key))
+            .await
+    }
+
+    /// Like `evict_file`, for all files of a chat.
+    pub async fn evict_files(&self, chat: String) -> Result<()> {
+        let id = chat.clone();
+        // One transaction per file, because its journal is as large as what it deletes.
+        for sort_key in self.read(move |tx| tx.stored_files(&id)).await? {
+            let chat = chat.clone();
+            self.write(move |tx| tx.evict_file(&chat, sort_key)).await?;
+        }
+        Ok(())
     }
 
     /// Reads a message's file into memory. Returns nothing if it is not on this device.

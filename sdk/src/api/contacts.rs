@@ -75,7 +75,9 @@ impl Roost {
     /// alpha-2 code for numbers without a country code, and defaults to the user's own.
     ///
     /// # Errors
-    /// `Server` with `TOO_MANY_REQUESTS` if the user's lookup budget is exhausted.
+    /// `Server` with `TOO_MANY_REQUESTS` if the user's lookup budget is exhausted;
+    /// `IncompleteLookup`, with the partial result, if any error occurs after the first 1,000
+    /// numbers.
     pub async fn find_contacts(
         &self,
         phones: Vec<String>,
@@ -83,12 +85,26 @@ impl Roost {
     ) -> Result<HashMap<String, String>> {
         self.with_login(async move |login| {
             let mut users = HashMap::new();
-            for phones in phones.chunks(PHONES_MAX) {
+            for (index, batch) in phones.chunks(PHONES_MAX).enumerate() {
                 let request = wire::FindContactsRequest {
-                    phones: phones.to_vec(),
+                    phones: batch.to_vec(),
                     country: country.clone().unwrap_or_default(),
                 };
-                let found = call!(login.rpc, find_contacts, request)?.contacts;
+                let found = match call!(login.rpc, find_contacts, request) {
+                    Err(Error::Server {
+                        reason,
+                        retry_after_ms,
+                        ..
+                    }) if index > 0 => {
+                        return Err(Error::IncompleteLookup {
+                            reason,
+                            found: users,
+                            remaining: phones[index * PHONES_MAX..].to_vec(),
+                            retry_after_ms,
+                        });
+                    }
+                    result => result?.contacts,
+                };
                 users.extend(
                     found
                         .into_iter()

@@ -136,6 +136,7 @@ impl From<wire::Group> for GroupInfo {
             name: group.name,
             members: members.collect(),
             only_admins_post: group.only_admins_post,
+            mute_ends_ms: crate::clamp(group.mute_ends_ms),
         }
     }
 }

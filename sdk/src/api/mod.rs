@@ -17,7 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::{Context, Control, Login, wait_for};
 use crate::store::Transaction;
-use crate::{ConnectionState, Error, Event, Options, Result, workers};
+use crate::{ConnectionState, Error, Event, Options, Result, SyncResult, workers};
 
 /// One device's chats and its session with the cluster. Releasing it closes both.
 ///
@@ -31,6 +31,13 @@ pub struct Roost {
     _close_on_drop: DropGuard,
 }
 
+/// The earliest point at which a sync ends.
+#[derive(Clone, Copy, PartialEq)]
+enum Goal {
+    Complete,
+    NewNotification,
+}
+
 /// A stream of events.
 pub struct EventStream {
     events: Mutex<broadcast::Receiver<Event>>,
@@ -41,7 +48,7 @@ impl Roost {
     /// Opens the store, and connects in the background if it has an account.
     ///
     /// # Errors
-    /// `Invalid` for a malformed option; `WrongKey`. An unreachable server is not an error.
+    /// `Invalid` for a malformed option. An unreachable server is not an error.
     pub async fn open(options: Options) -> Result<Self> {
         let closed = CancellationToken::new();
         let close_on_drop = closed.clone().drop_guard();
@@ -100,7 +107,7 @@ impl Roost {
     }
 
     /// Connects even while paused, receives the waiting messages, sends the outbox and finishes the
-    /// queued downloads. Call it for a push notification or from a background job.
+    /// queued downloads. For a push notification or a background job, use `sync_notifications`.
     ///
     /// Returns false if `timeout_ms` elapses or `pause` is called first, or if another process has
     /// the session. That process then stores the messages, unless it was frozen without `pause`.
@@ -110,9 +117,27 @@ impl Roost {
     /// # Errors
     /// `Server` if the server has ended the session, for example with `REGISTERED_ELSEWHERE`.
     pub async fn sync(&self, timeout_ms: u32) -> Result<bool> {
+        self.sync_until(timeout_ms, Goal::Complete).await
+    }
+
+    /// Like `sync`, and then returns the notifications to show, with names and the badge count.
+    ///
+    /// If there is a new notification, it returns without waiting for uploads and downloads. Show
+    /// it and call again: the server sends no push for a message that arrives during a call. While
+    /// offline, it returns the stored notifications after `timeout_ms`.
+    ///
+    /// # Errors
+    /// As for `sync`.
+    pub async fn sync_notifications(&self, timeout_ms: u32) -> Result<SyncResult> {
+        let is_complete = self.sync_until(timeout_ms, Goal::NewNotification).await?;
+        self.read(move |tx| tx.take_notifications(is_complete))
+            .await
+    }
+
+    async fn sync_until(&self, timeout_ms: u32, goal: Goal) -> Result<bool> {
         self.spawn(async move |context| {
             let paused = context.pause_requested.notified();
-            context.login().await?;
+            let login = context.login().await?;
             // This also replaces a connection that died while the process was frozen.
             context
                 .control
@@ -120,7 +145,7 @@ impl Roost {
             context.set_state(ConnectionState::Connecting);
             let duration = Duration::from_millis(timeout_ms.into());
             let result = tokio::select! {
-                result = timeout(duration, catch_up(&context)) => result.unwrap_or(Ok(false)),
+                result = timeout(duration, catch_up(&context, &login, goal)) => result.unwrap_or(Ok(false)),
                 () = paused => Ok(false),
             };
             context.control.send_if_modified(|control| {
@@ -223,8 +248,10 @@ async fn wait_for_workers(context: &Context) -> Result<()> {
     }
 }
 
-async fn catch_up(context: &Context) -> Result<bool> {
+async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Result<bool> {
     let mut changes = context.is_caught_up.subscribe();
+    // The position up to which the names in the notifications have been fetched.
+    let mut named_cursor = None;
     loop {
         // Every state other than `Online` also notifies this channel.
         let is_caught_up = *changes.borrow_and_update();
@@ -246,14 +273,23 @@ async fn catch_up(context: &Context) -> Result<bool> {
         }
         if is_caught_up {
             let work = |tx: &Transaction<'_>| {
-                let is_synced = tx.unsynced_states()?.is_empty();
-                Ok((is_synced && tx.pending_count()? == 0, tx.downloads()?))
+                let is_flushed = tx.unsynced_states()?.is_empty() && tx.pending_count()? == 0;
+                Ok((is_flushed, tx.downloads()?, tx.device()?.cursor))
             };
-            let (is_flushed, downloads) = context.database.transact(work).await?;
+            let (is_flushed, downloads, cursor) = context.database.transact(work).await?;
+            let mut has_news = false;
+            if named_cursor.replace(cursor) != Some(cursor) {
+                workers::fetch_notified_names(login).await?;
+                let notifications = context.database.transact(|tx| tx.notifications()).await?;
+                has_news = notifications.iter().any(|it| it.is_new);
+            }
             let is_stalled = |key| context.stalled_transfers.lock().contains(key);
             // A second process does not transfer files, so it may be unable to empty the outbox.
             if context.is_background || is_flushed && downloads.iter().all(is_stalled) {
                 return Ok(downloads.is_empty());
+            }
+            if has_news && goal == Goal::NewNotification {
+                return Ok(false);
             }
         }
         changes.changed().await.map_err(Error::internal)?;

@@ -144,11 +144,13 @@ fn archived_message(message: Message) -> Option<wire::Message> {
         Content::GroupChanged {
             name,
             only_admins_post,
+            mute_ends_ms,
             added,
             removed,
         } => Some(message::Content::GroupChange(wire::GroupChange {
             name,
             only_admins_post,
+            mute_ends_ms: mute_ends_ms.map(i64::unsigned_abs),
             added,
             removed,
         })),

@@ -258,6 +258,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         Some(message::Content::GroupChange(wire::GroupChange {
             name,
             only_admins_post,
+            mute_ends_ms,
             added,
             removed,
         })) => {
@@ -266,6 +267,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
                 Content::GroupChanged {
                     name,
                     only_admins_post,
+                    mute_ends_ms: mute_ends_ms.map(clamp),
                     added,
                     removed,
                 },

@@ -85,14 +85,13 @@ impl TransferRow {
     /// Returns all transfers, oldest first.
     pub(crate) fn all(tx: &Transaction<'_>) -> Result<Vec<Self>> {
         let rows = tx.rows("SELECT sealed FROM history_transfers ORDER BY rowid", [])?;
-        rows.into_iter()
-            .map(|(sealed,)| tx.unseal(sealed))
-            .collect()
+        let transfers = rows.into_iter().filter_map(|(sealed,)| tx.unseal(sealed));
+        Ok(transfers.collect())
     }
 
     pub(crate) fn get(tx: &Transaction<'_>, id: &str) -> Result<Option<Self>> {
         let sealed = tx.value("SELECT sealed FROM history_transfers WHERE id = ?", [id])?;
-        sealed.map(|sealed| tx.unseal(sealed)).transpose()
+        Ok(sealed.and_then(|sealed| tx.unseal(sealed)))
     }
 
     pub(crate) fn save(&self, tx: &Transaction<'_>) -> Result<()> {

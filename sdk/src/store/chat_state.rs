@@ -159,7 +159,8 @@ impl Transaction<'_> {
         matches: impl Fn(&Message) -> bool,
     ) -> Result<Option<i64>> {
         const UNREAD: &str = "SELECT count(*) FROM (SELECT 1 FROM messages
-            WHERE chat = ? AND NOT data ->> 'is_own' AND data ->> 'message_ref' NOTNULL LIMIT ?)";
+            WHERE chat = ? AND json_valid(data) AND NOT data ->> 'is_own'
+              AND data ->> 'message_ref' NOTNULL LIMIT ?)";
         let mut bytes = 0;
         let rest = loop {
             let Some(message) = self.messages_from(id, first, 1)?.pop() else {

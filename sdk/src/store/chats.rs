@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use roost_api::v1::{ChatState, Flag};
+use rusqlite::Params;
 use serde::{Deserialize, Serialize};
 
 use super::{Transaction, chat_state};
@@ -28,6 +29,8 @@ pub(crate) struct ChatRow {
     pub(crate) read_position: Option<ReadPosition>,
     /// Whether the server has confirmed `read_position`.
     pub(crate) is_read_confirmed: bool,
+    /// The app has been asked to alert the user of the messages up to this sort key.
+    pub(crate) notified_key: i64,
     pub(crate) draft: String,
     /// The part that all of the user's devices share, without the chat's id.
     #[serde(with = "chat_state::wire_format")]
@@ -145,9 +148,7 @@ impl ChatRow {
 impl Transaction<'_> {
     /// Returns the stored chat, or a new one.
     pub(crate) fn chat_row(&self, id: &str) -> Result<ChatRow> {
-        let row = self
-            .documents("SELECT data FROM chats WHERE id = ?", [id])?
-            .pop();
+        let row = self.select_chats("WHERE id = ?", [id])?.pop();
         Ok(row.unwrap_or_else(|| ChatRow {
             id: id.to_owned(),
             ..ChatRow::default()
@@ -155,7 +156,26 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn chat_rows(&self) -> Result<Vec<ChatRow>> {
-        self.documents("SELECT data FROM chats ORDER BY id", [])
+        self.select_chats("ORDER BY id", [])
+    }
+
+    /// A chat that cannot be decoded, or has lost its id, keeps only its messages.
+    fn select_chats(&self, clause: &str, params: impl Params) -> Result<Vec<ChatRow>> {
+        let sql = format!(
+            "SELECT CASE WHEN NOT json_valid(data) THEN '' WHEN data ->> 'id' = id THEN data END, id
+             FROM chats {clause}"
+        );
+        self.documents_or(&sql, params, |row| {
+            let id: String = row.get(1)?;
+            let last = self.messages_before(&id, i64::MAX, 1)?.pop();
+            let last = last.unwrap_or_default();
+            Ok(ChatRow {
+                id,
+                timestamp_ms: last.timestamp_ms,
+                sort_key_max: last.sort_key,
+                ..ChatRow::default()
+            })
+        })
     }
 
     pub(crate) fn put_chat(&self, chat: &ChatRow) -> Result<()> {

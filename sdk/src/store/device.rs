@@ -44,6 +44,8 @@ pub(crate) struct DeviceState {
     pub(super) first_session_ms: i64,
     /// See `Welcome.owner_since_ms`.
     pub(super) owner_since_ms: i64,
+    /// Whether the app has turned automatic downloads off.
+    pub(crate) downloads_only_on_request: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,10 +79,10 @@ impl DeviceState {
 
 impl Transaction<'_> {
     pub(crate) fn device(&self) -> Result<DeviceState> {
-        Ok(self
-            .documents("SELECT data FROM device", [])?
-            .pop()
-            .unwrap_or_default())
+        // A default would let another user sign in next to these chats.
+        let damaged = || Error::storage("the store's account is damaged", false);
+        let mut rows = self.documents_or("SELECT data FROM device", [], |_| Err(damaged()))?;
+        Ok(rows.pop().unwrap_or_default())
     }
 
     pub(crate) fn update_device(&self, change: impl FnOnce(&mut DeviceState)) -> Result<()> {
@@ -94,11 +96,11 @@ impl Transaction<'_> {
         self.execute("UPDATE device SET data = ?", [serde_json::to_string(&new)?])
     }
 
+    /// Returns no secrets if the storage key has changed. They are overwritten only by a sign-in,
+    /// so opening the store with a wrong key by mistake destroys nothing.
     pub(crate) fn secrets(&self) -> Result<Secrets> {
-        self.unseal(
-            self.value("SELECT secrets FROM device", [])?
-                .unwrap_or_default(),
-        )
+        let sealed = self.value("SELECT secrets FROM device", [])?;
+        Ok(sealed.and_then(|it| self.unseal(it)).unwrap_or_default())
     }
 
     pub(crate) fn update_secrets<T>(&self, change: impl FnOnce(&mut Secrets) -> T) -> Result<T> {
@@ -109,7 +111,9 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn account(&self) -> Result<Option<Account>> {
-        Ok(Some(self.device()?.account).filter(|account| !account.user.is_empty()))
+        let mut account = self.device()?.account;
+        account.is_removed |= self.secrets()?.credentials.is_none();
+        Ok(Some(account).filter(|account| !account.user.is_empty()))
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials> {
@@ -161,6 +165,7 @@ impl Transaction<'_> {
                 previous_cursor: state.cursor.or(state.previous_cursor),
                 restores: std::mem::take(&mut state.restores),
                 contacts_fetch: Some(0),
+                downloads_only_on_request: state.downloads_only_on_request,
                 ..DeviceState::default()
             };
         })?;

@@ -3,6 +3,7 @@
 //! Files are stored in chunks inside the database, so that they are created and deleted atomically
 //! with their messages and never have to fit into memory.
 
+use std::collections::HashMap;
 use std::io::Read;
 
 use ring::digest;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Transaction;
 use super::chats::ChatRow;
-use crate::{Error, Message, Result, SYSTEM_CHAT};
+use crate::{DeliveryStatus, Error, Message, Result, SYSTEM_CHAT};
 
 /// Maximum size of a stored chunk, and of the data in one HTTP request.
 pub(crate) const CHUNK_BYTES: usize = 512 << 10;
@@ -214,6 +215,54 @@ impl Transaction<'_> {
         }
     }
 
+    /// Stops a message's download, if it has one. The server keeps the file for this device.
+    pub(crate) fn cancel_download(&self, message: &Message) -> Result<()> {
+        match self.transfer(&message.chat, message.sort_key)? {
+            Some(transfer) if transfer.kind == TransferKind::Download => {
+                self.mark_changed(&message.chat);
+                self.delete_transfer(&transfer)?;
+                self.delete_chunks(message)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Deletes the content of a message's file, unless it may still have to be uploaded. Returns
+    /// whether no content is left.
+    pub(crate) fn evict_file(&self, chat: &str, sort_key: i64) -> Result<bool> {
+        use DeliveryStatus::{Expired, Queued, Rejected, Unknown};
+        let Some(mut message) = self.message(chat, sort_key)? else {
+            return Ok(true);
+        };
+        let transfer = self.transfer(chat, sort_key)?;
+        // A pending deletion may be undone, which brings the file back.
+        if matches!(message.status, Some(Queued | Rejected | Unknown | Expired))
+            || transfer.is_some_and(|transfer| transfer.kind == TransferKind::Upload)
+            || message.is_deleted() && self.stored_size(&message)? > 0
+        {
+            return Ok(false);
+        }
+        self.cancel_download(&message)?;
+        self.delete_chunks(&message)?;
+        if let Some(file) = message.file_mut() {
+            file.is_downloaded = false;
+            self.put_message(&message)?;
+        }
+        Ok(true)
+    }
+
+    pub(crate) fn file_usage(&self) -> Result<HashMap<String, i64>> {
+        const SQL: &str = "SELECT chat, sum(length(bytes)) FROM file_chunks GROUP BY chat";
+        Ok(self.rows::<(String, i64)>(SQL, [])?.into_iter().collect())
+    }
+
+    /// Returns the sort keys of a chat's messages that have stored content.
+    pub(crate) fn stored_files(&self, chat: &str) -> Result<Vec<i64>> {
+        const SQL: &str = "SELECT DISTINCT sort_key FROM file_chunks WHERE chat = ?";
+        let rows = self.rows::<(i64,)>(SQL, [chat])?;
+        Ok(rows.into_iter().map(|(sort_key,)| sort_key).collect())
+    }
+
     /// Queues the deletion of an upload that no message refers to.
     pub(crate) fn cancel_upload(&self, id: String) -> Result<()> {
         // The system chat has no files of its own, so its keys are free.
@@ -274,6 +323,7 @@ impl Transaction<'_> {
             && (message.is_own || chat.unread_bytes <= UNREAD_BYTES_MAX)
             && chat.is_message_request != Some(true)
             && !self.profile(&message.author)?.is_blocked
+            && !self.device()?.downloads_only_on_request
         {
             self.enqueue_download(message)?;
         }

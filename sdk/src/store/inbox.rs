@@ -6,7 +6,7 @@ use roost_api::v1::{Entries, Envelope, Kind, Status};
 use super::Transaction;
 use super::chats::ReadPosition;
 use super::device::JUMP_SEQS_MIN;
-use super::revisions::Revision;
+use super::revisions::{MODERATOR, Revision};
 use crate::text::{is_group, needs_consent};
 use crate::{Cursor, DeliveryStatus, Message, Quote, Result, Version, body, clamp};
 
@@ -78,7 +78,11 @@ impl Transaction<'_> {
             };
             let revision = Revision {
                 relation,
-                by: &envelope.from,
+                by: if envelope.is_moderation {
+                    MODERATOR
+                } else {
+                    &envelope.from
+                },
                 text: content.text(),
                 version: Some(Version {
                     seq: envelope.message_ref.map_or(position, Into::into).seq,

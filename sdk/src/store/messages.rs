@@ -1,14 +1,31 @@
 //! Stored messages: paging, search and local deletion.
 
+use rusqlite::Params;
+
 use super::Transaction;
 use super::chats::ChatRow;
 use crate::text::{fold, preview};
-use crate::{DeliveryStatus, Error, Message, Result};
+use crate::{Content, DeliveryStatus, Error, Message, Result};
 
 impl Transaction<'_> {
+    /// Runs a query for `data, chat, sort_key, timestamp_ms`. A row that cannot be decoded becomes
+    /// an unsupported message, which the user can see and delete.
+    pub(super) fn decode_messages(&self, sql: &str, params: impl Params) -> Result<Vec<Message>> {
+        self.documents_or(sql, params, |row| {
+            Ok(Message {
+                chat: row.get(1)?,
+                sort_key: row.get(2)?,
+                timestamp_ms: row.get(3)?,
+                content: Content::Unsupported,
+                ..Message::default()
+            })
+        })
+    }
+
     pub(crate) fn message(&self, chat: &str, sort_key: i64) -> Result<Option<Message>> {
-        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key = ?";
-        Ok(self.documents(SQL, (chat, sort_key))?.pop())
+        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
+            WHERE chat = ? AND sort_key = ?";
+        Ok(self.decode_messages(SQL, (chat, sort_key))?.pop())
     }
 
     /// Returns the current state of a message that the app has passed in.
@@ -64,16 +81,16 @@ impl Transaction<'_> {
         before: i64,
         limit: u32,
     ) -> Result<Vec<Message>> {
-        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key < ?
-            ORDER BY sort_key DESC LIMIT ?";
-        self.documents(SQL, (chat, before, limit))
+        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
+            WHERE chat = ? AND sort_key < ? ORDER BY sort_key DESC LIMIT ?";
+        self.decode_messages(SQL, (chat, before, limit))
     }
 
     /// Returns the messages from a sort key on, oldest first.
     pub(crate) fn messages_from(&self, chat: &str, first: i64, limit: u32) -> Result<Vec<Message>> {
-        const SQL: &str = "SELECT data FROM messages WHERE chat = ? AND sort_key >= ?
-            ORDER BY sort_key LIMIT ?";
-        self.documents(SQL, (chat, first, limit))
+        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
+            WHERE chat = ? AND sort_key >= ? ORDER BY sort_key LIMIT ?";
+        self.decode_messages(SQL, (chat, first, limit))
     }
 
     /// Returns the newest messages that contain every word of `query`.
@@ -83,7 +100,8 @@ impl Transaction<'_> {
         limit: u32,
         chat: Option<&str>,
     ) -> Result<Vec<Message>> {
-        const SQL: &str = "SELECT data FROM messages INDEXED BY search
+        const SQL: &str =
+            "SELECT data, chat, sort_key, timestamp_ms FROM messages INDEXED BY search
             WHERE (?1 IS NULL OR chat = ?1) AND instr(folded_text, ?2)
               AND NOT EXISTS (SELECT 1 FROM json_each(?3) WHERE instr(folded_text, value) = 0)
             ORDER BY timestamp_ms DESC, sort_key DESC LIMIT ?4";
@@ -92,7 +110,7 @@ impl Transaction<'_> {
         let Some(longest) = words.iter().max_by_key(|word| word.len()) else {
             return Ok(Vec::new());
         };
-        self.documents(SQL, (chat, longest, serde_json::to_string(&words)?, limit))
+        self.decode_messages(SQL, (chat, longest, serde_json::to_string(&words)?, limit))
     }
 
     /// Fills in the quotes, whose content is not stored with the replies.

@@ -9,6 +9,7 @@ pub(crate) mod files;
 mod inbox;
 mod messages;
 mod notices;
+mod notifications;
 pub(crate) mod outbox;
 mod pending_revisions;
 mod profiles;
@@ -26,11 +27,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::crypto::Key;
-use crate::{Error, Result};
+use crate::{DeliveryStatus, Error, Result};
 use device::Identity;
 
-/// The `user_version` of a store with `schema.sql`.
-const SCHEMA_VERSION: u32 = 1;
+/// The steps from an empty file to the current format. A store's `user_version` is the number that
+/// it has taken. Never edit a released step. A new field in a JSON row needs only `serde(default)`.
+pub(crate) const MIGRATIONS: [&str; 2] = [
+    include_str!("migrations/1.sql"),
+    include_str!("migrations/2.sql"),
+];
 /// More than the number of distinct statements.
 const CACHED_STATEMENTS_MAX: usize = 128;
 
@@ -85,7 +90,7 @@ impl Store {
             key,
             data_version: 0,
         };
-        store.transact(0, |tx| tx.secrets())?;
+        store.transact(0, |tx| tx.drop_undecodable_work())?;
         Ok(store)
     }
 
@@ -123,16 +128,7 @@ impl Store {
             me: Identity::default(),
             changes: RefCell::default(),
         };
-        match tx.value("PRAGMA user_version", [])? {
-            Some(SCHEMA_VERSION) => {}
-            Some(0) => tx.create_schema()?,
-            _ => {
-                return Err(Error::storage(
-                    "the store was written by a newer SDK",
-                    false,
-                ));
-            }
-        }
+        tx.migrate()?;
         tx.me = tx.device()?.identity();
         let data_version = tx.value("PRAGMA data_version", [])?.unwrap_or_default();
         let value = work(&tx)?;
@@ -176,47 +172,112 @@ impl Transaction<'_> {
         Ok(rows.collect::<Result<_, _>>()?)
     }
 
-    /// Decodes the JSON in the first column of each row.
+    /// Decodes the JSON in the first column of each row. A row that cannot be decoded is left out,
+    /// so that it does not fail a whole list.
     pub(crate) fn documents<T: DeserializeOwned>(
         &self,
         sql: &str,
         params: impl Params,
     ) -> Result<Vec<T>> {
-        let rows = self.rows::<(String,)>(sql, params)?.into_iter();
-        rows.map(|(json,)| Ok(serde_json::from_str(&json)?))
-            .collect()
+        let rows = self.documents_or(sql, params, |_| Ok(None))?;
+        Ok(rows.into_iter().flatten().collect())
+    }
+
+    /// Like `documents`, with a substitute for each row that cannot be decoded.
+    fn documents_or<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+        substitute: impl Fn(&Row<'_>) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let mut statement = self.sql.prepare_cached(sql)?;
+        let rows = statement.query_and_then(params, |row| {
+            let json = row.get_ref(0)?.as_bytes().unwrap_or_default();
+            serde_json::from_slice(json).or_else(|_| substitute(row))
+        })?;
+        rows.collect()
     }
 
     pub(crate) fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>> {
         Ok(self.key.seal("", serde_json::to_vec(value)?))
     }
 
-    pub(crate) fn unseal<T: DeserializeOwned>(&self, sealed: Vec<u8>) -> Result<T> {
-        Ok(serde_json::from_slice(
-            &self.key.unseal("", sealed).ok_or(Error::WrongKey)?,
-        )?)
+    /// Returns `None` if the value was sealed with another storage key, or is damaged.
+    pub(crate) fn unseal<T: DeserializeOwned>(&self, sealed: Vec<u8>) -> Option<T> {
+        serde_json::from_slice(&self.key.unseal("", sealed)?).ok()
     }
 
     fn mark_changed(&self, chat: &str) {
         self.changes.borrow_mut().chats.insert(chat.to_owned());
     }
 
-    fn create_schema(&self) -> Result<()> {
-        if self
-            .value::<i64>("SELECT 1 FROM sqlite_schema", [])?
-            .is_some()
+    /// Brings the store to the current format. Like the rest of the transaction, it is atomic.
+    fn migrate(&self) -> Result<()> {
+        let version: u32 = self.value("PRAGMA user_version", [])?.unwrap_or(0);
+        let steps = match MIGRATIONS.get(version as usize..) {
+            Some([]) => return Ok(()),
+            Some(steps) => steps,
+            None => {
+                return Err(Error::storage(
+                    "the store was written by a newer SDK",
+                    false,
+                ));
+            }
+        };
+        if version == 0
+            && self
+                .value::<i64>("SELECT 1 FROM sqlite_schema", [])?
+                .is_some()
         {
             return Err(Error::storage("the file is not a Roost store", false));
         }
         self.changes.borrow_mut().needs_reload = true;
-        self.sql.execute_batch(include_str!("schema.sql"))?;
+        steps
+            .iter()
+            .try_for_each(|sql| self.sql.execute_batch(sql))?;
         self.sql
-            .pragma_update(None, "user_version", SCHEMA_VERSION)?;
+            .pragma_update(None, "user_version", MIGRATIONS.len() as u32)?;
         self.execute(
-            "INSERT INTO device VALUES ('{}', ?)",
+            "INSERT INTO device SELECT '{}', ? WHERE NOT EXISTS (SELECT 1 FROM device)",
             [self.seal(&device::Secrets::default())?],
         )
     }
+
+    /// Deletes the sends and transfers that cannot be decoded, which would block their chats. The
+    /// message of such a send gets the status `Unknown`, so that the user can resend it.
+    fn drop_undecodable_work(&self) -> Result<()> {
+        for (table, is_valid) in [
+            (
+                "outbox",
+                is_json_of::<outbox::OutboxRow> as fn(&[u8]) -> bool,
+            ),
+            ("transfers", is_json_of::<files::Transfer>),
+        ] {
+            let sql = format!("SELECT chat, sort_key, CAST(data AS BLOB) FROM {table}");
+            for (chat, sort_key, data) in self.rows::<(String, i64, Vec<u8>)>(&sql, [])? {
+                if is_valid(&data) {
+                    continue;
+                }
+                self.delete_outbox_row(&chat, sort_key)?;
+                self.execute(
+                    "DELETE FROM transfers WHERE chat = ? AND sort_key = ?",
+                    (&chat, sort_key),
+                )?;
+                if let Some(mut message) = self.message(&chat, sort_key)?
+                    && message.status == Some(DeliveryStatus::Queued)
+                {
+                    message.status = Some(DeliveryStatus::Unknown);
+                    self.put_message(&message)?;
+                    self.release_waiting(&chat, sort_key, None)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_json_of<T: DeserializeOwned>(json: &[u8]) -> bool {
+    serde_json::from_slice::<T>(json).is_ok()
 }
 
 /// Creates the store's file with mode 0600, unless it exists. SQLite would make it readable by all

@@ -5,7 +5,7 @@ use roost_api::v1::notice::Notice;
 use roost_api::v1::{self, GroupNotice, ReadNotice, UndeliveredNotice};
 
 use super::Transaction;
-use crate::{AccountChange, Content, Cursor, Message, Result, SYSTEM_CHAT};
+use crate::{AccountChange, Content, Cursor, Message, Result, SYSTEM_CHAT, clamp};
 
 /// Maximum number of messages to scan for the one that an undelivered notice refers to. The notice
 /// arrives right after that message, but one about a reaction does not match any.
@@ -112,6 +112,7 @@ impl Transaction<'_> {
             roles,
             only_admins_post,
             has_new_avatar,
+            mute_ends_ms,
         } = notice;
         self.invalidate_contacts_fetch()?;
         let (me, mut chat) = (&self.me.user, self.chat_row(&group)?);
@@ -146,10 +147,13 @@ impl Transaction<'_> {
         }
         let has_new_rule =
             std::mem::replace(&mut chat.only_admins_post, only_admins_post) != only_admins_post;
-        let is_rename = added.len() + removed.len() + roles.len() == 0 && !has_new_avatar;
+        let is_rename = added.len() + removed.len() + roles.len() == 0
+            && !has_new_avatar
+            && mute_ends_ms.is_none();
         message.content = Content::GroupChanged {
             name: is_rename.then_some(name),
             only_admins_post: has_new_rule.then_some(only_admins_post),
+            mute_ends_ms: mute_ends_ms.map(clamp),
             added,
             removed,
         };
@@ -165,7 +169,7 @@ impl Transaction<'_> {
     fn handle_undelivered(&self, notice: UndeliveredNotice) -> Result<()> {
         const SQL: &str = "SELECT data
             FROM (SELECT data FROM messages WHERE chat = ? ORDER BY sort_key DESC LIMIT ?)
-            WHERE data ->> 'is_own' AND data ->> 'id' = ? LIMIT 1";
+            WHERE json_valid(data) AND data ->> 'is_own' AND data ->> 'id' = ? LIMIT 1";
         let found = self
             .documents::<Message>(SQL, (notice.group, UNDELIVERED_SCAN_MAX, notice.id))?
             .pop();
@@ -181,8 +185,8 @@ impl Transaction<'_> {
     /// Handles a read mark from another of the user's devices.
     fn handle_read_elsewhere(&self, notice: &ReadNotice) -> Result<()> {
         const UNREAD: &str = "SELECT data ->> 'queue_position' AS position FROM messages
-            WHERE chat = ? AND NOT data ->> 'is_own' AND data ->> 'message_ref' IS NOT NULL
-              AND position IS NOT NULL
+            WHERE chat = ? AND json_valid(data) AND NOT data ->> 'is_own'
+              AND data ->> 'message_ref' IS NOT NULL AND position IS NOT NULL
             ORDER BY sort_key DESC LIMIT ?";
         let Some(up_to) = notice.up_to.map(Cursor::from) else {
             return Ok(());

@@ -27,7 +27,7 @@ impl Transaction<'_> {
     /// Returns the profiles in which the boolean field `flag` is set.
     pub(crate) fn profiles_with(&self, flag: &str) -> Result<Vec<Profile>> {
         self.documents(
-            "SELECT data FROM profiles WHERE data ->> ? ORDER BY id",
+            "SELECT data FROM profiles WHERE json_valid(data) AND data ->> ? ORDER BY id",
             [flag],
         )
     }

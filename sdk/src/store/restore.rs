@@ -81,7 +81,7 @@ impl Transaction<'_> {
         const DEDUP: &str = "INSERT OR IGNORE INTO dedup
             SELECT data ->> 'sent_at_ms', data ->> 'chat', ?, ?, data ->> 'id', data ->> 'sort_key'
             FROM (SELECT data FROM accepted UNION ALL SELECT data FROM outbox)
-            WHERE data ->> 'sent_at_ms'";
+            WHERE json_valid(data) AND data ->> 'sent_at_ms'";
         self.execute(DEDUP, (&self.me.user, self.me.device))?;
         self.execute("DELETE FROM accepted", [])?;
         for row in self.documents::<OutboxRow>(SENT, [])? {

@@ -12,6 +12,9 @@ use crate::{Content, Cursor, Message, Result, Version};
 /// Maximum number of early revisions per chat. The oldest are dropped.
 const EARLY_REVISIONS_MAX: u32 = 4_096;
 
+/// `Revision::by` for a deletion by the app's backend in a direct chat. No user has this id.
+pub(super) const MODERATOR: &str = "#moderator";
+
 /// A reference to an earlier message.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct RelatesTo {
@@ -222,9 +225,10 @@ impl Transaction<'_> {
     }
 
     fn find_by_key(&self, key: RefKey<'_>) -> Result<Option<Message>> {
-        const SQL: &str = "SELECT data FROM message_refs JOIN messages USING (chat, sort_key)
+        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms
+            FROM message_refs JOIN messages USING (chat, sort_key)
             WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ?";
-        Ok(self.documents(SQL, key)?.pop())
+        Ok(self.decode_messages(SQL, key)?.pop())
     }
 }
 
@@ -285,7 +289,9 @@ impl Revision<'_> {
             Relation::Reaction => is_emoji(self.text),
             Relation::Edit => self.by == message.author,
             // In a group, the server checks that the sender is the author or an admin.
-            Relation::Deletion => self.by == message.author || is_group(&message.chat),
+            Relation::Deletion => {
+                [&message.author, MODERATOR].contains(&self.by) || is_group(&message.chat)
+            }
             Relation::Reply | Relation::Unspecified => false,
         }
     }

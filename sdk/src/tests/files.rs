@@ -57,6 +57,37 @@ fn only_a_final_deletion_destroys_a_file() {
     }
 }
 
+#[test]
+fn eviction_keeps_the_message_and_any_file_that_is_not_sent_yet() {
+    for is_downloaded in [true, false] {
+        Store::signed_in(":memory:", 1).run(|tx| {
+            let message = receive_own_photo(tx, is_downloaded)?;
+            assert!(tx.evict_file("bob", message.sort_key)?);
+            assert!(tx.file_usage()?.is_empty() && tx.downloads()?.is_empty());
+            assert!(!tx.reload(&message)?.file().unwrap().is_downloaded);
+
+            let mut queued = tx.enqueue("bob", String::new(), message.content, None)?;
+            tx.attach_file(&mut queued, &b"pond"[..])?;
+            tx.cancel_download(&queued)?;
+            assert!(!tx.evict_file("bob", queued.sort_key)?);
+            assert_eq!(tx.file_usage()?["bob"], 4);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn automatic_downloads_can_be_turned_off() {
+    Store::signed_in(":memory:", 1).run(|tx| {
+        tx.update_device(|device| device.downloads_only_on_request = true)?;
+        let message = receive_own_photo(tx, false)?;
+        assert!(tx.downloads()?.is_empty());
+        tx.enqueue_download(&message)?;
+        assert_eq!(tx.downloads()?.len(), 1);
+        Ok(())
+    });
+}
+
 /// Stores a photo from another of Ann's devices, with all or half of its content.
 fn receive_own_photo(tx: &Transaction<'_>, is_downloaded: bool) -> Result<Message> {
     let file = v1::File {

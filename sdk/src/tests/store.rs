@@ -10,9 +10,9 @@ use super::{KEY, NOW_MS, frame, text_from_bob};
 use crate::crypto::Key;
 use crate::history::export::Exporter;
 use crate::history::import::Importer;
-use crate::store::Store;
 use crate::store::chats::ChatRow;
-use crate::{Content, Error, Options, Roost};
+use crate::store::{MIGRATIONS, Store};
+use crate::{ChatPatch, Content, DeliveryStatus, Error, Options, Roost};
 
 fn receive(store: &mut Store, seq: u64, text: &str) {
     store.run(|tx| {
@@ -55,10 +55,6 @@ fn secrets_and_deleted_text_are_not_in_the_file() {
     let path = file.path().to_str().unwrap();
     let contains = |text| String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains(text);
     let mut store = Store::signed_in(path, 1);
-    assert!(matches!(
-        Store::open(path, Key([8; 32])),
-        Err(Error::WrongKey)
-    ));
     assert!(!contains("AQEBAQEB"), "the device key is readable");
     receive(&mut store, 1, "zqx");
     receive(&mut store, 2, "jwk");
@@ -69,6 +65,126 @@ fn secrets_and_deleted_text_are_not_in_the_file() {
     assert_eq!(store.run(|tx| tx.account()), None);
     assert_eq!(store.run(|tx| tx.value("PRAGMA auto_vacuum", [])), Some(1));
     assert!(!contains("jwk") && !contains("bob"));
+}
+
+const ANN: &str = "+4915100000001";
+const BOB: &str = "+4915100000002";
+
+/// Returns a file with Ann's store as version 1 wrote it, and then changed by `sql`.
+fn version_1(sql: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let rows = include_str!("version_1.sql");
+    let sql = format!("{} {rows} PRAGMA user_version = 1; {sql}", MIGRATIONS[0]);
+    let connection = rusqlite::Connection::open(file.path()).unwrap();
+    connection.execute_batch(&sql).unwrap();
+    file
+}
+
+fn open(file: &tempfile::NamedTempFile, key: u8) -> Store {
+    Store::open(file.path().to_str().unwrap(), Key([key; 32])).unwrap()
+}
+
+fn texts(store: &mut Store) -> Vec<String> {
+    store.messages(BOB).into_iter().map(|it| it.text).collect()
+}
+
+#[test]
+fn migration_keeps_everything_and_yields_the_current_schema() {
+    let file = version_1("");
+    let mut store = open(&file, 0);
+    assert_eq!(texts(&mut store), ["Edited", "Hi", "Lake", "Queued"]);
+    let schema = |store: &mut Store| -> Vec<(Option<String>,)> {
+        store.run(|tx| tx.rows("SELECT sql FROM sqlite_schema ORDER BY name", []))
+    };
+    assert_eq!(
+        schema(&mut store),
+        schema(&mut Store::signed_in(":memory:", 1))
+    );
+    store.run(|tx| {
+        let chat = tx.chats()?.remove(0);
+        assert!(chat.is_pinned && chat.profile.name == "Bob");
+        assert_eq!((tx.pending_count()?, &*tx.credentials()?.user), (2, ANN));
+        assert_eq!(tx.file_usage()?[BOB], 41);
+        Ok(())
+    });
+    let newer = version_1("PRAGMA user_version = 1000");
+    assert!(Store::open(newer.path().to_str().unwrap(), KEY).is_err());
+}
+
+#[test]
+fn undecodable_row_fails_no_list() {
+    for table in ["chats", "profiles", "messages", "outbox", "accepted"] {
+        for data in [r#"'{"id": 7}'"#, "'[]'", "'{'", "CAST(x'ff' AS TEXT)"] {
+            // The indexes of these tables reject malformed JSON.
+            if ["chats", "outbox"].contains(&table)
+                && ["'{'", "CAST"].iter().any(|it| data.starts_with(it))
+            {
+                continue;
+            }
+            let file = version_1(&format!("UPDATE {table} SET data = {data} WHERE rowid = 1"));
+            let mut store = open(&file, 0);
+            assert_eq!(store.messages(BOB).len(), 4, "{table} {data}");
+            store.run(|tx| {
+                assert_eq!(tx.chats()?.len(), 1, "{table} {data}");
+                assert_eq!(tx.search("e", 9, None)?.len(), 3, "{table} {data}");
+                let queued = tx.messages_before(BOB, i64::MAX, 1)?.remove(0).status;
+                assert_eq!(queued == Some(DeliveryStatus::Unknown), table == "outbox");
+                tx.profiles_with("is_contact")?;
+                tx.notifications()?;
+                Exporter::default().next_part(tx)?;
+                tx.clear_chat_step(BOB, tx.chat_row(BOB)?.sort_key_max)
+            });
+            assert!(store.messages(BOB).is_empty(), "{table} {data}");
+        }
+    }
+}
+
+#[test]
+fn lost_key_costs_a_sign_in_and_a_wrong_key_nothing() {
+    let file = version_1("");
+    let is_removed = |store: &mut Store| store.run(|tx| tx.account()).unwrap().is_removed;
+    assert!(is_removed(&mut open(&file, 9)));
+    let mut store = open(&file, 0);
+    assert!(!is_removed(&mut store));
+    let mut credentials = store.run(|tx| tx.credentials());
+    credentials.device += 1;
+
+    let mut store = open(&file, 9);
+    assert!(store.transact(0, |tx| tx.begin_sign_in(BOB)).is_err());
+    store.run(|tx| {
+        tx.begin_sign_in(ANN)
+            .and_then(|_| tx.complete_sign_in(credentials))
+    });
+    assert!(!is_removed(&mut store));
+    assert_eq!(texts(&mut store), ["Edited", "Hi", "Lake", "Queued"]);
+}
+
+#[test]
+fn notification_alerts_once_and_ends_when_muted_or_read() {
+    let mut store = Store::signed_in(":memory:", 1);
+    let take = |store: &mut Store| {
+        let result = store.run(|tx| tx.take_notifications(true));
+        let shown = result
+            .notifications
+            .iter()
+            .map(|it| (it.is_new, it.messages.len()));
+        (result.badge_count, shown.collect::<Vec<_>>())
+    };
+    receive(&mut store, 1, "a");
+    assert_eq!(take(&mut store), (1, vec![(true, 1)]));
+    assert_eq!(take(&mut store), (1, vec![(false, 1)]));
+    receive(&mut store, 2, "b");
+    assert_eq!(take(&mut store), (2, vec![(true, 2)]));
+    for (is_muted, expected) in [(true, (0, vec![])), (false, (2, vec![(false, 2)]))] {
+        let patch = ChatPatch {
+            is_muted: Some(is_muted),
+            ..ChatPatch::default()
+        };
+        store.run(|tx| tx.patch_chat("bob", patch));
+        assert_eq!(take(&mut store), expected);
+    }
+    store.run(|tx| tx.update_chat("bob", ChatRow::mark_read));
+    assert_eq!(take(&mut store), (0, vec![]));
 }
 
 #[test]

@@ -15,7 +15,8 @@ pub struct Account {
     pub device: u32,
     /// The name with which this device signed in.
     pub device_name: String,
-    /// Whether this device has been removed from the account.
+    /// Whether this device must sign in again, because it has been removed from the account or its
+    /// storage key has changed.
     pub is_removed: bool,
     /// Time for which the server retains delivered messages, as of the last session.
     pub server_history_ms: i64,
@@ -113,6 +114,9 @@ pub struct GroupInfo {
     pub members: Vec<GroupMember>,
     /// Whether only admins may post.
     pub only_admins_post: bool,
+    /// Until this time, a moderator allows this user only to read, and to delete their own
+    /// messages. 0 if there is no mute, and 2^53 - 1 if it has no end.
+    pub mute_ends_ms: i64,
 }
 
 /// A member of a group.

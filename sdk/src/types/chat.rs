@@ -88,3 +88,42 @@ pub struct Profile {
     /// For the user's own profile: whether it is hidden from `find_contacts`.
     pub is_unlisted: bool,
 }
+
+/// The result of `sync_notifications`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncResult {
+    /// Whether nothing is left to receive, send or download.
+    pub is_complete: bool,
+    /// Number of unread messages in the chats that are not muted.
+    pub badge_count: u32,
+    /// All notifications that should be visible, newest first. Remove any others.
+    pub notifications: Vec<ChatNotification>,
+}
+
+/// The unread messages of a chat that is not muted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChatNotification {
+    /// The id of the user or group, which also identifies the notification.
+    pub chat: String,
+    /// The name of the user or group, or the address if there is none.
+    pub title: String,
+    /// Whether the chat is a group.
+    pub is_group: bool,
+    /// Whether a stranger started the chat.
+    pub is_message_request: bool,
+    /// Number of unread messages.
+    pub unread: u32,
+    /// Whether it has a message that no earlier call has returned. If not, update it silently.
+    pub is_new: bool,
+    /// The last 1 to 8 unread messages, oldest first.
+    pub messages: Vec<NotifiedMessage>,
+}
+
+/// A message in a notification.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotifiedMessage {
+    /// The author's name, or their address if there is none.
+    pub author_name: String,
+    /// The message, with the first 1,000 characters of its text. A file's caption may be empty.
+    pub message: Message,
+}

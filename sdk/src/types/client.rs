@@ -9,14 +9,18 @@ use super::base64_bytes;
 pub struct Options {
     /// The SQLite file, which is created if it does not exist. Its directory must exist.
     pub path: String,
-    /// The nodes' client ports: `https://host:port`, or `http://host:port` without TLS. A loopback
-    /// address defaults to `http://`.
+    /// The cluster's URL, such as `https://chat.example.com`, or the nodes' client ports:
+    /// `https://host:port`, or `http://host:port` without TLS. A loopback address defaults to
+    /// `http://`.
     pub servers: Vec<String>,
-    /// 32 random bytes from the platform's key store, which encrypt the stored secrets.
+    /// 32 random bytes from the platform's key store, which encrypt the stored secrets. With
+    /// another key, the chats are kept, but the account has `is_removed` until the next sign-in.
     #[serde(with = "base64_bytes")]
     pub storage_key: Vec<u8>,
     /// A PEM file with the certificate authorities to trust instead of the platform's.
     pub ca_file: Option<String>,
+    /// An HTTP proxy for all connections: `http://host:port`, optionally with `user:password@`.
+    pub proxy: Option<String>,
     /// Set this in a second process, such as a notification extension. The client then connects
     /// only during `sync`, never displaces the app's session, and does not transfer files.
     #[serde(default)]

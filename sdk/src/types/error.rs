@@ -1,5 +1,6 @@
 //! The SDK's errors.
 
+use std::collections::HashMap;
 use std::io;
 
 use roost_client::rpc::RpcError;
@@ -30,13 +31,23 @@ pub enum Error {
         /// Whether the disk is full.
         is_full: bool,
     },
-    /// The storage key is not the one with which the store was created.
-    #[error("the storage key does not match this store")]
-    WrongKey,
+    /// `find_contacts` was interrupted, usually because the user's lookup budget ran out.
+    #[error("the lookup was interrupted: {reason}")]
+    IncompleteLookup {
+        /// A description for developers.
+        reason: String,
+        /// The result for the numbers that were looked up.
+        found: HashMap<String, String>,
+        /// The other numbers.
+        remaining: Vec<String>,
+        /// The delay that the server suggests before a retry, or 0.
+        retry_after_ms: i64,
+    },
     /// The call requires an account.
     #[error("this device has no account: sign in first")]
     NotSignedIn,
-    /// This device was removed from its account. Sign in again to keep the chats.
+    /// This device was removed from its account, or its storage key has changed. Sign in again to
+    /// keep the chats.
     #[error("this device was removed from its account")]
     DeviceRemoved,
     /// The call refers to a message that the server has not accepted yet.

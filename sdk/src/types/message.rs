@@ -107,6 +107,8 @@ pub enum Content {
         name: Option<String>,
         /// Set if the change restricts posting to admins or lifts that restriction.
         only_admins_post: Option<bool>,
+        /// Set if the author has muted this user, or with 0, lifted the mute; see `GroupInfo`.
+        mute_ends_ms: Option<i64>,
         /// New members.
         added: Vec<String>,
         /// Former members.
@@ -244,7 +246,8 @@ pub enum DeliveryStatus {
     Expired,
     /// Permanently rejected by the server.
     Rejected,
-    /// This device was removed from its account before the server responded.
+    /// This device lost track of it before the server responded, for example by being removed from
+    /// its account.
     Unknown,
 }
 

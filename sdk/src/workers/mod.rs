@@ -14,12 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use roost_api::v1::Code;
 use roost_client::wire::Backoff;
 use tokio::time::{sleep, timeout};
 
 use crate::context::{Context, Login};
 use crate::{ConnectionState, Error, Event, Result};
 pub(crate) use connection::presence;
+pub(crate) use profiles::fetch_notified_names;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// Delay before the workers restart after a panic, or if the account cannot be read.
@@ -105,6 +107,11 @@ async fn serve_account(context: &Context) -> Result<()> {
 
 /// Runs until the server ends the session for good.
 async fn run_workers(context: &Context, login: &Login) -> Result<()> {
+    if !login.has_credentials {
+        let code = Code::Unauthenticated.as_str_name().to_owned();
+        context.set_state(ConnectionState::Ended { code });
+        return Ok(());
+    }
     context.set_state(ConnectionState::Connecting);
     // Without the contact list, contacts would appear as strangers. `profiles` retries a failure.
     drop(timeout(CONTACTS_TIMEOUT, profiles::fetch_contacts(login)).await);

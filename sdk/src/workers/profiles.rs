@@ -1,10 +1,11 @@
 //! Fetches the contact list after a sign-in or a gap, and the profiles that the app reads.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use rand::seq::IteratorRandom as _;
 use roost_api::accounts as wire;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::BACKOFF;
 use crate::Result;
@@ -13,6 +14,8 @@ use crate::text::is_group;
 
 /// The server's limit on the number of profiles per request.
 const BATCH_MAX: usize = 100;
+/// Maximum time by which fetching names delays a notification.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let notifier = &login.database.notifier;
@@ -68,6 +71,25 @@ pub(super) async fn fetch_contacts(Login { database, rpc, .. }: &Login) -> Resul
         tx.update_device(|device| device.contacts_fetch = None)
     });
     result.await
+}
+
+/// Fetches the outdated names of the notifications, newest first. Without them, the notifications
+/// show addresses, so a failure is not an error.
+pub(crate) async fn fetch_notified_names(login: &Login) -> Result<()> {
+    let outdated = login.database.transact(|tx| {
+        let notifications = tx.notifications()?;
+        let mut stale = std::mem::take(&mut tx.changes.borrow_mut().stale_profiles);
+        let ids = notifications.into_iter().flat_map(|notification| {
+            let authors = notification
+                .messages
+                .into_iter()
+                .map(|it| it.message.author);
+            authors.chain([notification.chat])
+        });
+        Ok(ids.filter(|id| stale.remove(id)).take(BATCH_MAX).collect())
+    });
+    drop(timeout(NAMES_TIMEOUT, fetch_profiles(login, outdated.await?)).await);
+    Ok(())
 }
 
 /// Returns false if the server has omitted all the profiles.

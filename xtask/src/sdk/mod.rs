@@ -1,5 +1,5 @@
 //! Builds the native SDK's packages. Each language's example client is built against its package,
-//! and gets a launcher named `chat-TARGET`.
+//! and gets a launcher named `chat-TARGET`. The guide's Android and iOS snippets are type-checked.
 
 mod toolchains;
 
@@ -146,6 +146,19 @@ impl<'a> Build<'a> {
         self.out.join(relative).display().to_string()
     }
 
+    /// Writes the guide's code block in `language` to a file, and returns the file's path.
+    fn extract_snippet(&self, language: &str, name: &str) -> Result<PathBuf> {
+        let guide = fs::read_to_string(self.workspace.root.join("docs/NATIVE_SDK.md"))?;
+        let (snippet, _) = guide
+            .split_once(&format!("```{language}\n"))
+            .and_then(|(_, rest)| rest.split_once("```"))
+            .with_context(|| format!("the guide has no {language} snippet"))?;
+        let path = self.out.join("snippets").join(name);
+        fs::create_dir_all(self.out.join("snippets"))?;
+        fs::write(&path, snippet)?;
+        Ok(path)
+    }
+
     fn write_launcher(&self, name: &str, words: &[String]) -> Result<()> {
         let words: Vec<_> = words
             .iter()
@@ -199,18 +212,21 @@ fn kotlin(build: &Build<'_>) -> Result<()> {
     jars.iter()
         .try_for_each(|jar| build.copy(jar, "kotlin-example"))?;
     let classpath = std::env::join_paths(jars.into_iter().chain(["kotlin".into()]))?;
-    for (source, destination) in [
-        (build.out.join("android/src/main/kotlin"), "kotlin"),
+    let root = &build.workspace.root;
+    let snippet = build.extract_snippet("kotlin", "App.kt")?;
+    for (sources, destination) in [
+        (vec![build.out.join("android/src/main/kotlin")], "kotlin"),
         (
-            build.workspace.root.join("docs/examples/kotlin"),
+            vec![root.join("docs/examples/kotlin")],
             "kotlin-example/chat.jar",
         ),
+        (vec![snippet, root.join("sdk/stubs/Android.kt")], "snippets"),
     ] {
         let mut compile = build.command(&[home.join("bin/kotlinc").display().to_string()]);
         run(compile
             .args(["-nowarn", "-d", destination, "-cp"])
             .arg(&classpath)
-            .arg(source))?;
+            .args(sources))?;
     }
     // JNA loads the library from this directory of the JAR.
     build.copy(
@@ -249,6 +265,17 @@ fn swift(build: &Build<'_>) -> Result<()> {
         "-Xlinker",
         &format!("-L{libraries}"),
     ]))?;
+    // Apple's SDKs would conflict with the stubs.
+    if cfg!(target_os = "linux") {
+        build.copy("sdk/stubs/iOS.swift", "snippets")?;
+        run(build
+            .command(&prefix)
+            .args(["swiftc", "-typecheck", "-parse-as-library"])
+            .args(["-I", "swift-example/.build/debug/Modules"])
+            .args(["-I", "swift/Sources/RoostSDKFFI"])
+            .arg(build.extract_snippet("swift", "App.swift")?)
+            .arg(build.out.join("snippets/iOS.swift")))?;
+    }
     let program = vec![
         format!("LD_LIBRARY_PATH={libraries}"),
         build.path("swift-example/.build/debug/Chat"),

@@ -41,13 +41,7 @@ struct Failure {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn devices_agree_with_the_model() -> Result<()> {
     for seed in seeds()? {
-        let timeout =
-            std::env::var("DEBUG_TIMEOUT").map_or(STEP_TIMEOUT, |_| SHRINK_STEP_TIMEOUT * 2);
-        if let Some(failure) = run(Plan::generate(seed), timeout).await? {
-            if timeout != STEP_TIMEOUT {
-                println!("FAILED SEED {seed}\n{}", failure.report);
-                continue;
-            }
+        if let Some(failure) = run(Plan::generate(seed), STEP_TIMEOUT).await? {
             println!("seed {seed} before shrinking:\n{}", failure.report);
             bail!(
                 "ROOST_MODEL_SEEDS={seed}:\n{}",

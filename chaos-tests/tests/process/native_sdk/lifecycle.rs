@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli_runner;
 use roost_chaos_tests::test_cluster::with_timeout;
-use roost_sdk::{ConnectionState, Options, PushService, Roost};
+use roost_sdk::{ConnectionState, Options, ProfilePatch, PushService, Roost};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -49,6 +49,11 @@ async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()
         ..fixture.options(BOB)
     })
     .await?;
+    let profile = ProfilePatch {
+        name: Some("Ann".into()),
+        ..ProfilePatch::default()
+    };
+    ann.set_profile(profile).await?;
     deliver(&ann, BOB, "a").await?;
     ensure!(!extension.sync(60_000).await?);
     deliver(&ann, BOB, "b").await?;
@@ -59,11 +64,61 @@ async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()
     app.pause().await?;
     ann.send(BOB.into(), "c".into(), None).await?;
     with_timeout(STEP_TIMEOUT, "a push notification", fixture.sms.next_push()).await?;
-    ensure!(extension.sync(60_000).await? && extension.connection() == ConnectionState::Paused);
+    let result = extension.sync_notifications(60_000).await?;
+    ensure!(result.is_complete && extension.connection() == ConnectionState::Paused);
+    ensure!(
+        result.badge_count == 3 && result.notifications[0].title == "Ann",
+        "{result:?}"
+    );
     ensure!(texts(&extension, ANN).await? == ["a", "b", "c"]);
     app.resume();
     deliver(&ann, BOB, "d").await?;
     ensure!(texts(&app, ANN).await? == ["a", "b", "c", "d"]);
+    fixture.cluster.finish().await
+}
+
+/// The server's name does not resolve, so sessions, calls and files must all use the proxy.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn sign_in_with_a_new_key_through_a_proxy_keeps_the_chats() -> Result<()> {
+    let (fixture, ann, bob) = Fixture::start("").await?;
+    deliver(&bob, ANN, "before").await?;
+    let code = ann.create_link_code().await?.code;
+    ann.pause().await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let proxy = format!("http://ann:secret@{}", listener.local_addr()?);
+    let node = fixture.cluster.local.node(1).client_address();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    head.push(client.read_u8().await?.into());
+                }
+                ensure!(head.starts_with("CONNECT chat.invalid:1 ") && head.contains("YW5uOnNl"));
+                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
+                let mut node = TcpStream::connect(node).await?;
+                Ok(tokio::io::copy_bidirectional(&mut client, &mut node).await?)
+            });
+        }
+    });
+    let ann = Roost::open(Options {
+        servers: vec!["http://chat.invalid:1".into()],
+        proxy: Some(proxy),
+        storage_key: vec![8; 32],
+        ..fixture.options(ANN)
+    })
+    .await?;
+    ensure!(
+        ann.account()
+            .await?
+            .is_some_and(|account| account.is_removed)
+    );
+    ensure!(ann.sync(60_000).await.is_err());
+    ann.link_device(ANN.into(), code, "new".into(), None)
+        .await?;
+    let bytes = fixture.send_file(&ann, 1_000).await?;
+    ensure!(download(&bob).await? == bytes && texts(&ann, BOB).await? == ["before", "file"]);
     fixture.cluster.finish().await
 }
 

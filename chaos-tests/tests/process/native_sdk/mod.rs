@@ -3,6 +3,7 @@
 mod features;
 mod history;
 mod lifecycle;
+mod moderation;
 
 use anyhow::{Context as _, Result};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};

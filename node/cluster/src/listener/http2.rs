@@ -134,8 +134,9 @@ impl Http2Server {
         }
     }
 
-    /// Serves a connection's requests until it closes.
-    fn serve_requests<S>(
+    /// Serves the requests of an established connection until it closes. `node` is the peer that
+    /// its certificate names, if any.
+    pub fn serve_requests<S>(
         self: Arc<Self>,
         stream: S,
         permit: Arc<ConnectionPermit>,

@@ -77,7 +77,7 @@ async fn login_rejection_reason_requires_correct_key() {
     assert_eq!(log_in(&replica, 2, 2).await, Some(Code::Suspended));
     assert_eq!(log_in(&replica, 2, 1).await, Some(Code::Unauthenticated));
     let account = replica
-        .read(|rows| authorized_queries::account(rows, PHONE))
+        .read(|rows| authorized_queries::account(rows, &Default::default(), PHONE))
         .await
         .unwrap();
     assert!(account.suspended && account.devices.len() == 1);

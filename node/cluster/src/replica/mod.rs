@@ -294,12 +294,16 @@ impl Replica {
                 Box::new(self.read_cluster(request.known_epoch).await?),
             ),
             shard_request::Request::ReadAccount(request) => shard_response::Response::Account(
-                self.read(|rows| authorized_queries::account(rows, &request.user))
+                self.read(|rows| authorized_queries::account(rows, &self.secret, &request.user))
                     .await?,
             ),
             shard_request::Request::ExportUser(request) => shard_response::Response::Export(
                 self.read(|rows| Ok(read::export(rows, &request)?)).await?,
             ),
+            shard_request::Request::ExportRestrictions(request) => {
+                let read = self.read(|rows| Ok(read::export_restrictions(rows, &request)?));
+                shard_response::Response::Export(read.await?)
+            }
             shard_request::Request::ReadContacts(request) => {
                 shard_response::Response::Contacts(self.read_contacts(&request).await?)
             }

@@ -45,6 +45,7 @@ impl Accounts {
         let command = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
             name: sanitize_name(&claims.name),
+            removes_avatar: false,
             device: Some(TokenDevice {
                 name: request.device_name,
                 key_hash: key.hash().as_bytes().to_vec().into(),

@@ -5,17 +5,17 @@
 
 use bytes::Bytes;
 use roost_base::app_id_mapping;
-use roost_base::ids::UserId;
+use roost_base::ids::{GROUP_PREFIX, UserId};
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::Group;
 use roost_proto::peer::shard_request::Request;
 use roost_proto::peer::shard_response::Response;
-use roost_proto::peer::{AccountState, ExportUser, ReadAccessList, ReadGroup, UserExport};
+use roost_proto::peer::{AccessListEntry, AccountState, ReadAccessList, ReadGroup, UserExport};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    AccessList, AddAppUser, Moderation, RemoveAccount, RemoveAllDevices, RemoveDevice, SetPeer,
-    Suspend, moderation,
+    AccessList, AddAppUser, DeleteMessage, Moderation, RemoveAccount, RemoveAllDevices,
+    RemoveDevice, SetPeer, Suspend, moderation,
 };
 use roost_proto::v1::{Code, Error};
 
@@ -30,7 +30,8 @@ const PAIR_ATTEMPTS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct AppUser(UserId);
 
-/// The id of a group that the app manages.
+/// The id of an app group, or of a user's group. The group's shard rejects the latter unless an app
+/// user has created it.
 #[derive(Clone, Debug)]
 pub struct AppGroup(UserId);
 
@@ -63,11 +64,14 @@ impl AppUser {
 }
 
 impl AppGroup {
-    /// Maps the app's own id, such as `team`.
+    /// Maps the app's own id, such as `team`. An id that starts with `group.` is a Roost id.
     ///
     /// # Errors
-    /// `INVALID` if the id is empty or too long.
+    /// `INVALID` if the id is empty, too long, or a malformed Roost id.
     pub fn from_app_id(id: &str) -> Result<Self, Error> {
+        if id.starts_with(GROUP_PREFIX) {
+            return UserId::parse(id).map(Self).map_err(invalid);
+        }
         app_id_mapping::group(id).map(Self).map_err(invalid)
     }
 
@@ -79,18 +83,49 @@ impl AppGroup {
 }
 
 impl Accounts {
-    /// Creates an account, so that messages can be queued before its first login. An empty `name`
-    /// leaves the name unchanged.
+    /// Creates an account, so that messages can be queued before its first login, or changes its
+    /// profile. An empty `name` leaves the name unchanged.
     ///
     /// # Errors
-    /// `OVERLOADED` while an earlier account with this id is being erased; `UNAVAILABLE`.
-    pub async fn put_app_user(&self, user: &AppUser, name: &str) -> Result<(), Error> {
+    /// `NOT_FOUND` if the call only removes the avatar of a missing account; `OVERLOADED` while an
+    /// earlier account with this id is being erased; `UNAVAILABLE`.
+    pub async fn put_app_user(
+        &self,
+        user: &AppUser,
+        name: &str,
+        removes_avatar: bool,
+    ) -> Result<(), Error> {
         let add = AddAppUser {
             user: user.0.to_string(),
             name: sanitize_name(name),
             device: None,
+            removes_avatar,
         };
-        self.propose_for(user, Command::AddAppUser(add)).await
+        self.propose_for(user, Command::AddAppUser(add)).await?;
+        if removes_avatar || !name.is_empty() {
+            self.announce_profile(&self.deviceless_identity(user.0.clone()));
+        }
+        Ok(())
+    }
+
+    /// Deletes a direct message to `recipient` for both users. `seq` is its number in their queue.
+    ///
+    /// # Errors
+    /// `INVALID` if the author signed up by phone number; `NOT_FOUND` if the recipient has never
+    /// had this seq; `QUEUE_FULL`, `OVERLOADED`, `UNAVAILABLE`.
+    pub async fn delete_direct_message(
+        &self,
+        recipient: &AppUser,
+        author: &UserId,
+        seq: u64,
+    ) -> Result<(), Error> {
+        let delete = DeleteMessage {
+            from: author.to_string(),
+            to: recipient.0.to_string(),
+            seq,
+        };
+        self.propose_for(recipient, Command::DeleteMessage(delete))
+            .await
     }
 
     /// Returns a user's devices and status.
@@ -181,13 +216,7 @@ impl Accounts {
         user: &AppUser,
         page_token: Bytes,
     ) -> Result<UserExport, Error> {
-        let request = Request::ExportUser(ExportUser {
-            user: user.0.to_string(),
-            page_token,
-        });
-        let Response::Export(page) = self.query(Caller::Trusted, &user.0, request).await? else {
-            return Err(unexpected_response());
-        };
+        let page = self.export(&user.0, page_token).await?;
         // Check afterward, so that an erasure cannot pass for the end of the export.
         self.app_user(user).await.map(|_| page)
     }
@@ -215,7 +244,7 @@ impl Accounts {
         self.set_pair([first, second], false).await
     }
 
-    /// Returns a group with its members.
+    /// Returns a group, without the members who signed up by phone number.
     ///
     /// # Errors
     /// `NOT_FOUND` if the group does not exist; `UNAVAILABLE`.
@@ -223,6 +252,7 @@ impl Accounts {
         let request = Request::ReadGroup(ReadGroup {
             group: group.0.to_string(),
             requester: String::new(),
+            is_for_backend: true,
         });
         match self.query(Caller::Trusted, &group.0, request).await? {
             Response::Group(found) if found.group.is_empty() => Err(not_found(&group.0)),
@@ -248,7 +278,6 @@ impl Accounts {
     }
 
     /// Returns up to `limit` users of an access list who sort after `after`, which may be empty.
-    /// Only app users and app groups have these lists.
     ///
     /// # Errors
     /// `INVALID` if `after` is not a user id; `UNAVAILABLE`.
@@ -258,7 +287,7 @@ impl Accounts {
         list: AccessList,
         after: &str,
         limit: u32,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<AccessListEntry>, Error> {
         if !after.is_empty() && !UserId::is_valid(after) {
             return Err(invalid("invalid cursor"));
         }
@@ -275,13 +304,13 @@ impl Accounts {
         &self,
         owner: &UserId,
         mut request: ReadAccessList,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<AccessListEntry>, Error> {
         request.owner = owner.to_string();
         match self
             .query(Caller::Trusted, owner, Request::ReadAccessList(request))
             .await?
         {
-            Response::AccessList(page) => Ok(page.users),
+            Response::AccessList(page) => Ok(page.entries),
             _ => Err(unexpected_response()),
         }
     }

@@ -251,12 +251,17 @@ impl Accounts {
     /// `INVALID` if a field is too long, or a rejection by the shard.
     pub async fn set_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
         self.store_profile(identity, profile).await?;
+        self.announce_profile(identity);
+        Ok(())
+    }
+
+    /// Tells a user's devices and contacts that the profile has changed.
+    pub(super) fn announce_profile(&self, identity: &Identity) {
         let event = PubsubEvent {
             topic: PROFILE_TOPIC.to_owned(),
             ..PubsubEvent::default()
         };
         self.broadcast_pubsub_event(identity, event, Access::Contacts);
-        Ok(())
     }
 
     /// Like [`Accounts::set_profile`], but does not notify contacts. For callers that are about to

@@ -134,6 +134,7 @@ pub(crate) async fn send_group_typing(
     let read = shard_request::Request::ReadGroup(ReadGroup {
         group: group.to_string(),
         requester: identity.user.to_string(),
+        is_for_backend: false,
     });
     let members = match router
         .request(router.shard_of(group), read, SEND_TIMEOUT)

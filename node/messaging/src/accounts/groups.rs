@@ -195,6 +195,7 @@ impl Accounts {
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_owned(),
             requester: actor.user.to_string(),
+            is_for_backend: false,
         });
         match self.query(actor.caller(), &id, request).await? {
             shard_response::Response::Group(group) if group.members.is_empty() => {

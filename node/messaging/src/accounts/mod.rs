@@ -12,6 +12,7 @@ mod chat_states;
 mod contacts;
 mod devices;
 pub mod ephemeral;
+mod export;
 mod groups;
 mod jwks;
 mod login;

@@ -26,14 +26,14 @@ use roost_cluster::replica::{ExternalJob, reader};
 use roost_proto::storage::job;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{Attach, Code, Error, ReadMark};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backlog::{Backlog, Call, Progress};
 use super::batch_reader::read_batch;
 use super::local_session::{Content, LocalSession};
-use super::payload::{Batch, Reply};
+use super::payload::{Batch, Reply, WebhookRequest};
 use super::ssrf_guard::{WebhookClients, validate_url};
 use crate::jobs::egress_proxy_config::EgressProxy;
 use crate::jobs::{AttemptOutcome, JobHandler, http_client};
@@ -185,11 +185,15 @@ impl Dispatcher {
     }
 
     async fn call_and_reply(&self, service: &UserId, batch: &Batch) -> anyhow::Result<()> {
-        let (messages, events) = (batch.messages(), batch.events());
-        if messages.is_empty() && events.is_empty() {
+        let request = WebhookRequest {
+            service: service.to_string(),
+            messages: batch.messages(),
+            events: batch.events(),
+        };
+        if request.messages.is_empty() && request.events.is_empty() {
             return Ok(());
         }
-        let body = json!({"service": service.as_str(), "messages": messages, "events": events});
+        let body = serde_json::to_value(request)?;
         let (replies, mut failed_count) =
             batch.parse_replies(&self.call_webhook(service, &body).await?);
         if !replies.is_empty() {

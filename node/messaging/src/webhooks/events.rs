@@ -5,38 +5,151 @@ use base64::engine::general_purpose::STANDARD;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 use roost_base::app_id_mapping::address;
-use roost_proto::v1::service_event::Event;
-use roost_proto::v1::{Envelope, Kind, Notice, Range, Receipt, Report, notice};
-use serde_json::{Value, json};
+use roost_proto::v1::service_event::Event as StoredEvent;
+use roost_proto::v1::{Envelope, Kind, Notice, Range, Receipt, Report, Status, notice};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// Something that has happened to the service account's messages, groups or users.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+pub(super) enum Event {
+    Receipt(ReceiptEvent),
+    MemberLeft(MemberLeftEvent),
+    Report(ReportEvent),
+}
+
+/// A new status of the service account's own messages.
+#[derive(Serialize, ToSchema)]
+pub(super) struct ReceiptEvent {
+    /// Stable across redeliveries.
+    id: String,
+    r#type: ReceiptType,
+    at_ms: u64,
+    chat: String,
+    /// Inclusive ranges. They never apply to a message that has expired.
+    seqs: Vec<SeqRange>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ReceiptType {
+    Delivered,
+    Read,
+    Expired,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SeqRange {
+    first: u64,
+    last: u64,
+}
+
+/// A member of a group that this service account created has left, or was removed or erased.
+#[derive(Serialize, ToSchema)]
+pub(super) struct MemberLeftEvent {
+    /// Stable across redeliveries.
+    id: String,
+    r#type: MemberLeftType,
+    at_ms: u64,
+    chat: String,
+    user: String,
+    /// The service account for a removal or ban, and otherwise the user.
+    by: String,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum MemberLeftType {
+    MemberLeft,
+}
+
+/// A user's complaint about a person or a message.
+#[derive(Serialize, ToSchema)]
+pub(super) struct ReportEvent {
+    /// Stable across redeliveries.
+    id: String,
+    r#type: ReportType,
+    at_ms: u64,
+    /// The reporter, which is the only verified field.
+    by: String,
+    user: String,
+    reason: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unverified_message: Option<ReportedMessage>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ReportType {
+    Report,
+}
+
+/// Supplied by the reporter, who can forge all of it.
+#[derive(Serialize, ToSchema)]
+struct ReportedMessage {
+    chat: String,
+    seq: u64,
+    text: String,
+    file_name: String,
+    /// A base64-encoded JPEG, or empty.
+    thumbnail: String,
+}
 
 /// Returns the name of the ordered stream that an event belongs to, which is scheduled like a chat.
 /// Each reporter has their own, so that a report that crashes the backend blocks no one else.
 pub(super) fn stream(envelope: &Envelope) -> Option<String> {
     Some(match decode(envelope)? {
-        Event::Receipt(_) | Event::MemberLeft(_) => "#events".to_owned(),
-        Event::Report(report) => format!("#reports of {}", report.reporter),
+        StoredEvent::Receipt(_) | StoredEvent::MemberLeft(_) => "#events".to_owned(),
+        StoredEvent::Report(report) => format!("#reports of {}", report.reporter),
     })
 }
 
-/// Formats an event. Returns `None` for any other entry.
-pub(super) fn to_json(envelope: &Envelope) -> Option<Value> {
-    let mut json = match decode(envelope)? {
-        Event::Receipt(receipt) => receipt_json(&receipt),
-        Event::Report(report) => report_json(&report),
-        Event::MemberLeft(left) => json!({
-            "type": "member_left",
-            "chat": address(&left.group),
-            "user": address(&left.user),
-            "by": address(&left.by),
-        }),
-    };
-    // The id depends only on the content, so a report that its client retried keeps its id.
-    json["id"] = hex::encode(&digest(&SHA256, &envelope.body).as_ref()[..16]).into();
-    json["at_ms"] = envelope.sent_at_ms.into();
-    Some(json)
+impl Event {
+    /// Returns the event in an entry, or `None` for any other entry.
+    pub(super) fn of(envelope: &Envelope) -> Option<Self> {
+        let event = decode(envelope)?;
+        // The id depends only on the content, so a report that its client retried keeps its id.
+        let id = hex::encode(&digest(&SHA256, &envelope.body).as_ref()[..16]);
+        let at_ms = envelope.sent_at_ms;
+        Some(match event {
+            StoredEvent::Receipt(receipt) => Self::Receipt(ReceiptEvent {
+                id,
+                r#type: match receipt.status() {
+                    Status::Delivered => ReceiptType::Delivered,
+                    Status::Read => ReceiptType::Read,
+                    Status::Expired => ReceiptType::Expired,
+                    Status::Unspecified | Status::Accepted | Status::Rejected => return None,
+                },
+                at_ms,
+                chat: address(&receipt.peer),
+                seqs: covered_seqs(&receipt)
+                    .into_iter()
+                    .map(|Range { first, last }| SeqRange { first, last })
+                    .collect(),
+            }),
+            StoredEvent::MemberLeft(left) => Self::MemberLeft(MemberLeftEvent {
+                id,
+                r#type: MemberLeftType::MemberLeft,
+                at_ms,
+                chat: address(&left.group),
+                user: address(&left.user),
+                by: address(&left.by),
+            }),
+            StoredEvent::Report(report) => Self::Report(ReportEvent {
+                id,
+                r#type: ReportType::Report,
+                at_ms,
+                by: address(&report.reporter),
+                user: address(&report.user),
+                unverified_message: reported_message(&report),
+                reason: report.reason,
+            }),
+        })
+    }
 }
 
-fn decode(envelope: &Envelope) -> Option<Event> {
+fn decode(envelope: &Envelope) -> Option<StoredEvent> {
     // Clients cannot send this kind, so they cannot forge events.
     if envelope.kind() != Kind::Notice {
         return None;
@@ -45,13 +158,6 @@ fn decode(envelope: &Envelope) -> Option<Event> {
         notice::Notice::ServiceEvent(event) => event.event,
         _ => None,
     }
-}
-
-fn receipt_json(receipt: &Receipt) -> Value {
-    let status = receipt.status().as_str_name().trim_start_matches("STATUS_");
-    let range_json = |range: Range| json!({"first": range.first, "last": range.last});
-    let seqs: Vec<_> = covered_seqs(receipt).into_iter().map(range_json).collect();
-    json!({"type": status.to_lowercase(), "chat": address(&receipt.peer), "seqs": seqs})
 }
 
 /// Returns a receipt's exact ranges, or everything up to its watermark that was not lost.
@@ -72,28 +178,21 @@ fn covered_seqs(receipt: &Receipt) -> Vec<Range> {
     ranges
 }
 
-fn report_json(report: &Report) -> Value {
-    let mut json = json!({
-        "type": "report",
-        "by": address(&report.reporter),
-        "user": address(&report.user),
-        "reason": report.reason,
-    });
-    if let Some(message) = &report.message {
-        let chat = if message.group.is_empty() {
-            &report.user
-        } else {
-            &message.group
-        };
-        json["unverified_message"] = json!({
-            "chat": address(chat),
-            "seq": message.seq,
-            "text": message.text,
-            "file_name": message.file_name,
-            "thumbnail": STANDARD.encode(&message.thumbnail),
-        });
-    }
-    json
+fn reported_message(report: &Report) -> Option<ReportedMessage> {
+    let message = report.message.as_ref()?;
+    let chat = if message.group.is_empty() {
+        &report.user
+    } else {
+        &message.group
+    };
+    Some(ReportedMessage {
+        chat: address(chat),
+        // The reporter chooses it, and many clients cannot parse a larger number.
+        seq: message.seq.min(i64::MAX.cast_unsigned()),
+        text: message.text.clone(),
+        file_name: message.file_name.clone(),
+        thumbnail: STANDARD.encode(&message.thumbnail),
+    })
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{
-    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendResponse,
+    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Reference, Relation,
+    Send, SendResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -107,10 +108,60 @@ impl LocalSession {
     /// Sends a message to each recipient, waiting while the service account is rate limited.
     /// Returns one result per recipient, in order.
     pub async fn broadcast(
-        mut self,
+        self,
         recipients: &[UserId],
         id: &str,
         content: &Content,
+    ) -> Vec<Result<SendResponse, Error>> {
+        let new_send = |session: &Self, to: &str| session.new_send(to, id, content);
+        self.request_each(recipients, new_send).await
+    }
+
+    /// Deletes the service account's message with this id for everyone, in the chat with each
+    /// recipient. Returns one result per recipient, in order.
+    ///
+    /// # Errors
+    /// Fails if a session cannot be opened.
+    pub async fn delete(
+        sessions: &Arc<Sessions>,
+        service: &UserId,
+        recipients: &[UserId],
+        id: &str,
+    ) -> Result<Vec<Result<(), Error>>, Error> {
+        let session = Self::open(sessions, service, None).await?;
+        let query = |_: &Self, to: &str| status_query(to, id);
+        let statuses = session.request_each(recipients, query).await;
+        let found = recipients.iter().zip(&statuses);
+        let refs: HashMap<_, _> = found
+            .filter_map(|(to, status)| Some((to.clone(), status.as_ref().ok()?.message_ref?)))
+            .collect();
+        // A new id, because the response to a rejected one would be repeated.
+        let deletion_id = uuid::Uuid::new_v4().to_string();
+        let new_deletion = |session: &Self, to: &str| Send {
+            relates_to: Some(Box::new(Reference {
+                relation: Relation::Deletion.into(),
+                author: service.to_string(),
+                message_ref: UserId::parse(to).ok().and_then(|to| refs.get(&to).copied()),
+            })),
+            ..session.new_send(to, &deletion_id, &Content::text(""))
+        };
+        let mut found = recipients.to_vec();
+        found.retain(|to| refs.contains_key(to));
+        let session = Self::open(sessions, service, None).await?;
+        let mut deletions = session.request_each(&found, new_deletion).await.into_iter();
+        let results = statuses.into_iter().map(|status| {
+            let status = status.map_err(explain_unknown_id)?;
+            let deletion = status.message_ref.and_then(|_| deletions.next());
+            deletion.map_or(Ok(()), |result| result.map(drop))
+        });
+        Ok(results.collect())
+    }
+
+    /// Makes a request for each recipient, at the pace of a broadcast.
+    async fn request_each(
+        mut self,
+        recipients: &[UserId],
+        new_send: impl Fn(&Self, &str) -> Send,
     ) -> Vec<Result<SendResponse, Error>> {
         let mut waiting: VecDeque<String> = recipients.iter().map(UserId::to_string).collect();
         let (mut results, mut in_flight) = (HashMap::new(), 0);
@@ -122,8 +173,7 @@ impl LocalSession {
                     && let Some(to) = waiting.pop_front()
                 {
                     pace.tick().await;
-                    self.send_frame(In::Send(self.new_send(&to, id, content)))
-                        .await;
+                    self.send_frame(In::Send(new_send(&self, &to))).await;
                     in_flight += 1;
                 } else if let Out::Send(mut response) = self.next_frame().await? {
                     in_flight -= 1;
@@ -161,20 +211,8 @@ impl LocalSession {
 
     /// Returns the status of a message that the service account has sent.
     pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendResponse, Error> {
-        let query = Send {
-            id: id.to_owned(),
-            to: to.to_string(),
-            status_of: Some(Cursor::default()),
-            ..Send::default()
-        };
-        let status = self.request(query).await;
-        status.map_err(|error| match error.code() {
-            Code::IdTooOld => client_errors::permanent(
-                Code::NotFound,
-                "there is no record of a message with this id",
-            ),
-            _ => error,
-        })
+        let status = self.request(status_query(to.as_str(), id)).await;
+        status.map_err(explain_unknown_id)
     }
 
     /// Acknowledges entries. The response arrives as a later frame.
@@ -231,5 +269,22 @@ impl LocalSession {
             }
             frame => Ok(frame),
         }
+    }
+}
+
+fn status_query(to: &str, id: &str) -> Send {
+    Send {
+        id: id.to_owned(),
+        to: to.to_owned(),
+        status_of: Some(Cursor::default()),
+        ..Send::default()
+    }
+}
+
+fn explain_unknown_id(error: Error) -> Error {
+    let reason = "there is no record of a message with this id";
+    match error.code() {
+        Code::IdTooOld => client_errors::permanent(Code::NotFound, reason),
+        _ => error,
     }
 }

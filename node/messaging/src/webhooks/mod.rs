@@ -17,4 +17,5 @@ mod ssrf_guard;
 
 pub use dispatcher::Webhooks;
 pub use local_session::{Content, LocalSession};
+pub use payload::{Custom, WebhookRequest, WebhookResponse};
 pub use ssrf_guard::validate_url;

@@ -1,4 +1,5 @@
-//! JSON payloads of webhook requests and responses. `proto/openapi.json` describes both.
+//! JSON payloads of webhook requests and responses. Their types are part of the OpenAPI
+//! description.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,11 +12,11 @@ use roost_base::ids::UserId;
 use roost_proto::content::{Body, Content};
 use roost_proto::v1::{Envelope, Kind, Stanza};
 use roost_state::shard::message_id;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
+use utoipa::ToSchema;
 
-use super::events;
+use super::events::{self, Event};
 
 /// Maximum number of replies in one webhook response. Additional ones are counted as rejected.
 const REPLIES_MAX: usize = 500;
@@ -39,34 +40,121 @@ pub(super) struct Reply {
     pub(super) text: String,
 }
 
-/// The body of a webhook's response. Each reply is parsed separately, so a bot that truncates a
-/// user's text in the middle of an emoji loses only that reply.
-#[derive(Deserialize)]
-struct WebhookResponse {
+/// Up to 100 messages from one chat, or up to 100 events, in order.
+#[derive(Serialize, ToSchema)]
+pub struct WebhookRequest {
+    /// The name of the service account.
+    pub(super) service: String,
+    pub(super) messages: Vec<Message>,
+    pub(super) events: Vec<Event>,
+}
+
+/// A message to the service account, or to one of its groups.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Message {
+    /// Unique per service account, and stable across redeliveries.
+    id: String,
+    /// The author's address.
+    from: String,
+    /// The address of the group, or of the author.
+    chat: String,
+    sent_at_ms: u64,
+    kind: MessageKind,
+    /// The text, a file's caption, a custom message's fallback, or a reaction's emoji.
+    text: String,
+    /// For a group message, its number in the group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seq: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    relates_to: Option<RelatesTo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<ReceivedFile>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    custom: Option<Custom>,
+    /// The base64-encoded body of a `data` message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<String>,
+    /// XML elements that only XMPP apps receive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    xmpp: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum MessageKind {
+    Text,
+    File,
+    Custom,
+    Data,
+    Reaction,
+    Edit,
+    Deletion,
+    Unsupported,
+}
+
+/// The message being edited, reacted to, deleted or replied to.
+#[derive(Serialize, ToSchema)]
+struct RelatesTo {
+    /// Null for the service account's own messages and for very old messages.
+    #[schema(required)]
+    id: Option<String>,
+    /// The author's address, as specified by the sender.
+    from: String,
+    seq: i64,
+}
+
+/// A file, which is available at `/files/{from}/{id}`.
+#[derive(Serialize, ToSchema)]
+struct ReceivedFile {
+    id: String,
+    name: String,
+    r#type: String,
+    size: u64,
+}
+
+/// A message of a type that the app defines. The message's `text` is its fallback.
+#[derive(Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Custom {
+    /// 1 to 128 ASCII letters, digits or characters from `._-:/`.
+    pub r#type: String,
+    /// The app's data, usually JSON.
+    pub payload: String,
+}
+
+/// The optional body of a webhook's response.
+#[derive(Deserialize, ToSchema)]
+pub struct WebhookResponse {
+    // Each reply is parsed separately, so a bot that truncates a user's text in the middle of an
+    // emoji loses only that reply.
+    #[schema(value_type = Option<Vec<RawReply>>, max_items = 500)]
     replies: Option<Vec<Box<RawValue>>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
+#[schema(as = Reply)]
 struct RawReply {
+    /// The id of a message in this request. The reply is sent to that message's chat only once,
+    /// even if the request is retried.
     message: String,
     text: String,
 }
 
 impl Batch {
     /// Returns the messages for the webhook.
-    pub(super) fn messages(&self) -> Vec<Value> {
+    pub(super) fn messages(&self) -> Vec<Message> {
         let messages = self
             .envelopes
             .iter()
             .filter(|envelope| envelope.kind() != Kind::Notice);
         messages
-            .filter_map(|envelope| message_json(public_id(envelope), envelope))
+            .filter_map(|envelope| to_message(public_id(envelope), envelope))
             .collect()
     }
 
     /// Returns the events for the webhook.
-    pub(super) fn events(&self) -> Vec<Value> {
-        self.envelopes.iter().filter_map(events::to_json).collect()
+    pub(super) fn events(&self) -> Vec<Event> {
+        self.envelopes.iter().filter_map(Event::of).collect()
     }
 
     /// Parses a webhook's response. Returns the replies and the number of dropped replies. A
@@ -125,61 +213,61 @@ pub(super) fn chat_id(envelope: &Envelope) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Formats a message as JSON, with everything that any client may show, so that a content filter
-/// sees it too. Returns `None` for a message that is empty or was redacted while pending.
-fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
+/// Returns everything that any client may show of a message, so that a content filter sees it too.
+/// Returns `None` for a message that is empty or was redacted while pending.
+fn to_message(id: String, envelope: &Envelope) -> Option<Message> {
     let content = Content::of(envelope);
-    let mut message = json!({
-        "id": id,
-        "from": app_id_mapping::address(&envelope.from),
-        "chat": app_id_mapping::address(&chat_id(envelope)?),
-        "sent_at_ms": envelope.sent_at_ms,
-        "text": content.text(),
-    });
-    if let Some(message_ref) = envelope.message_ref {
-        message["seq"] = message_ref.seq.into();
-    }
-    if let Some((_, target)) = content.relation() {
-        let from = app_id_mapping::address(&target.author);
-        let seq = i64::try_from(target.message_ref.seq).unwrap_or(0);
-        let id = Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty());
-        message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
-    }
-    let xmpp_elements = xmpp_elements(envelope);
-    message["kind"] = match content {
-        Content::Reaction { .. } => "reaction",
-        Content::Edit { .. } => "edit",
-        Content::Deletion { .. } => "deletion",
+    let mut message = Message {
+        id,
+        from: app_id_mapping::address(&envelope.from),
+        chat: app_id_mapping::address(&chat_id(envelope)?),
+        sent_at_ms: envelope.sent_at_ms,
+        kind: MessageKind::Unsupported,
+        text: content.text().to_owned(),
+        seq: envelope.message_ref.map(|message_ref| message_ref.seq),
+        relates_to: content.relation().map(|(_, target)| RelatesTo {
+            id: Some(hex::encode(&envelope.relates_to_id)).filter(|id| !id.is_empty()),
+            from: app_id_mapping::address(&target.author),
+            seq: i64::try_from(target.message_ref.seq).unwrap_or(0),
+        }),
+        file: None,
+        custom: None,
+        data: None,
+        xmpp: xmpp_elements(envelope),
+    };
+    message.kind = match content {
+        Content::Reaction { .. } => MessageKind::Reaction,
+        Content::Edit { .. } => MessageKind::Edit,
+        Content::Deletion { .. } => MessageKind::Deletion,
         Content::Superseded => return None,
         Content::Post { body, .. } => match body {
             Body::Redacted => return None,
             Body::Text(text) if text.is_empty() => return None,
-            Body::Data if envelope.kind() == Kind::Stanza && xmpp_elements.is_none() => {
-                return None;
-            }
-            Body::Text(_) => "text",
+            Body::Data if envelope.kind() == Kind::Stanza && message.xmpp.is_none() => return None,
+            Body::Text(_) => MessageKind::Text,
             Body::File(file) => {
-                message["file"] = json!({
-                    "id": envelope.file_id, "name": file.name, "type": file.r#type,
-                    "size": file.size,
+                message.file = Some(ReceivedFile {
+                    id: envelope.file_id.clone(),
+                    name: file.name,
+                    r#type: file.r#type,
+                    size: file.size,
                 });
-                "file"
+                MessageKind::File
             }
             Body::Custom(custom) => {
-                message["custom"] = json!({"type": custom.r#type, "payload": custom.payload});
-                "custom"
+                message.custom = Some(Custom {
+                    r#type: custom.r#type,
+                    payload: custom.payload,
+                });
+                MessageKind::Custom
             }
             Body::Data => {
-                message["data"] = STANDARD.encode(&envelope.body).into();
-                "data"
+                message.data = Some(STANDARD.encode(&envelope.body));
+                MessageKind::Data
             }
-            Body::Unsupported => "unsupported",
+            Body::Unsupported => MessageKind::Unsupported,
         },
-    }
-    .into();
-    if let Some(elements) = xmpp_elements {
-        message["xmpp"] = elements.into();
-    }
+    };
     Some(message)
 }
 
@@ -192,6 +280,7 @@ fn xmpp_elements(envelope: &Envelope) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use roost_proto::v1::Cursor;
+    use serde_json::json;
 
     use super::*;
 
@@ -218,16 +307,16 @@ mod tests {
         let mut restored_batch = batch();
         let (incarnation, seq) = (1, 1 << 40);
         restored_batch.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
-        assert_eq!(restored_batch.messages()[0]["id"], id_at(0));
+        assert_eq!(restored_batch.messages()[0].id, id_at(0));
         restored_batch.envelopes[0].sent_at_ms += 1;
-        assert_ne!(restored_batch.messages()[0]["id"], id_at(0));
+        assert_ne!(restored_batch.messages()[0].id, id_at(0));
     }
 
     #[test]
     fn malformed_text_is_delivered_as_text() {
         let mut batch = batch();
         batch.envelopes[0].body = b"idiot\xff"[..].into();
-        assert_eq!(batch.messages()[0]["text"], "idiot\u{fffd}");
+        assert_eq!(batch.messages()[0].text, "idiot\u{fffd}");
     }
 
     #[test]
@@ -242,7 +331,7 @@ mod tests {
             message(id_at(0), "user:Ann"),
             message(id_at(1), "+4915100000001"),
         ];
-        assert_eq!(batch().messages(), expected);
+        assert_eq!(json!(batch().messages()), json!(expected));
     }
 
     #[test]

@@ -15,8 +15,8 @@ use roost_base::ids::{ShardId, UserId, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
-    ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, ServiceChange, SetBlocked,
-    SetRegistrationLock, Suspend, Webhook,
+    ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, RevokeTokens, RevokedTokens,
+    ServiceChange, SetBlocked, SetRegistrationLock, Suspend, Webhook,
 };
 use roost_state::shard::read::Reader;
 
@@ -187,6 +187,9 @@ impl Replay {
         let mut applied = Vec::new();
         for entry in pending {
             let user = users.get(&entry.line.account).map_or("", UserId::as_str);
+            if let Some(revocation) = token_revocation(&entry.line, user) {
+                ensure!(apply(revocation)?, "a token revocation was rejected");
+            }
             let Some((command, verdict)) = replay_command(&entry.line, user, secret) else {
                 continue;
             };
@@ -327,6 +330,20 @@ fn parse(text: &str) -> Result<AuditRecord> {
         "`name` must be the blocked user"
     );
     Ok(line)
+}
+
+/// Returns the command that revokes the tokens in a line. `user` is empty if the backup does not
+/// have the account, which a token could otherwise create again.
+fn token_revocation(line: &AuditRecord, user: &str) -> Option<Command> {
+    let tokens = line.revoked_tokens.clone()?;
+    Some(Command::RevokeTokens(RevokeTokens {
+        user: user.to_owned(),
+        user_hash: audit_log::parse_audit_id(&line.account)?.0.to_vec().into(),
+        tokens: Some(RevokedTokens {
+            issued_before_ms: tokens.issued_before_ms,
+            hashes: tokens.hashes,
+        }),
+    }))
 }
 
 /// Returns the command that replays a line, if any, and the verdict if it succeeds. Returns `None`

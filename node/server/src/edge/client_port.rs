@@ -22,14 +22,12 @@ const STREAMS_MAX: u32 = 512;
 /// a phone to switch networks.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves clients, with TLS if configured, until `stopping` is canceled, and then waits for all
-/// open calls to finish.
-pub(crate) async fn serve(
-    listener: Listener,
+/// Returns the server for native clients, which the web port also uses.
+pub(crate) fn server(
     routes: Routes,
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
-) {
+) -> Arc<Http2Server> {
     let mut http2 = Builder::new(TokioExecutor::new());
     http2
         .timer(TokioTimer::new())
@@ -39,8 +37,19 @@ pub(crate) async fn serve(
         // Disable the header table: it only compresses the headers of later calls, and a session is
         // a single call.
         .header_table_size(0);
+    Http2Server::new(http2, routes, tls, stopping)
+}
+
+/// Serves clients, with TLS if configured, until `stopping` is canceled, and then waits for all
+/// open calls to finish.
+pub(crate) async fn serve(
+    listener: Listener,
+    routes: Routes,
+    tls: Option<Arc<ServerConfig>>,
+    stopping: CancellationToken,
+) {
     let accept_stop = stopping.child_token();
-    let http2 = Http2Server::new(http2, routes, tls, stopping);
+    let http2 = server(routes, tls, stopping);
     let connections = TaskTracker::new();
     let (tasks, stop) = (connections.clone(), accept_stop.clone());
     let accept_loop = async move {

@@ -12,7 +12,8 @@ use roost_messaging::media::Media;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::Sessions;
 use roost_proto::v1::{self, Code};
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 
 pub(super) fn media_service(services: &ServiceHandle) -> Result<&Arc<Media>, HttpError> {
     services.media().ok_or_else(not_ready)
@@ -74,15 +75,30 @@ impl IntoResponse for HttpError {
             _ if error.retryable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        (status, Json(error_json(&error))).into_response()
+        (status, Json(Rejection::from(error))).into_response()
     }
 }
 
-pub(super) fn error_json(error: &v1::Error) -> Value {
-    json!({
-        "code": error.code().as_str_name(),
-        "message": error.message,
-        "retryable": error.retryable || error.code() == Code::Internal,
-        "retry_after_ms": error.retry_after_ms,
-    })
+/// The reason why a request failed.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Rejection {
+    /// An error code from docs/PROTOCOL.md.
+    code: &'static str,
+    /// A human-readable description.
+    message: String,
+    /// Whether the same request may succeed later.
+    retryable: bool,
+    /// How long to wait before retrying, in milliseconds. 0 if the server does not suggest a delay.
+    retry_after_ms: u64,
+}
+
+impl From<v1::Error> for Rejection {
+    fn from(error: v1::Error) -> Self {
+        Self {
+            code: error.code().as_str_name(),
+            retryable: error.retryable || error.code() == Code::Internal,
+            retry_after_ms: error.retry_after_ms,
+            message: error.message,
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The web port: serves the web app, sessions over WebSocket, accounts over gRPC-Web, the HTTP API,
-//! and XMPP over WebSocket (RFC 7395).
+//! and XMPP over WebSocket (RFC 7395). With TLS, it also serves native clients, so that one URL on
+//! port 443 is enough for all apps.
 //!
 //! The web app stores its device key in the browser. Its content security policy therefore allows
 //! connections only to this cluster's nodes, and CORS allows only pages from these nodes and from
@@ -20,6 +21,7 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_cluster::listener;
+use roost_cluster::listener::http2::Http2Server;
 use roost_cluster::listener::{
     Backpressure, Connection, ConnectionPermit, Listener, UNAUTHENTICATED_BYTES_MAX,
 };
@@ -115,12 +117,17 @@ impl Sockets {
     }
 }
 
-/// Serves until `stopping` is canceled.
+/// The ALPN protocols (RFC 7301), in order of preference. Browsers offer both, and native clients
+/// only the second.
+pub(crate) const PROTOCOLS: [&str; 2] = ["http/1.1", "h2"];
+
+/// Serves until `stopping` is canceled. `native` serves the connections that use HTTP/2.
 pub(crate) async fn serve(
     listener: Listener,
     services: Arc<ServiceHandle>,
     auditor: Auditor,
     xmpp: Arc<XmppServer>,
+    native: Arc<Http2Server>,
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) {
@@ -141,6 +148,7 @@ pub(crate) async fn serve(
     let accept_stop = stopping.clone();
     let serve = move |stream, permit| {
         let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
+        let native = Arc::clone(&native);
         // Boxed, because the cancellation wrapper would otherwise reserve space for this future
         // twice.
         let connection_task = Box::pin(async move {
@@ -148,6 +156,9 @@ pub(crate) async fn serve(
                 None => serve_connection(stream, permit, routes).await,
                 // Boxed, so that the future does not keep space for the handshake and the stream.
                 Some(tls) => match Box::pin(tls.accept(stream).map_ok(Box::new)).await {
+                    Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
+                        native.serve_requests(stream, permit, None).await;
+                    }
                     Ok(stream) => serve_connection(stream, permit, routes).await,
                     Err(error) => tracing::debug!(%error, "TLS handshake failed"),
                 },

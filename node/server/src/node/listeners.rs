@@ -172,6 +172,7 @@ impl Listeners {
         let auditor = Auditor::start(Arc::clone(&service_handle));
         let admin_routes = admin_routes(&service_handle, auditor.clone(), health_service.clone());
         let routes = client_routes(&service_handle, health_service);
+        let native = client_port::server(routes.clone(), None, shutdown.clone());
         let context = Arc::clone(context);
         let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
         if let Some(port) = ports.canary {
@@ -205,7 +206,8 @@ impl Listeners {
             task_services,
             auditor,
             xmpp,
-            tls("http/1.1"),
+            native,
+            certificate.map(|certificate| certificate.server_config(&web_port::PROTOCOLS)),
             stopping,
         ));
 

@@ -123,6 +123,7 @@ impl Generator<'_> {
             let mut users = vec![to[0].user.clone()];
             let removed = self.rarely().then(|| std::mem::take(&mut users));
             let change = GroupNotice {
+                mute_ends_ms: None,
                 group,
                 name: self.name(),
                 by: std::mem::take(&mut envelope.from),
@@ -187,6 +188,7 @@ impl Generator<'_> {
             member: 0,
             urgent: self.rarely(),
             is_hidden: false,
+            is_moderation: self.rarely(),
             owner_since_ms: 0,
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
             file_id: self.rarely_with(Self::name),

@@ -473,6 +473,19 @@ impl Generator<'_> {
             Kind::RemoveAllDevices(_) => Kind::RemoveAllDevices(RemoveAllDevices {
                 user: self.account(),
             }),
+            Kind::DeleteMessage(_) => Kind::DeleteMessage(DeleteMessage {
+                from: self.account(),
+                to: self.account(),
+                seq: self.number_below(8),
+            }),
+            Kind::RevokeTokens(_) => Kind::RevokeTokens(RevokeTokens {
+                user: self.account(),
+                user_hash: vec![self.byte() % 2; 16].into(),
+                tokens: Some(RevokedTokens {
+                    issued_before_ms: self.usually(self.now_ms),
+                    hashes: vec![self.number_below(4)],
+                }),
+            }),
             Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),
             Kind::FinishJob(_) => Kind::FinishJob(self.finish_job()),
             Kind::MergeChatStates(_) => Kind::MergeChatStates(self.merge_chat_states()),

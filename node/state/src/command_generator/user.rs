@@ -325,6 +325,7 @@ impl Generator<'_> {
                 list: i32::from(self.byte() % 4),
                 user: self.account(),
                 is_listed: self.flag(),
+                mute_ends_ms: self.now_ms + self.number_below(4) * HOUR_MS,
             }),
         };
         Moderation {
@@ -378,6 +379,7 @@ impl Generator<'_> {
         AddAppUser {
             user: self.account(),
             name: self.name(),
+            removes_avatar: self.rarely(),
             device: self.flag().then(|| TokenDevice {
                 name: self.name(),
                 key_hash: self.hash(),

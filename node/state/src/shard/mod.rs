@@ -41,5 +41,6 @@ pub use engine::txn::Txn;
 pub use groups::file_recipients::recipient_hash;
 pub use groups::group_state::to_group_member;
 pub use groups::management::NAMES_MAX;
+pub use groups::moderation::MUTED_INDEFINITELY;
 pub use recovery::seq_gaps::{DROPPED_SEQ_MIN, LEAP_DISTANCE_MIN, Leap, SKIPPED_MAX, is_foreign};
 pub use split::SplitCopy;

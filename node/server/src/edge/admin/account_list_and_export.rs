@@ -3,8 +3,9 @@
 use roost_base::audit_log;
 use roost_base::ids::{ShardId, UserId};
 use roost_cluster::router::{Router, client_errors};
+use roost_messaging::accounts::Accounts;
 use roost_proto::admin::{Account, Device, ExportedRow};
-use roost_proto::peer::{ExportUser, ListUsers, UserSummary, shard_request, shard_response};
+use roost_proto::peer::{ListUsers, UserSummary, shard_request, shard_response};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -52,23 +53,14 @@ pub(super) async fn list_shard(
 
 /// Streams all of a user's rows, one page at a time.
 pub(super) async fn export(
-    router: &Router,
+    accounts: &Accounts,
     user: &UserId,
     rows: &mpsc::Sender<Result<ExportedRow, Status>>,
 ) -> Result<(), Status> {
     let mut start_key = bytes::Bytes::new();
     loop {
-        let request = shard_request::Request::ExportUser(ExportUser {
-            user: user.to_string(),
-            page_token: start_key,
-        });
-        let response = router
-            .request(router.shard_of(user), request, REQUEST_TIMEOUT)
-            .await;
-        let response = response.map_err(|error| to_status(&client_errors::from_router(&error)))?;
-        let shard_response::Response::Export(page) = response else {
-            return Err(unexpected_response());
-        };
+        let page = accounts.export(user, start_key).await;
+        let page = page.map_err(|error| to_status(&error))?;
         for row in page.rows {
             if rows.send(Ok(row)).await.is_err() {
                 return Ok(());

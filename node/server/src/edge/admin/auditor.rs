@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use roost_base::audit_log::{self, Action, AuditLog, AuditRecord, Outcome, Position};
+use roost_base::audit_log::{
+    self, Action, AuditLog, AuditRecord, Outcome, Position, RevokedTokens,
+};
 use roost_base::ids::UserId;
 use roost_cluster::router::client_errors;
 use roost_messaging::service_handle::ServiceHandle;
-use roost_proto::peer::{ReadLogPosition, shard_request, shard_response};
+use roost_proto::peer::{ReadAccount, ReadLogPosition, shard_request, shard_response};
 use roost_proto::v1::{Code, Error};
 
 use super::audit_writer::AuditWriter;
@@ -38,7 +40,7 @@ impl Auditor {
         user: Option<&UserId>,
         name: &str,
     ) -> Result<(), Error> {
-        let result = self.write_line(command, user, name, None).await;
+        let result = self.write_line(self.record(command, user, name)).await;
         result.map_err(|reason| audit_log_error("was not executed", &reason))
     }
 
@@ -53,15 +55,23 @@ impl Auditor {
     ) -> Result<T, Error> {
         self.audit(command, Some(user), name).await?;
         let result = change.await;
-        let outcome = match &result {
-            Ok(_) => Outcome::Done(self.log_position(user).await?),
+        let (outcome, revoked_tokens) = match &result {
+            Ok(_) => (
+                Outcome::Done(self.log_position(user).await?),
+                self.revoked_tokens(command, user).await?,
+            ),
             // These errors guarantee that the command was not applied.
-            Err(error) if !error.retryable && error.code() != Code::Internal => Outcome::Rejected,
+            Err(error) if !error.retryable && error.code() != Code::Internal => {
+                (Outcome::Rejected, None)
+            }
             Err(_) => return result,
         };
-        let write_result = self
-            .write_line(command, Some(user), name, Some(outcome))
-            .await;
+        let line = AuditRecord {
+            outcome: Some(outcome),
+            revoked_tokens,
+            ..self.record(command, Some(user), name)
+        };
+        let write_result = self.write_line(line).await;
         let value = result?;
         write_result.map_err(|reason| {
             audit_log_error("was executed but not logged, so run it again", &reason)
@@ -85,28 +95,57 @@ impl Auditor {
         }
     }
 
-    /// Appends a line to the audit log. Returns an error message if the line is not on disk within
-    /// [`AUDIT_LOG_TIMEOUT`].
-    async fn write_line(
+    /// Returns the tokens that a command has revoked. A backup does not know which were used later.
+    async fn revoked_tokens(
         &self,
         command: Action,
-        user: Option<&UserId>,
-        name: &str,
-        outcome: Option<Outcome>,
-    ) -> Result<(), String> {
+        user: &UserId,
+    ) -> Result<Option<RevokedTokens>, Error> {
+        let revokes = matches!(command, Action::RemoveAccount | Action::RemoveAllDevices);
+        if !revokes || !UserId::is_app_user(user.as_str()) {
+            return Ok(None);
+        }
+        let router = &self.services.sessions()?.router;
+        let read = shard_request::Request::ReadAccount(ReadAccount {
+            user: user.to_string(),
+        });
+        match router
+            .request(router.shard_of(user), read, REQUEST_TIMEOUT)
+            .await
+        {
+            Ok(shard_response::Response::Account(account)) => {
+                Ok(account.revoked_tokens.map(|tokens| RevokedTokens {
+                    issued_before_ms: tokens.issued_before_ms,
+                    hashes: tokens.hashes,
+                }))
+            }
+            Ok(_) => Err(outcome_error(None)),
+            Err(error) => Err(client_errors::from_router(&error)),
+        }
+    }
+
+    /// Returns the line for a request.
+    fn record(&self, command: Action, user: Option<&UserId>, name: &str) -> AuditRecord {
         let context = &self.services.context;
         let secret = &context.placement().secret;
         let time = UNIX_EPOCH + Duration::from_millis((context.wall_clock)());
-        let line = AuditRecord {
+        AuditRecord {
             time: humantime::format_rfc3339_millis(time).to_string(),
             command,
             account: user.map_or_else(String::new, |user| {
                 audit_log::audit_id(secret, user.as_str())
             }),
             name: name.to_owned(),
-            outcome,
+            outcome: None,
+            revoked_tokens: None,
             replayed_at: None,
-        };
+        }
+    }
+
+    /// Appends a line to the audit log. Returns an error message if the line is not on disk within
+    /// [`AUDIT_LOG_TIMEOUT`].
+    async fn write_line(&self, line: AuditRecord) -> Result<(), String> {
+        let command = line.command;
         let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, self.log.append(line)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(reason)) => reason,

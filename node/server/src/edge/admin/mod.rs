@@ -284,9 +284,14 @@ impl Admin for AdminService {
         let user = parse_user(&request.user)?;
         self.audit(Action::ExportAccount, Some(&user), "").await?;
         let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
-        let router = Arc::clone(self.router()?);
+        let sessions = self
+            .services
+            .sessions()
+            .map_err(|error| to_status(&error))?;
+        let sessions = Arc::clone(sessions);
         tokio::spawn(async move {
-            if let Err(status) = account_list_and_export::export(&router, &user, &rows).await {
+            let export = account_list_and_export::export(&sessions.accounts, &user, &rows);
+            if let Err(status) = export.await {
                 // If the receiver was dropped, there is no one to report the error to.
                 drop(rows.send(Err(status)).await);
             }

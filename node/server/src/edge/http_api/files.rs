@@ -1,6 +1,5 @@
 //! Uploads and downloads by service accounts.
 
-use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use axum::response::{NoContent, Response};
@@ -10,23 +9,27 @@ use roost_messaging::media::{File, NewFile};
 use roost_proto::v1::Code;
 use roost_state::shard::ANY_READER;
 use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, IntoResponses, ToSchema};
 
-use super::request::{Caller, EXPORT, EmptyResult, Path, Query, SEND, invalid};
+use super::request::{Caller, EmptyResult, Json, JsonResult, Path, Query, invalid};
 use crate::edge::http_auth_and_errors::HttpError;
 use crate::edge::media::{file_response, parse_number_header, store_file};
 
 /// Maximum length of a file name in the HTTP API, in characters.
 const NAME_CHARS_MAX: usize = 255;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub(super) struct Upload {
+    #[param(min_length = 1, max_length = 255)]
     name: String,
+    /// The address of the only user or group that may download the file.
     to: Option<String>,
 }
 
-/// An uploaded file, as the upload returns it and a message includes it.
-#[derive(Deserialize, Serialize)]
+/// An uploaded file. Pass it as a message's `file`.
+#[derive(Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Attachment {
     pub(super) id: String,
@@ -34,18 +37,44 @@ pub(super) struct Attachment {
     pub(super) r#type: String,
     pub(super) size: u64,
     pub(super) sha256: String,
-    #[serde(default, skip_serializing)]
-    pub(super) width: u32,
-    #[serde(default, skip_serializing)]
-    pub(super) height: u32,
+    /// In pixels. Add it to display an image uncropped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) width: Option<u32>,
+    /// In pixels. Add it to display an image uncropped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) height: Option<u32>,
 }
 
-pub(super) async fn upload(
-    caller: Caller<SEND>,
+/// The content of a file.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it only describes a streamed body")]
+struct Binary(Vec<u8>);
+
+#[derive(IntoResponses)]
+#[expect(dead_code, reason = "it only describes `file_response`")]
+enum Download {
+    /// The content. An image, audio or video file has its own media type.
+    #[response(status = 200, content_type = "application/octet-stream")]
+    Whole(#[to_schema] Binary),
+    /// The requested range.
+    #[response(status = 206, content_type = "application/octet-stream")]
+    Part(#[to_schema] Binary),
+    /// The range is outside the file.
+    #[response(status = 416)]
+    BadRange,
+}
+
+/// Upload a file. Set Content-Length, and Content-Type to its media type.
+#[utoipa::path(post, path = "/files", security(("token" = ["send"])), params(Upload),
+    request_body(content = inline(Binary), content_type = "application/octet-stream"),
+    responses((status = 200, body = Attachment, description = "Fsynced on a majority.")))]
+pub(super) async fn upload_file(
+    caller: Caller,
     Query(upload): Query<Upload>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Attachment>, HttpError> {
+) -> JsonResult<Attachment> {
     let new_file = describe_upload(&upload, &headers)?;
     let Caller {
         identity,
@@ -70,14 +99,16 @@ pub(super) async fn upload(
         r#type: row.r#type,
         size: row.size,
         sha256: hex::encode(row.digest),
-        width: 0,
-        height: 0,
+        width: None,
+        height: None,
     }))
 }
 
-/// Serves a file that the service account has uploaded or received.
-pub(super) async fn download(
-    caller: Caller<SEND>,
+/// Download a file that this service account has uploaded or received.
+#[utoipa::path(get, path = "/files/{from}/{file}", security(("token" = ["send"])),
+    params(("from" = String, Path), ("file" = String, Path)), responses(Download))]
+pub(super) async fn download_file(
+    caller: Caller,
     Path((from, id)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
@@ -89,9 +120,11 @@ pub(super) async fn download(
     respond(&caller, file, &headers).await
 }
 
-/// Serves any file that an app user has uploaded.
-pub(super) async fn export(
-    caller: Caller<EXPORT>,
+/// Download a file that a user's export lists.
+#[utoipa::path(get, path = "/users/{id}/files/{file}", security(("token" = ["export"])),
+    params(("id" = String, Path), ("file" = String, Path)), responses(Download))]
+pub(super) async fn export_file(
+    caller: Caller,
     Path((id, file_id)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
@@ -100,9 +133,12 @@ pub(super) async fn export(
     respond(&caller, file, &headers).await
 }
 
-/// Deletes the service account's own file, or releases one that it has received.
-pub(super) async fn delete(
-    caller: Caller<SEND>,
+/// Delete this service account's own file, or release a received one.
+#[utoipa::path(delete, path = "/files/{from}/{file}", security(("token" = ["send"])),
+    params(("from" = String, Path), ("file" = String, Path)),
+    responses((status = 204, description = "Done.")))]
+pub(super) async fn delete_file(
+    caller: Caller,
     Path((from, id)): Path<(String, String)>,
 ) -> EmptyResult {
     let Caller {
@@ -152,11 +188,7 @@ fn describe_upload(upload: &Upload, headers: &HeaderMap) -> Result<NewFile, Http
     })
 }
 
-async fn respond<const SCOPE: i32>(
-    caller: &Caller<SCOPE>,
-    file: File,
-    headers: &HeaderMap,
-) -> Result<Response, HttpError> {
+async fn respond(caller: &Caller, file: File, headers: &HeaderMap) -> Result<Response, HttpError> {
     let transfer = caller
         .media
         .start_transfer(caller.identity.user.to_string(), &caller.connection)?;

@@ -1,51 +1,129 @@
 //! The `/messages` and `/broadcasts` endpoints.
 
-use axum::Json;
-use axum::body::Body;
+use axum::response::NoContent;
 use prost::Message as _;
 use roost_base::app_id_mapping::{self, address};
 use roost_base::ids::{UserId, validate_message_id};
 use roost_cluster::router::client_errors;
-use roost_messaging::webhooks::{Content, LocalSession};
+use roost_messaging::webhooks::{self, Content, LocalSession};
 use roost_proto::content;
-use roost_proto::v1::{Code, Custom, File, Kind, SendResponse};
+use roost_proto::v1::{self, Code, Custom, File, Kind, SendResponse};
 use roost_state::shard::ANY_READER;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
+use utoipa::ToSchema;
 
 use super::files::Attachment;
-use super::request::{Caller, JsonResult, Path, SEND, invalid, read_json};
-use crate::edge::http_auth_and_errors::{HttpError, error_json};
+use super::request::{Caller, EmptyResult, Json, JsonResult, Path, invalid};
+use crate::edge::http_auth_and_errors::{HttpError, Rejection};
 
 /// Maximum number of recipients of one broadcast.
 const RECIPIENTS_MAX: usize = 1_000;
 
-/// A message for one address or a list of them.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewMessage<To> {
-    id: String,
-    to: To,
-    #[serde(default)]
-    text: String,
-    file: Option<Attachment>,
-    custom: Option<NewCustom>,
-    #[serde(default)]
+/// Declares a message whose `to` has the given type. serde cannot reject unknown fields next to
+/// `flatten`, and a generic type would get an awkward name in generated clients.
+macro_rules! message_type {
+    ($(#[$attribute:meta])* $name:ident { $($to:tt)* }) => {
+        $(#[$attribute])*
+        #[derive(Deserialize, ToSchema)]
+        #[serde(deny_unknown_fields)]
+        pub(super) struct $name {
+            /// At most 64 bytes, unique per service account and recipient. Requests with the same
+            /// id are deduplicated for 7 days. Reusing an id with different content returns 409.
+            #[schema(min_length = 1, max_length = 64)]
+            id: String,
+            $($to)*,
+            /// The text, the file's caption, or the fallback of a custom message. Required without
+            /// `file`. By default, at most 64 KiB.
+            #[serde(default)]
+            text: String,
+            file: Option<Attachment>,
+            custom: Option<webhooks::Custom>,
+            /// How long the message stays queued. 0 selects the maximum, `queue.ttl_max_ms`.
+            #[serde(default)]
+            ttl_ms: u64,
+        }
+
+        impl $name {
+            fn draft(&self) -> Draft<'_> {
+                Draft {
+                    id: &self.id,
+                    text: &self.text,
+                    file: self.file.as_ref(),
+                    custom: self.custom.as_ref(),
+                    ttl_ms: self.ttl_ms,
+                }
+            }
+        }
+    };
+}
+
+message_type!(
+    /// A message for the user or group with the address `to`.
+    NewMessage { to: String }
+);
+message_type!(
+    /// A message for each of the users with the addresses in `to`.
+    NewBroadcast { #[schema(min_items = 1, max_items = 1000)] to: Vec<String> }
+);
+
+/// A message without its recipients.
+struct Draft<'a> {
+    id: &'a str,
+    text: &'a str,
+    file: Option<&'a Attachment>,
+    custom: Option<&'a webhooks::Custom>,
     ttl_ms: u64,
 }
 
-/// The type and payload of a custom message, whose `text` is the fallback.
-#[derive(Deserialize, Serialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewCustom {
-    r#type: String,
-    payload: String,
+pub(super) struct Recipients {
+    /// The users' addresses.
+    #[schema(min_items = 1, max_items = 1000)]
+    to: Vec<String>,
 }
 
-pub(super) async fn send(caller: Caller<SEND>, body: Body) -> JsonResult {
-    let message: NewMessage<String> = read_json(body).await?;
+#[derive(Serialize, ToSchema)]
+pub(super) struct MessageStatus {
+    id: String,
+    to: String,
+    status: Status,
+    /// The message's number in its chat, which events refer to. Absent if it failed or is deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seq: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<Rejection>,
+}
+
+/// A group message counts as delivered or read only once all members have received or read it.
+/// `failed`, which comes with `error`, and `deleted` occur only in the results for a broadcast.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Accepted,
+    Delivered,
+    Read,
+    Expired,
+    Failed,
+    Deleted,
+}
+
+/// One result per recipient, in order. Repeat the call for those whose error is retryable.
+#[derive(Serialize, ToSchema)]
+pub(super) struct BroadcastResults {
+    results: Vec<MessageStatus>,
+}
+
+/// Send a message, and wait until it is fsynced on a majority of replicas.
+#[utoipa::path(post, path = "/messages", security(("token" = ["send"])), request_body = NewMessage,
+    responses((status = 200, body = MessageStatus, description = "The current state.")))]
+pub(super) async fn send_message(
+    caller: Caller,
+    Json(message): Json<NewMessage>,
+) -> JsonResult<MessageStatus> {
     let to = app_id_mapping::parse(&message.to).map_err(invalid)?;
-    let content = message.content(&caller)?;
+    let content = message.draft().content(&caller)?;
     let mut session = open_session(&caller).await?;
     if let Err(file_error) = check_file(&caller, message.file.as_ref(), to.as_str()).await {
         // A file is deleted once it is downloaded, which must not make a retry fail.
@@ -54,83 +132,130 @@ pub(super) async fn send(caller: Caller<SEND>, body: Body) -> JsonResult {
             result => result?,
         };
     }
-    Ok(Json(status_json(
-        &session.send(&to, &message.id, &content).await?,
-    )))
+    Ok(Json(session.send(&to, &message.id, &content).await?.into()))
 }
 
-pub(super) async fn broadcast(caller: Caller<SEND>, body: Body) -> JsonResult {
-    let message: NewMessage<Vec<String>> = read_json(body).await?;
-    if !(1..=RECIPIENTS_MAX).contains(&message.to.len()) {
+/// Send one message to up to 1,000 users.
+#[utoipa::path(post, path = "/broadcasts", security(("token" = ["send"])),
+    request_body = NewBroadcast,
+    responses((status = 200, body = BroadcastResults, description = "The results.")))]
+pub(super) async fn broadcast(
+    caller: Caller,
+    Json(message): Json<NewBroadcast>,
+) -> JsonResult<BroadcastResults> {
+    let recipients = parse_recipients(&message.to)?;
+    let content = message.draft().content(&caller)?;
+    check_file(&caller, message.file.as_ref(), ANY_READER).await?;
+    let session = open_session(&caller).await?;
+    let results = session.broadcast(&recipients, &message.id, &content).await;
+    let results = recipients.iter().zip(results).map(|(to, result)| {
+        let failed = |error| MessageStatus::without_seq(&message.id, to, Some(error));
+        result.map_or_else(failed, MessageStatus::from)
+    });
+    let results = results.collect();
+    Ok(Json(BroadcastResults { results }))
+}
+
+/// Get the status of a message that this service account sent in the last 7 days.
+#[utoipa::path(get, path = "/messages/{to}/{id}", security(("token" = ["send"])),
+    params(("to" = String, Path), ("id" = String, Path)),
+    responses((status = 200, body = MessageStatus, description = "The current state.")))]
+pub(super) async fn get_message_status(
+    caller: Caller,
+    Path((to, id)): Path<(String, String)>,
+) -> JsonResult<MessageStatus> {
+    validate_message_id(&id).map_err(invalid)?;
+    let to = app_id_mapping::parse(&to).map_err(invalid)?;
+    let mut session = open_session(&caller).await?;
+    Ok(Json(session.status(&to, &id).await?.into()))
+}
+
+/// Delete a message that this service account sent in the last 7 days, for everyone.
+#[utoipa::path(delete, path = "/messages/{to}/{id}", security(("token" = ["send"])),
+    params(("to" = String, Path), ("id" = String, Path)),
+    responses((status = 204, description = "Done.")))]
+pub(super) async fn delete_own_message(
+    caller: Caller,
+    Path((to, id)): Path<(String, String)>,
+) -> EmptyResult {
+    let to = app_id_mapping::parse(&to).map_err(invalid)?;
+    for result in delete(&caller, &[to], &id).await? {
+        result?;
+    }
+    Ok(NoContent)
+}
+
+/// Delete a broadcast of the last 7 days for up to 1,000 of its recipients.
+#[utoipa::path(post, path = "/broadcasts/{id}/deletions", security(("token" = ["send"])),
+    params(("id" = String, Path)), request_body = Recipients,
+    responses((status = 200, body = BroadcastResults, description = "The results.")))]
+pub(super) async fn delete_broadcast(
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(Recipients { to }): Json<Recipients>,
+) -> JsonResult<BroadcastResults> {
+    let recipients = parse_recipients(&to)?;
+    let results = recipients
+        .iter()
+        .zip(delete(&caller, &recipients, &id).await?);
+    let results = results.map(|(to, result)| MessageStatus::without_seq(&id, to, result.err()));
+    let results = results.collect();
+    Ok(Json(BroadcastResults { results }))
+}
+
+async fn delete(
+    caller: &Caller,
+    recipients: &[UserId],
+    id: &str,
+) -> Result<Vec<Result<(), v1::Error>>, HttpError> {
+    validate_message_id(id).map_err(invalid)?;
+    Ok(LocalSession::delete(&caller.sessions, &caller.identity.user, recipients, id).await?)
+}
+
+fn parse_recipients(addresses: &[String]) -> Result<Vec<UserId>, HttpError> {
+    if !(1..=RECIPIENTS_MAX).contains(&addresses.len()) {
         return Err(invalid("`to` must list 1 to 1,000 users"));
     }
-    let recipients = message.to.iter().enumerate().map(|(index, to)| {
+    let recipients = addresses.iter().enumerate().map(|(index, to)| {
         let user = app_id_mapping::parse(to)
             .ok()
             .filter(|user| !UserId::is_group(user.as_str()));
         user.ok_or_else(|| invalid(format!("`to[{index}]` is not the address of a user")))
     });
-    let recipients: Vec<_> = recipients.collect::<Result<_, _>>()?;
-    let content = message.content(&caller)?;
-    check_file(&caller, message.file.as_ref(), ANY_READER).await?;
-    let session = open_session(&caller).await?;
-    let results = session.broadcast(&recipients, &message.id, &content).await;
-    let results = recipients
-        .iter()
-        .zip(results)
-        .map(|(to, result)| match result {
-            Ok(response) => status_json(&response),
-            Err(error) => json!({
-                "id": message.id,
-                "to": address(to.as_str()),
-                "status": "failed",
-                "error": error_json(&error),
-            }),
-        });
-    Ok(Json(json!({"results": results.collect::<Vec<_>>()})))
+    recipients.collect()
 }
 
-pub(super) async fn status(
-    caller: Caller<SEND>,
-    Path((to, id)): Path<(String, String)>,
-) -> JsonResult {
-    validate_message_id(&id).map_err(invalid)?;
-    let to = app_id_mapping::parse(&to).map_err(invalid)?;
-    let mut session = open_session(&caller).await?;
-    Ok(Json(status_json(&session.status(&to, &id).await?)))
-}
-
-impl<To> NewMessage<To> {
+impl Draft<'_> {
     /// Validates and encodes the message. Failing here leaves its id unused.
-    fn content(&self, caller: &Caller<SEND>) -> Result<Content, HttpError> {
-        validate_message_id(&self.id).map_err(invalid)?;
+    fn content(&self, caller: &Caller) -> Result<Content, HttpError> {
+        validate_message_id(self.id).map_err(invalid)?;
         let mut content = Content {
             ttl_ms: self.ttl_ms,
             hash: self.hash(caller),
-            ..Content::text(&self.text)
+            ..Content::text(self.text)
         };
-        if let Some(file) = &self.file {
+        if let Some(file) = self.file {
             let file = File {
                 id: file.id.clone(),
                 name: file.name.clone(),
                 r#type: file.r#type.clone(),
                 size: file.size,
                 digest: hex::decode(&file.sha256).map_err(invalid)?.into(),
-                caption: self.text.clone(),
-                width: file.width,
-                height: file.height,
+                caption: self.text.to_owned(),
+                width: file.width.unwrap_or(0),
+                height: file.height.unwrap_or(0),
                 ..File::default()
             };
             (content.kind, content.body) = (Kind::File, file.encode_to_vec().into());
         }
-        if let Some(custom) = &self.custom {
+        if let Some(custom) = self.custom {
             if self.file.is_some() {
                 return Err(invalid("a message cannot have both `file` and `custom`"));
             }
             let custom = Custom {
                 r#type: custom.r#type.clone(),
                 payload: custom.payload.clone(),
-                text: self.text.clone(),
+                text: self.text.to_owned(),
             };
             (content.kind, content.body) = (Kind::Custom, custom.encode_to_vec().into());
         }
@@ -153,22 +278,22 @@ impl<To> NewMessage<To> {
 
     /// Returns a nonzero hash of the content. It is keyed, because it outlives the message. It
     /// omits the file's id, so that a retry may upload the file again.
-    fn hash(&self, caller: &Caller<SEND>) -> u64 {
-        let file = self.file.as_ref().map(|file| (&file.name, &file.sha256));
+    fn hash(&self, caller: &Caller) -> u64 {
+        let file = self.file.map(|file| (&file.name, &file.sha256));
         let content = json!([self.text, file, self.custom]).to_string();
         let hash = caller
             .sessions
             .router
             .placement()
             .secret
-            .code_hash(&self.id, &content);
+            .code_hash(self.id, &content);
         u64::from_le_bytes(std::array::from_fn(|index| hash[index])).max(1)
     }
 }
 
 /// Checks that a message's file exists, and that `reader` can download it.
 async fn check_file(
-    caller: &Caller<SEND>,
+    caller: &Caller,
     file: Option<&Attachment>,
     reader: &str,
 ) -> Result<(), HttpError> {
@@ -194,19 +319,37 @@ async fn check_file(
     Ok(())
 }
 
-async fn open_session(caller: &Caller<SEND>) -> Result<LocalSession, HttpError> {
+async fn open_session(caller: &Caller) -> Result<LocalSession, HttpError> {
     Ok(LocalSession::open(&caller.sessions, &caller.identity.user, None).await?)
 }
 
-fn status_json(response: &SendResponse) -> Value {
-    let status = response
-        .status()
-        .as_str_name()
-        .trim_start_matches("STATUS_");
-    json!({
-        "id": response.id,
-        "to": address(&response.to),
-        "status": status.to_lowercase(),
-        "seq": response.message_ref.unwrap_or_default().seq,
-    })
+impl MessageStatus {
+    /// Returns the result of a failure, or without an error, of a deletion.
+    fn without_seq(id: &str, to: &UserId, error: Option<v1::Error>) -> Self {
+        Self {
+            id: id.to_owned(),
+            to: address(to.as_str()),
+            status: error.as_ref().map_or(Status::Deleted, |_| Status::Failed),
+            seq: None,
+            error: error.map(Rejection::from),
+        }
+    }
+}
+
+impl From<SendResponse> for MessageStatus {
+    fn from(response: SendResponse) -> Self {
+        Self {
+            status: match response.status() {
+                v1::Status::Accepted => Status::Accepted,
+                v1::Status::Delivered => Status::Delivered,
+                v1::Status::Read => Status::Read,
+                v1::Status::Expired => Status::Expired,
+                v1::Status::Rejected | v1::Status::Unspecified => Status::Failed,
+            },
+            to: address(&response.to),
+            seq: response.message_ref.map(|message_ref| message_ref.seq),
+            error: response.error.map(Rejection::from),
+            id: response.id,
+        }
+    }
 }

@@ -1,94 +1,84 @@
-//! The HTTP and JSON API for bots and backends, authenticated with a service account token. It is
-//! specified in `proto/openapi.json`, and `docs/BACKEND_API.md` explains it.
+//! The HTTP and JSON API for bots and backends, authenticated with a service account token.
+//! `docs/BACKEND_API.md` explains it.
 //!
-//! A handler reaches the node only through its [`Caller`](request::Caller), whose type names the
-//! required scope.
+//! The handlers' annotations and types generate the [`openapi`] description, and the description
+//! decides what [`request::admit`] accepts: the scope, and whether a query or a body is allowed.
 
 mod files;
 mod groups;
 mod messages;
+mod openapi;
 mod pagination;
 mod request;
 mod users;
 
-use axum::extract::State;
-use axum::http::header;
-use axum::response::IntoResponse;
-use axum::routing::{any, delete, get, post, put};
-use axum::{Extension, Router};
-use roost_cluster::router::client_errors;
-use roost_messaging::service_handle::ServiceHandle;
-use roost_proto::storage::AccessList;
-use roost_proto::v1::Code;
 use std::sync::Arc;
 
-use self::request::ApiState;
+use axum::http::header;
+use axum::routing::{any, get};
+use axum::{Router, middleware};
+use roost_cluster::router::client_errors;
+use roost_messaging::service_handle::ServiceHandle;
+use roost_proto::v1::Code;
+use utoipa_axum::router::UtoipaMethodRouter;
+use utoipa_axum::routes;
+
+use self::request::Admission;
 use super::admin::Auditor;
 use super::http_auth_and_errors::HttpError;
 
-const OPENAPI_SPEC: &str = include_str!("../../../../../proto/openapi.json");
+const BASE_PATH: &str = "/api/v1";
 
 pub(super) fn routes(services: Arc<ServiceHandle>, auditor: Auditor) -> Router {
-    let restrictions = |list: AccessList| {
-        Router::new()
-            .route("/", get(groups::list_restricted))
-            .route(
-                "/{user}",
-                put(groups::set_restricted).delete(groups::set_restricted),
-            )
-            .layer(Extension(list))
-    };
-    let routes = Router::new()
-        .route("/openapi.json", get(openapi_spec))
-        .route("/messages", post(messages::send))
-        .route("/messages/{to}/{id}", get(messages::status))
-        .route("/broadcasts", post(messages::broadcast))
-        .route("/files", post(files::upload))
-        .route(
-            "/files/{from}/{id}",
-            get(files::download).delete(files::delete),
-        )
-        .route(
-            "/users/{id}",
-            get(users::get).put(users::put).delete(users::erase),
-        )
-        .route(
-            "/users/{id}/devices",
-            get(users::list_devices).delete(users::sign_out_all),
-        )
-        .route("/users/{id}/devices/{device}", delete(users::sign_out))
-        .route("/users/{id}/groups", get(users::list_groups))
-        .route("/users/{id}/peers", get(users::list_peers))
-        .route(
-            "/users/{id}/peers/{user}",
-            put(users::allow_pair).delete(users::forbid_pair),
-        )
-        .route("/users/{id}/export", get(users::export))
-        .route("/users/{id}/files/{file}", get(files::export))
-        .route(
-            "/groups/{id}",
-            get(groups::get).put(groups::put).delete(groups::delete),
-        )
-        .route("/groups/{id}/members", get(groups::list_members))
-        .route(
-            "/groups/{id}/messages/{seq}",
-            delete(groups::delete_message),
-        )
-        .nest("/groups/{id}/bans", restrictions(AccessList::Bans))
-        .nest("/groups/{id}/mutes", restrictions(AccessList::Mutes))
+    let description = openapi::describe(&services.context.config.web.base_path());
+    let description = ([(header::CONTENT_TYPE, "application/json")], description);
+    let mut routes = Router::new()
+        .route("/openapi.json", get(async || description))
         .route("/{*path}", any(unknown_endpoint));
-    Router::new()
-        .nest("/api/v1", routes)
-        .with_state(ApiState { services, auditor })
+    for (_, paths, handler) in operations() {
+        let (path, operation) = openapi::only_operation(&paths);
+        let admission = Admission::new(Arc::clone(&services), auditor.clone(), operation);
+        let admit = middleware::from_fn_with_state(admission, request::admit);
+        routes = routes.route(path, handler.route_layer(admit));
+    }
+    Router::new().nest(BASE_PATH, routes)
 }
 
-async fn openapi_spec(State(api): State<ApiState>) -> impl IntoResponse {
-    let server = format!(
-        r#""url": "{}/api/v1""#,
-        api.services.context.config.web.base_path()
-    );
-    let spec = OPENAPI_SPEC.replacen(r#""url": "/api/v1""#, &server, 1);
-    ([(header::CONTENT_TYPE, "application/json")], spec)
+fn operations() -> Vec<UtoipaMethodRouter> {
+    vec![
+        routes!(messages::send_message),
+        routes!(messages::get_message_status),
+        routes!(messages::delete_own_message),
+        routes!(messages::broadcast),
+        routes!(messages::delete_broadcast),
+        routes!(files::upload_file),
+        routes!(files::download_file),
+        routes!(files::delete_file),
+        routes!(files::export_file),
+        routes!(users::get_user),
+        routes!(users::put_user),
+        routes!(users::erase_user),
+        routes!(users::export_user),
+        routes!(users::list_devices),
+        routes!(users::sign_out_device),
+        routes!(users::sign_out_all_devices),
+        routes!(users::list_user_groups),
+        routes!(users::list_peers),
+        routes!(users::allow_pair),
+        routes!(users::forbid_pair),
+        routes!(users::delete_direct_message),
+        routes!(groups::get_group),
+        routes!(groups::put_group),
+        routes!(groups::delete_group),
+        routes!(groups::list_members),
+        routes!(groups::delete_message),
+        routes!(groups::list_bans),
+        routes!(groups::ban_user),
+        routes!(groups::unban_user),
+        routes!(groups::list_mutes),
+        routes!(groups::mute_user),
+        routes!(groups::unmute_user),
+    ]
 }
 
 async fn unknown_endpoint() -> HttpError {

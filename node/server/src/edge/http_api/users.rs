@@ -1,42 +1,98 @@
 //! The `/users` endpoints. Suspensions, sign-outs and erasures are recorded in the audit log, so
 //! that `roost restore --replay` can reapply them.
 
-use axum::Json;
-use axum::body::Body;
 use axum::response::NoContent;
-use roost_base::app_id_mapping::address;
+use roost_base::app_id_mapping::{self, address};
 use roost_base::audit_log::Action;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::{Accounts, AppUser};
 use roost_proto::storage::AccessList;
 use roost_proto::v1::Code;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
 
-use super::pagination::{self, PageRequest};
+use super::pagination::{ListedUser, Page, PageRequest};
 use super::request::{
-    Caller, ERASE, EXPORT, EmptyResult, JsonResult, Path, Query, USERS, read_json,
+    Caller, EmptyResult, Json, JsonResult, Path, Query, avatar_schema, invalid, is_null,
 };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct UserChange {
+/// Without a name, a change of `suspended` or `avatar` does not create the account.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct UserChange {
+    /// The display name, truncated to 128 bytes. If empty, the name is unchanged.
+    #[serde(default)]
     name: String,
+    /// If true, closes the user's sessions and rejects new ones. If false, lifts the suspension.
     suspended: Option<bool>,
+    #[serde(default, rename = "avatar", deserialize_with = "is_null")]
+    #[schema(schema_with = avatar_schema)]
+    removes_avatar: bool,
 }
 
-pub(super) async fn get(caller: Caller<USERS>, Path(id): Path<String>) -> JsonResult {
+#[derive(Serialize, ToSchema)]
+pub(super) struct User {
+    address: String,
+    /// The id used by the SDKs and all other clients.
+    roost_id: String,
+    name: String,
+    suspended: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Device {
+    id: u32,
+    name: String,
+    /// The start of the last day (UTC) on which it was connected.
+    last_seen_day_ms: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Membership {
+    /// The group's address.
+    address: String,
+    name: String,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct ExportedItem {
+    /// For example account, profile, device, message, contact, group, peer, file, ban or mute.
+    kind: String,
+    #[schema(value_type = Object)]
+    data: Value,
+}
+
+/// Get an app user.
+#[utoipa::path(get, path = "/users/{id}", security(("token" = ["users"])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = User, description = "The current state.")))]
+pub(super) async fn get_user(caller: Caller, Path(id): Path<String>) -> JsonResult<User> {
     describe(caller.accounts(), &AppUser::from_app_id(&id)?).await
 }
 
-pub(super) async fn put(caller: Caller<USERS>, Path(id): Path<String>, body: Body) -> JsonResult {
+/// Create or update an app user.
+#[utoipa::path(put, path = "/users/{id}", security(("token" = ["users"])),
+    params(("id" = String, Path)), request_body = UserChange,
+    responses((status = 200, body = User, description = "The current state.")))]
+pub(super) async fn put_user(
+    caller: Caller,
+    Path(id): Path<String>,
+    Json(change): Json<UserChange>,
+) -> JsonResult<User> {
     let user = AppUser::from_app_id(&id)?;
-    let UserChange { name, suspended } = read_json(body).await?;
+    let UserChange {
+        name,
+        suspended,
+        removes_avatar,
+    } = change;
+    let changes_profile = removes_avatar || !name.is_empty();
+    let put = || caller.accounts().put_app_user(&user, &name, removes_avatar);
     // Suspending a mistyped id must not create an account and look like a success.
-    if suspended.is_none() || !name.is_empty() {
-        caller.accounts().put_app_user(&user, &name).await?;
+    if suspended.is_none() || changes_profile {
+        put().await?;
     }
     if let Some(suspended) = suspended {
         let action = if suspended {
@@ -49,11 +105,18 @@ pub(super) async fn put(caller: Caller<USERS>, Path(id): Path<String>, body: Bod
             .auditor
             .with_audit(action, user.id(), "", change)
             .await?;
+        // Until the suspension, the user could change the profile back.
+        if suspended && changes_profile {
+            put().await?;
+        }
     }
     describe(caller.accounts(), &user).await
 }
 
-pub(super) async fn erase(caller: Caller<ERASE>, Path(id): Path<String>) -> EmptyResult {
+/// Erase a user. The cluster finishes deleting their data on its own.
+#[utoipa::path(delete, path = "/users/{id}", security(("token" = ["erase"])),
+    params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
+pub(super) async fn erase_user(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
     let erase = caller.accounts().erase_app_user(&user);
     caller
@@ -63,11 +126,15 @@ pub(super) async fn erase(caller: Caller<ERASE>, Path(id): Path<String>) -> Empt
     Ok(NoContent)
 }
 
-pub(super) async fn export(
-    caller: Caller<EXPORT>,
+/// Export a user's data.
+#[utoipa::path(get, path = "/users/{id}/export", security(("token" = ["export"])),
+    params(("id" = String, Path), PageRequest),
+    responses((status = 200, body = Page<ExportedItem>, description = "One page.")))]
+pub(super) async fn export_user(
+    caller: Caller,
     Path(id): Path<String>,
     Query(page): Query<PageRequest>,
-) -> JsonResult {
+) -> JsonResult<Page<ExportedItem>> {
     let user = AppUser::from_app_id(&id)?;
     let position = page.position()?.into();
     caller
@@ -75,31 +142,43 @@ pub(super) async fn export(
         .audit(Action::ExportAccount, Some(user.id()), "")
         .await?;
     let export = caller.accounts().export_app_user(&user, position).await?;
-    let items = export.rows.iter().map(|row| {
-        let data = serde_json::from_str(&row.json);
-        data.map(|data: Value| json!({"kind": row.kind, "data": data}))
+    let items = export.rows.into_iter().map(|row| {
+        let kind = row.kind;
+        serde_json::from_str(&row.json).map(|data| ExportedItem { kind, data })
     });
     let malformed = |_| client_errors::permanent(Code::Internal, "an exported row is malformed");
-    let items: Vec<_> = items.collect::<Result<_, _>>().map_err(malformed)?;
-    Ok(pagination::page(&items, &export.next_page_token))
+    let items = items.collect::<Result<_, _>>().map_err(malformed)?;
+    Ok(Json(Page::new(items, &export.next_page_token)))
 }
 
+/// List a user's devices.
+#[utoipa::path(get, path = "/users/{id}/devices", security(("token" = ["users"])),
+    params(("id" = String, Path), PageRequest),
+    responses((status = 200, body = Page<Device>, description = "One page.")))]
 pub(super) async fn list_devices(
-    caller: Caller<USERS>,
+    caller: Caller,
     Path(id): Path<String>,
     Query(page): Query<PageRequest>,
-) -> JsonResult {
+) -> JsonResult<Page<Device>> {
     let user = AppUser::from_app_id(&id)?;
     let devices = caller.accounts().app_user(&user).await?.devices;
-    page.select(devices.iter().map(|device| {
-        let day_ms = u64::from(device.last_seen_day) * DAY_MS;
-        let item = json!({"id": device.device, "name": device.name, "last_seen_day_ms": day_ms});
-        (format!("{:010}", device.device), item)
-    }))
+    let items = devices.into_iter().map(|device| {
+        let item = Device {
+            id: device.device,
+            name: device.name,
+            last_seen_day_ms: u64::from(device.last_seen_day) * DAY_MS,
+        };
+        (format!("{:010}", item.id), item)
+    });
+    page.select(items).map(Json)
 }
 
-pub(super) async fn sign_out(
-    caller: Caller<USERS>,
+/// Sign out one device.
+#[utoipa::path(delete, path = "/users/{id}/devices/{device}", security(("token" = ["users"])),
+    params(("id" = String, Path), ("device" = u32, Path)),
+    responses((status = 204, description = "Done.")))]
+pub(super) async fn sign_out_device(
+    caller: Caller,
     Path((id, number)): Path<(String, u32)>,
 ) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
@@ -114,7 +193,10 @@ pub(super) async fn sign_out(
     Ok(NoContent)
 }
 
-pub(super) async fn sign_out_all(caller: Caller<USERS>, Path(id): Path<String>) -> EmptyResult {
+/// Sign out all devices, and revoke the user's used and earlier login tokens.
+#[utoipa::path(delete, path = "/users/{id}/devices", security(("token" = ["users"])),
+    params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
+pub(super) async fn sign_out_all_devices(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
     let sign_out = caller.accounts().sign_out_app_user(&user, None);
     caller
@@ -124,32 +206,45 @@ pub(super) async fn sign_out_all(caller: Caller<USERS>, Path(id): Path<String>) 
     Ok(NoContent)
 }
 
-pub(super) async fn list_groups(
-    caller: Caller<USERS>,
+/// List a user's groups.
+#[utoipa::path(get, path = "/users/{id}/groups", security(("token" = ["users"])),
+    params(("id" = String, Path), PageRequest),
+    responses((status = 200, body = Page<Membership>, description = "One page.")))]
+pub(super) async fn list_user_groups(
+    caller: Caller,
     Path(id): Path<String>,
     Query(page): Query<PageRequest>,
-) -> JsonResult {
+) -> JsonResult<Page<Membership>> {
     let user = AppUser::from_app_id(&id)?;
     let groups = caller.accounts().app_user_groups(&user).await?;
-    page.select(groups.into_iter().map(|group| {
-        let item = json!({"address": address(&group.group), "name": group.name});
-        (group.group, item)
-    }))
+    let items = groups.into_iter().map(|group| {
+        let (address, name) = (address(&group.group), group.name);
+        (group.group, Membership { address, name })
+    });
+    page.select(items).map(Json)
 }
 
+/// List the users who may chat with a user.
+#[utoipa::path(get, path = "/users/{id}/peers", security(("token" = ["users"])),
+    params(("id" = String, Path), PageRequest),
+    responses((status = 200, body = Page<ListedUser>, description = "One page.")))]
 pub(super) async fn list_peers(
-    caller: Caller<USERS>,
+    caller: Caller,
     Path(id): Path<String>,
     Query(page): Query<PageRequest>,
-) -> JsonResult {
+) -> JsonResult<Page<ListedUser>> {
     let user = AppUser::from_app_id(&id)?;
     caller.accounts().app_user(&user).await?;
-    page.access_list(caller.accounts(), user.id(), AccessList::Peers)
+    page.access_list(&caller, user.id(), AccessList::Peers, ListedUser::of)
         .await
 }
 
+/// Allow two users to write to each other while `app.restrict_users` is set.
+#[utoipa::path(put, path = "/users/{id}/peers/{user}", security(("token" = ["users"])),
+    params(("id" = String, Path), ("user" = String, Path)),
+    responses((status = 204, description = "Done.")))]
 pub(super) async fn allow_pair(
-    caller: Caller<USERS>,
+    caller: Caller,
     Path((id, peer)): Path<(String, String)>,
 ) -> EmptyResult {
     let (user, peer) = (AppUser::from_app_id(&id)?, AppUser::from_address(&peer)?);
@@ -157,8 +252,12 @@ pub(super) async fn allow_pair(
     Ok(NoContent)
 }
 
+/// End a pair, in both directions.
+#[utoipa::path(delete, path = "/users/{id}/peers/{user}", security(("token" = ["users"])),
+    params(("id" = String, Path), ("user" = String, Path)),
+    responses((status = 204, description = "Done.")))]
 pub(super) async fn forbid_pair(
-    caller: Caller<USERS>,
+    caller: Caller,
     Path((id, peer)): Path<(String, String)>,
 ) -> EmptyResult {
     let (user, peer) = (AppUser::from_app_id(&id)?, AppUser::from_address(&peer)?);
@@ -168,13 +267,29 @@ pub(super) async fn forbid_pair(
     Ok(NoContent)
 }
 
-async fn describe(accounts: &Accounts, user: &AppUser) -> JsonResult {
+/// Delete a direct message to a user, from an app user or service account, for both of them.
+#[utoipa::path(delete, path = "/users/{id}/messages/{user}/{seq}",
+    security(("token" = ["moderate"])),
+    params(("id" = String, Path), ("user" = String, Path), ("seq" = u64, Path)),
+    responses((status = 204, description = "Done.")))]
+pub(super) async fn delete_direct_message(
+    caller: Caller,
+    Path((id, author, seq)): Path<(String, String, u64)>,
+) -> EmptyResult {
+    let user = AppUser::from_app_id(&id)?;
+    let author = app_id_mapping::parse(&author).map_err(invalid)?;
+    let accounts = caller.accounts();
+    accounts.delete_direct_message(&user, &author, seq).await?;
+    Ok(NoContent)
+}
+
+async fn describe(accounts: &Accounts, user: &AppUser) -> JsonResult<User> {
     let (account, name) = tokio::try_join!(accounts.app_user(user), accounts.app_user_name(user))?;
     let id = user.id().as_str();
-    Ok(Json(json!({
-        "address": address(id),
-        "roost_id": id,
-        "name": name,
-        "suspended": account.suspended,
-    })))
+    Ok(Json(User {
+        address: address(id),
+        roost_id: id.to_owned(),
+        name,
+        suspended: account.suspended,
+    }))
 }

@@ -9,7 +9,7 @@ use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::{devices, erasure_tombstone, lifecycle, settings};
+use super::{devices, lifecycle, settings, token_revocation};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, retry_later};
 use crate::storage::Error;
@@ -26,10 +26,13 @@ const BACKEND_CLOCK_SKEW_MS: u64 = 60 * 1000;
 /// fail with `TOO_MANY_REQUESTS`.
 const USED_TOKENS_MAX: usize = 32;
 
-/// Creates the account if needed, adds the device if one is given, and sets the user's name.
+/// Creates the account if needed, adds the device if one is given, and changes the profile.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
     if !add.user.starts_with(APP_USER_PREFIX) {
         return Ok(rejected(Code::Invalid, "not an app user"));
+    }
+    if add.removes_avatar && add.name.is_empty() && ctx.account(&add.user)?.is_none() {
+        return Ok(rejected(Code::NotFound, "no such account"));
     }
     let user = match lifecycle::get_or_create(ctx, &add.user)? {
         Ok(user) => user,
@@ -42,10 +45,15 @@ pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Ou
         },
         None => devices::store(ctx, &add.user, user).map(|()| done(false))?,
     };
-    if !add.name.is_empty() {
+    if !add.name.is_empty() || add.removes_avatar {
         let key = Key::Profile(ctx.prefix(), &add.user);
         let mut profile: Profile = ctx.txn.row(&key)?.unwrap_or_default();
-        profile.name.clone_from(&add.name);
+        if !add.name.is_empty() {
+            profile.name.clone_from(&add.name);
+        }
+        if add.removes_avatar {
+            (profile.avatar, profile.avatar_type) = Default::default();
+        }
         ctx.txn.put_row(&key, &profile);
     }
     Ok(outcome)
@@ -64,20 +72,6 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Whether a token predates the user's last sign-out or erasure. An open page would otherwise use
-/// it to log in again. Times are compared in seconds, the resolution of `iat`.
-fn is_revoked(
-    ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
-    token: &TokenDevice,
-) -> Result<bool, Error> {
-    let revoked_ms = match erasure_tombstone::load_tombstone(ctx, user_id)? {
-        Some(tombstone) => tombstone.tokens_revoked_ms,
-        None => settings::load(ctx, user_id)?.tokens_revoked_ms,
-    };
-    Ok(token.issued_ms / 1000 < revoked_ms / 1000)
-}
-
 /// Adds the token's device. The inner `Err` holds the outcome to return if the login does not
 /// change anything.
 fn log_in(
@@ -92,7 +86,7 @@ fn log_in(
     if let Err(rejection) = check_expiry(token_device.expires_ms, ctx.client_now()) {
         return Ok(Err(rejected_with(rejection)));
     }
-    if is_revoked(ctx, user_id, token_device)? {
+    if token_revocation::is_revoked(ctx, user_id, token_device)? {
         let reason = "the user was signed out or erased; log in with a new token that has `iat`";
         return Ok(Err(rejected(Code::Unauthenticated, reason)));
     }

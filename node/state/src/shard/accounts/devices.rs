@@ -28,6 +28,13 @@ use crate::storage::Error;
 /// Name of the device through which a service account's tokens and webhook act.
 pub(crate) const SERVICE_DEVICE_NAME: &str = "service";
 
+/// Whether an account is used only through the HTTP API and its webhook. Neither reads history or
+/// stored receipts, which would keep the data of users even after their erasure.
+pub(crate) fn is_api_only(user_id: &str, user: &User) -> bool {
+    matches!(&user.devices[..], [device] if device.name == SERVICE_DEVICE_NAME)
+        && UserId::is_service(user_id)
+}
+
 /// Adds a device. Retrying with the same key returns the same outcome.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Outcome, Error> {
     match resolve_account(ctx, add)? {
@@ -182,7 +189,7 @@ pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Resul
     let devices = std::mem::take(&mut user.devices);
     finish_removal(ctx, user_id, user, &devices, None)?;
     let mut account = settings::load(ctx, user_id)?;
-    account.tokens_revoked_ms = ctx.client_now();
+    super::token_revocation::revoke_all(ctx, user_id, &mut account);
     settings::put(ctx, user_id, &account);
     Ok(done(false))
 }

@@ -8,6 +8,7 @@
 use roost_base::ids::UserId;
 use roost_proto::storage::{AccountSettings, FormerAccount, User};
 
+use super::{settings, token_revocation};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
@@ -20,7 +21,11 @@ pub(crate) fn erase(
     user: &User,
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
-    let account: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(prefix, user_id))?;
+    let mut account = settings::load(ctx, user_id)?;
+    // A replay may have revoked tokens while the account was being removed.
+    if let Some(tokens) = load_tombstone(ctx, user_id)?.and_then(|it| it.revoked_tokens) {
+        token_revocation::merge(&mut account.revoked_tokens, &tokens);
+    }
     ctx.txn.delete_hot::<User>(&Key::User(prefix, user_id));
     // Use range deletes, because the store purges deleted ranges from its files within a guaranteed
     // deadline.
@@ -32,12 +37,8 @@ pub(crate) fn erase(
         erased_ms: ctx.client_now(),
         next_device: user.next_device,
         next_revision: user.next_revision,
-        tokens_revoked_ms: if UserId::is_app_user(user_id) {
-            ctx.client_now()
-        } else {
-            0
-        },
-        lookup_budget_refilled_ms: account.map_or(0, |account| account.lookup_budget_refilled_ms),
+        revoked_tokens: account.revoked_tokens,
+        lookup_budget_refilled_ms: account.lookup_budget_refilled_ms,
     };
     let key = Key::FormerAccount(prefix, ctx.user_hash(user_id));
     ctx.txn.put_row(&key, &tombstone);
@@ -76,14 +77,15 @@ pub(crate) fn clear_tombstone(
     user_id: &str,
     user: &User,
 ) -> Result<(), Error> {
-    if user.incarnation == 1 {
+    // A replayed revocation leaves a tombstone even for an app user who had no account.
+    if user.incarnation == 1 && !UserId::is_app_user(user_id) {
         return Ok(());
     }
     if let Some(tombstone) = load_tombstone(ctx, user_id)? {
         let key = Key::AccountSettings(ctx.prefix(), user_id);
         let account = AccountSettings {
             lookup_budget_refilled_ms: tombstone.lookup_budget_refilled_ms,
-            tokens_revoked_ms: tombstone.tokens_revoked_ms,
+            revoked_tokens: tombstone.revoked_tokens,
             predecessor_erased_ms: tombstone.erased_ms,
             ..ctx.txn.row(&key)?.unwrap_or_default()
         };

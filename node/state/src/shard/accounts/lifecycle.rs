@@ -10,7 +10,7 @@ use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::LockPurpose;
-use super::{erasure_tombstone, peers, push_eligibility, settings, webhooks};
+use super::{erasure_tombstone, peers, push_eligibility, settings, token_revocation, webhooks};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
 use crate::shard::engine::{outbox, timers};
@@ -81,9 +81,12 @@ pub(crate) fn remove(
         ctx.close_sessions(user_id, device.device, Code::Unauthenticated);
         push_eligibility::reset(ctx, &mut device);
     }
-    if let Some(job) = settings::load(ctx, user_id)?.media_job {
+    let mut account = settings::load(ctx, user_id)?;
+    if let Some(job) = account.media_job {
         timers::remove(ctx, job);
     }
+    token_revocation::revoke_all(ctx, user_id, &mut account);
+    settings::put(ctx, user_id, &account);
     if let Some(job) = user.idle_device_job.take() {
         timers::remove(ctx, job);
     }

@@ -17,4 +17,5 @@ pub(crate) mod service_events;
 pub(crate) mod settings;
 pub(crate) mod sign_up;
 pub(crate) mod sms_budget;
+pub(crate) mod token_revocation;
 pub(crate) mod webhooks;

@@ -10,7 +10,7 @@ use super::lookup_budget::lookup_hash;
 use super::settings;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
-use crate::shard::queue::eviction::Capacity;
+use crate::shard::queue::eviction::{Capacity, Share};
 use crate::shard::queue::{entries, eviction, notices};
 use crate::storage::Error;
 
@@ -34,15 +34,14 @@ pub(crate) fn emit(
         return Ok(());
     }
     let event = event();
-    // Each type gets one sender's share of the queue. Any user can cause receipts at will.
-    let holder = ctx.user_hash(match event {
-        Event::Receipt(_) => "#receipts",
-        Event::MemberLeft(_) | Event::Report(_) => "#events",
-    });
+    let share = match &event {
+        Event::Receipt(it) => Share::Receipts(ctx.user_hash(&format!("#receipts {}", it.peer))),
+        Event::MemberLeft(_) | Event::Report(_) => Share::Reserved(ctx.user_hash("#events")),
+    };
     let envelope = envelope(ctx, event);
     let bytes = entries::entry_bytes(&envelope);
     if let Some(is_counted) =
-        eviction::ensure_capacity_without_retry(ctx, service, user, holder, bytes)?
+        eviction::ensure_capacity_without_retry(ctx, service, user, share, bytes)?
     {
         entries::append(
             ctx,
@@ -50,7 +49,7 @@ pub(crate) fn emit(
             user,
             envelope,
             notices::TTL_MS,
-            is_counted.then_some(holder),
+            is_counted.then_some(share.holder()),
         )?;
     } else {
         ctx.effects.dropped_receipts += 1;
@@ -100,20 +99,23 @@ pub(crate) fn submit_report(
         ctx.user_hash(&report.reporter),
         entries::entry_bytes(&envelope),
     );
-    let outcome = match eviction::ensure_capacity(ctx, service, &mut user, reporter, bytes)? {
-        Capacity::Available { is_counted } => {
-            let holder = is_counted.then_some(reporter);
-            entries::append(ctx, service, &mut user, envelope, notices::TTL_MS, holder)?;
-            if account.report_hashes.len() == RECENT_REPORTS_MAX {
-                account.report_hashes.remove(0);
+    let outcome =
+        match eviction::ensure_capacity(ctx, service, &mut user, Share::Sender(reporter), bytes)? {
+            Capacity::Available { is_counted } => {
+                let holder = is_counted.then_some(reporter);
+                entries::append(ctx, service, &mut user, envelope, notices::TTL_MS, holder)?;
+                if account.report_hashes.len() == RECENT_REPORTS_MAX {
+                    account.report_hashes.remove(0);
+                }
+                account.report_hashes.push(hash);
+                settings::put(ctx, service, &account);
+                done(false)
             }
-            account.report_hashes.push(hash);
-            settings::put(ctx, service, &account);
-            done(false)
-        }
-        Capacity::RetryLater => rejected(Code::Overloaded, "queue entries are still being deleted"),
-        Capacity::Exhausted(code) => rejected(code, "too many reports are waiting"),
-    };
+            Capacity::RetryLater => {
+                rejected(Code::Overloaded, "queue entries are still being deleted")
+            }
+            Capacity::Exhausted(code) => rejected(code, "too many reports are waiting"),
+        };
     ctx.txn.put_user(service, user);
     Ok(outcome)
 }

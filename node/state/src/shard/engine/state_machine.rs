@@ -16,9 +16,12 @@ use super::{outbox, outbox_inbound, prefetch, timer_jobs};
 use crate::shard::accounts::{
     app_users, chat_states, contacts, devices, lifecycle, lookup_budget, media, peers, pubsub,
     push_targets_and_jobs, service_accounts, service_events, settings, sign_up, sms_budget,
+    token_revocation,
 };
 use crate::shard::groups::management;
-use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipt_inbox, sent_copies};
+use crate::shard::queue::{
+    accept, acks, dedup_sweep, expiry, moderation, receipt_inbox, sent_copies,
+};
 use crate::shard::recovery::advance_counters;
 use crate::shard::recovery::seq_gaps::Leap;
 use crate::shard::split;
@@ -167,6 +170,8 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::SetPeer(set) => peers::set(ctx, set),
         Kind::SubmitReport(submit) => service_events::submit_report(ctx, submit),
         Kind::RemoveAllDevices(remove) => devices::remove_all(ctx, &remove.user),
+        Kind::DeleteMessage(delete) => moderation::delete_message(ctx, delete),
+        Kind::RevokeTokens(revoke) => token_revocation::replay(ctx, revoke),
         Kind::CheckConsistency(_) => {
             ctx.effects.checks_consistency = true;
             Ok(done(false))

@@ -14,8 +14,8 @@ use prost::Message as _;
 use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, SendItem,
-    User,
+    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Number, Recipient,
+    SendItem, User,
 };
 use roost_proto::v1::{
     Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice, Relation,
@@ -27,6 +27,7 @@ use super::{file_recipients, group_receipts, user_group_list};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
+use crate::shard::queue::eviction::Share;
 use crate::shard::queue::{entries, eviction, redaction};
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
@@ -44,21 +45,28 @@ pub(crate) fn load_members(
     numbered_rows::rows(&*ctx.txn, 0..u64::MAX, key).collect()
 }
 
-/// Whether a user is in a group's bans or mutes.
-pub(crate) fn is_listed(
+/// Returns the number stored with a user's ban or mute, or `None` if there is none.
+pub(crate) fn restriction(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
     list: AccessList,
     user: &str,
-) -> Result<bool, Error> {
-    let key = Key::Access(ctx.prefix(), group, list, user);
-    Ok(UserId::is_app_user(user) && ctx.txn.get(&key.bytes())?.is_some())
+) -> Result<Option<u64>, Error> {
+    if !UserId::is_app_user(user) {
+        return Ok(None);
+    }
+    let row: Option<Number> = ctx.txn.row(&Key::Access(ctx.prefix(), group, list, user))?;
+    Ok(row.map(|row| row.number))
 }
 
 /// State of one sender in a group, loaded once for all messages of a command.
 pub(crate) struct GroupSender {
-    /// The sender's member number and row, or the reason why their messages are rejected.
-    sender: Result<(u64, MemberRow), Rejection>,
+    /// The sender's member number and row, if they are a member.
+    sender: Option<(u64, MemberRow)>,
+    /// The reason why the sender can only delete their own messages.
+    restriction: Option<Rejection>,
+    /// See `GroupReceipts.is_by_phone_user`.
+    is_phone_user: bool,
     recipients: Vec<Recipient>,
     /// `MemberRow.added_at_seq` of each recipient.
     added_at_seqs: Vec<u64>,
@@ -70,17 +78,15 @@ impl GroupSender {
         let row = row.unwrap_or_default();
         let mut members = load_members(ctx, group)?;
         let sender = members.iter().position(|(_, member)| member.user == user);
-        let sender = match sender.map(|sender| members.remove(sender)) {
-            None => Err(rejection(Code::NotFound, NOT_A_MEMBER)),
-            Some(sender) if !row.service.is_empty() && UserId::is_service(user) => Ok(sender),
-            Some(_) if is_listed(ctx, group, AccessList::Mutes, user)? => {
-                Err(rejection(Code::Forbidden, "you are muted in this group"))
+        let sender = sender.map(|sender| members.remove(sender));
+        let is_member_only = |(_, member): &(u64, MemberRow)| member.role() < GroupRole::Admin;
+        let restriction = match restriction(ctx, group, AccessList::Mutes, user)? {
+            _ if !row.service.is_empty() && UserId::is_service(user) => None,
+            Some(ends_ms) if ctx.client_now() < ends_ms => Some("you are muted in this group"),
+            _ if row.only_admins_post && sender.as_ref().is_some_and(is_member_only) => {
+                Some("only administrators can post to this group")
             }
-            Some((_, member)) if row.only_admins_post && member.role() < GroupRole::Admin => {
-                let reason = "only administrators can post to this group";
-                Err(rejection(Code::Forbidden, reason))
-            }
-            Some(sender) => Ok(sender),
+            _ => None,
         };
         let added_at_seqs = members.iter().map(|(_, it)| it.added_at_seq).collect();
         let recipients = members.into_iter().map(|(number, member)| Recipient {
@@ -90,6 +96,8 @@ impl GroupSender {
         });
         Ok(Self {
             sender,
+            restriction: restriction.map(|reason| rejection(Code::Forbidden, reason)),
+            is_phone_user: row.is_by_app_user && UserId::is_phone_user(user),
             recipients: recipients.collect(),
             added_at_seqs,
         })
@@ -129,32 +137,45 @@ pub(crate) fn post(
     group: &str,
     user: &mut User,
     group_sender: &GroupSender,
-    envelope: Envelope,
+    mut envelope: Envelope,
     item: &SendItem,
 ) -> Result<Result<(), Rejection>, Error> {
     let ttl_ms = item.ttl_ms;
-    let (number, sender) = match &group_sender.sender {
-        Ok((number, sender)) => (*number, sender),
-        Err(rejection) => return Ok(Err(rejection.clone())),
+    let Some((number, sender)) = &group_sender.sender else {
+        return Ok(Err(rejection(Code::NotFound, NOT_A_MEMBER)));
     };
+    let (number, mut role) = (*number, sender.role());
+    if let Some(restriction) = &group_sender.restriction {
+        let relation = envelope.relates_to.as_ref().map(|it| it.relation());
+        if relation != Some(Relation::Deletion) {
+            return Ok(Err(restriction.clone()));
+        }
+        // XMPP clients may show the fallback text of a deletion.
+        (envelope.kind, envelope.body) = (Kind::Text.into(), Bytes::new());
+        role = GroupRole::Member;
+    }
     if group_sender.has_removed_member(user, item) {
         let reason = "the group was restored or created again, and may have a removed member";
         return Ok(Err(rejection(Code::Forbidden, reason)));
     }
     let relates_to = envelope.relates_to.as_deref();
-    if let Err(error) = redaction::authorize_in_group(
-        ctx,
-        (group, user.incarnation),
-        (number, sender.role()),
-        relates_to,
-    )? {
+    if let Err(error) =
+        redaction::authorize_in_group(ctx, (group, user.incarnation), (number, role), relates_to)?
+    {
         return Ok(Err(error));
     }
     let recipients = group_sender.recipients_of(&envelope);
     if let Err(error) = file_recipients::record(ctx, group, &envelope, &recipients, ttl_ms)? {
         return Ok(Err(error));
     }
-    group_receipts::start_tracking(ctx, group, user, number, &recipients, relates_to)?;
+    group_receipts::start_tracking(
+        ctx,
+        group,
+        user,
+        (number, group_sender.is_phone_user),
+        &recipients,
+        relates_to,
+    )?;
     let envelope = assign_seq(group, user, envelope);
     let skipped_users = send(ctx, &recipients, &envelope, ttl_ms)?;
     notify_undelivered(ctx, group, &envelope, skipped_users)?;
@@ -325,8 +346,13 @@ fn append(
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let is_counted =
-        eviction::ensure_capacity_without_retry(ctx, user_id, &mut user, holder, bytes)?;
+    let is_counted = eviction::ensure_capacity_without_retry(
+        ctx,
+        user_id,
+        &mut user,
+        Share::Sender(holder),
+        bytes,
+    )?;
     if let Some(is_counted) = is_counted {
         entries::append(
             ctx,

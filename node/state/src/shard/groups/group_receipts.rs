@@ -81,7 +81,7 @@ pub(crate) fn start_tracking(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     user: &mut User,
-    sender: u64,
+    (sender, is_by_phone_user): (u64, bool),
     recipients: &[Recipient],
     relates_to: Option<&v1::Reference>,
 ) -> Result<(), Error> {
@@ -92,6 +92,7 @@ pub(crate) fn start_tracking(
     }
     let receipts = GroupReceipts {
         sender,
+        is_by_phone_user,
         recipients: recipient_set.into(),
         relation: relates_to.map_or(0, |target| target.relation),
         target_seq: relates_to

@@ -192,6 +192,7 @@ impl GroupState {
                 added_at_seq: self.user.next_seq,
                 joined_at: None,
             };
+            self.row.has_had_phone_users |= self.row.is_by_app_user && UserId::is_phone_user(user);
             self.members.insert(number, member);
             self.numbers.insert((*user).to_owned(), number);
         }

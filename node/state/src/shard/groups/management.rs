@@ -16,8 +16,8 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::moderation::Action as ModerationAction;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership, OutboxItem, Outcome,
-    Recipient,
+    AccessList, ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership,
+    Moderation, OutboxItem, Outcome, Recipient, Restriction,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind, MemberLeft};
 
@@ -35,6 +35,7 @@ use crate::storage::keys::Key;
 /// Maximum number of users in one group change.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
+const NO_SUCH_GROUP: &str = "no such group";
 const GROUP_FULL: &str = "a group can have at most 1,024 members";
 
 /// Time to live of a change notice in a member's queue.
@@ -75,13 +76,23 @@ pub(crate) fn change(
         // The command was already applied.
         (Some(_), Action::Create(_)) => return Ok(done(false)),
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
-        (None, Action::Create(_) | Action::EditAsService(_)) => GroupState::new(ctx, user_id)?,
+        (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
+        (None, Action::EditAsService(edit))
+            if user_id.starts_with(APP_GROUP_PREFIX) && moderation::creates_group(edit) =>
+        {
+            GroupState::new(ctx, user_id)?
+        }
         (None, _) => return missing_group(ctx, user_id, action),
     };
+    let is_by_service = matches!(action, Action::EditAsService(_) | Action::Moderate(_));
+    if is_by_service && !moderation::is_in_reach(user_id, &before.row) {
+        return Ok(rejected(Code::NotFound, NO_SUCH_GROUP));
+    }
     let mut after = before.clone();
     let empty_edit = GroupEdit::default();
     match action {
         Action::Create(edit) => {
+            after.row.is_by_app_user = UserId::is_app_user(actor);
             after.add(&[actor], actor);
             after.init_owner();
             apply(ctx, &before, after, actor, edit)
@@ -95,7 +106,10 @@ pub(crate) fn change(
         }
         Action::Moderate(request) => moderate(ctx, &before, actor, request.action.as_ref()),
         Action::Edit(edit) => match before.check_permission(actor, edit) {
-            Ok(()) => apply(ctx, &before, after, actor, edit),
+            Ok(()) => {
+                let edit = moderation::without_banned(ctx, user_id, edit)?;
+                apply(ctx, &before, after, actor, &edit)
+            }
             Err(rejection) => Ok(rejection),
         },
         // Members are not notified of a new invite code.
@@ -111,6 +125,9 @@ pub(crate) fn change(
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
             Ok(rejected(Code::NotFound, "this invitation is not valid"))
         }
+        Action::Join(_) if moderation::is_banned(ctx, user_id, actor)? => {
+            Ok(rejected(Code::Forbidden, "you are banned from this group"))
+        }
         Action::Join(_) if !after.add(&[actor], actor) => Ok(rejected(Code::QueueFull, GROUP_FULL)),
         Action::Join(_) => apply(ctx, &before, after, actor, &empty_edit),
     }
@@ -125,8 +142,10 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
         Action::Create(_) if is_app_group => {
             return Some("only service accounts can create groups with this address");
         }
-        Action::EditAsService(_) | Action::Moderate(_) if !is_app_group => {
-            return Some("not an app group");
+        Action::EditAsService(edit) if !is_app_group && !moderation::may_edit_users_group(edit) => {
+            return Some(
+                "in a user's group, only the name, the avatar and app users can be removed",
+            );
         }
         Action::EditAsService(edit)
             if !edit
@@ -148,7 +167,7 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
     may_be_empty.then_some("cannot remove members from a new group")
 }
 
-/// Applies a service account's moderation action to an app group.
+/// Applies a service account's moderation action.
 fn moderate(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
@@ -162,18 +181,22 @@ fn moderate(
             return moderation::delete_message(ctx, after, service, *seq);
         }
         Some(ModerationAction::Restrict(restriction)) => {
-            match moderation::restrict(ctx, &before.name, restriction) {
-                Ok(banned) => banned,
-                Err(rejection) => return Ok(rejection),
+            let (list, user) = (restriction.list(), &restriction.user);
+            if !matches!(list, AccessList::Bans | AccessList::Mutes) || !UserId::is_app_user(user) {
+                let reason = "only app users can be banned or muted";
+                return Ok(rejected(Code::Invalid, reason));
             }
+            if moderation::restrict(ctx, &before.name, restriction)? && list == AccessList::Mutes {
+                announce_mute(ctx, &mut after, service, restriction)?;
+                return Ok(done(false));
+            }
+            let is_banned = restriction.is_listed && list == AccessList::Bans;
+            is_banned.then(|| user.clone()).into_iter().collect()
         }
         Some(ModerationAction::DeleteGroup(_)) => {
             after.row.service.clear();
-            before
-                .members
-                .values()
-                .map(|member| member.user.clone())
-                .collect()
+            let users = before.members.values().map(|member| member.user.clone());
+            users.filter(|user| !UserId::is_phone_user(user)).collect()
         }
     };
     apply(
@@ -188,21 +211,46 @@ fn moderate(
     )
 }
 
+/// Tells a member that their mute has changed.
+fn announce_mute(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &mut GroupState,
+    service: &str,
+    mute: &Restriction,
+) -> Result<(), Error> {
+    let recipients = group.recipients(|number| group.members[&number].user == mute.user);
+    if recipients.is_empty() {
+        return Ok(());
+    }
+    let notice = GroupNotice {
+        group: group.name.clone(),
+        name: group.row.name.clone(),
+        only_admins_post: group.row.only_admins_post,
+        by: service.to_owned(),
+        mute_ends_ms: Some(if mute.is_listed { mute.mute_ends_ms } else { 0 }),
+        ..GroupNotice::default()
+    };
+    let envelope = next_notice(ctx, group, notice);
+    let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
+    ctx.effects.dropped_copies += missed_members.len() as u64;
+    group.put_user(ctx);
+    Ok(())
+}
+
 /// Returns the outcome of an action on a group that does not exist.
 fn missing_group(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
     action: &Action,
 ) -> Result<Outcome, Error> {
-    let Action::Moderate(moderation) = action else {
-        return Ok(rejected(Code::NotFound, NOT_A_MEMBER));
-    };
-    let is_retry = matches!(moderation.action, Some(ModerationAction::DeleteGroup(_)))
-        && erasure_tombstone::was_erased(ctx, group)?;
-    Ok(if is_retry {
-        done(false)
-    } else {
-        rejected(Code::NotFound, "no such group")
+    Ok(match action {
+        Action::Moderate(Moderation {
+            action: Some(ModerationAction::DeleteGroup(_)),
+        }) if erasure_tombstone::was_erased(ctx, group)? => done(false),
+        Action::Moderate(_) | Action::EditAsService(_) => rejected(Code::NotFound, NO_SUCH_GROUP),
+        Action::Create(_) | Action::Edit(_) | Action::Invite(_) | Action::Join(_) => {
+            rejected(Code::NotFound, NOT_A_MEMBER)
+        }
     })
 }
 

@@ -1,13 +1,16 @@
 //! The rules that a backend imposes on groups: bans, mutes, deleted messages, and the restriction
 //! of app users.
 //!
+//! A backend moderates app groups, and the groups that app users have created. Users who signed up
+//! by phone number can be members of the latter, and it cannot remove them or their messages.
+//!
 //! Bans and mutes are stored apart from the members, so they outlast a membership and even the
 //! user's account.
 
 use roost_base::ids::{APP_GROUP_PREFIX, UserId};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
-    AccessList, GroupEdit, GroupReceipts, Membership, Number, Outcome, Restriction,
+    AccessList, GroupEdit, GroupReceipts, GroupRow, Membership, Number, Outcome, Restriction,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
@@ -19,6 +22,29 @@ use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::Key;
+
+/// The end of a mute without a duration: the largest integer that JavaScript represents exactly.
+pub const MUTED_INDEFINITELY: u64 = (1 << 53) - 1;
+
+/// Whether the app's backend has authority over a group.
+pub(crate) fn is_in_reach(group: &str, row: &GroupRow) -> bool {
+    group.starts_with(APP_GROUP_PREFIX) || row.is_by_app_user
+}
+
+/// Whether a service account's edit is meant to create a missing group. A late attempt to change a
+/// deleted group must not bring it back.
+pub(crate) fn creates_group(edit: &GroupEdit) -> bool {
+    !edit.name.is_empty() || !edit.add.is_empty() || *edit == GroupEdit::default()
+}
+
+/// Whether a service account may make an edit to the group of an app user. It can only take abuse
+/// away: as a member, it would read the messages of users who signed up by phone number.
+pub(crate) fn may_edit_users_group(edit: &GroupEdit) -> bool {
+    edit.add.is_empty()
+        && edit.roles.is_empty()
+        && edit.only_admins_post.is_none()
+        && !edit.remove.iter().any(|user| UserId::is_phone_user(user))
+}
 
 /// Whether an action would let restricted app users reach people through a group of their own.
 pub(crate) fn evades_restriction(actor: &str, action: &Action) -> bool {
@@ -38,16 +64,23 @@ pub(crate) fn may_join_app_group(user: &str) -> bool {
     UserId::is_app_user(user) || UserId::is_service(user)
 }
 
-/// Returns a service account's edit without the users who are banned from the group.
+pub(crate) fn is_banned(
+    ctx: &ApplyContext<'_, '_>,
+    group: &str,
+    user: &str,
+) -> Result<bool, Error> {
+    Ok(fan_out::restriction(ctx, group, AccessList::Bans, user)?.is_some())
+}
+
+/// Returns an edit without the users who are banned from the group.
 pub(crate) fn without_banned(
     ctx: &ApplyContext<'_, '_>,
     group: &str,
     edit: &GroupEdit,
 ) -> Result<GroupEdit, Error> {
-    debug_assert!(group.starts_with(APP_GROUP_PREFIX));
     let mut add = Vec::new();
     for user in &edit.add {
-        if !fan_out::is_listed(ctx, group, AccessList::Bans, user)? {
+        if !is_banned(ctx, group, user)? {
             add.push(user.clone());
         }
     }
@@ -57,27 +90,23 @@ pub(crate) fn without_banned(
     })
 }
 
-/// Stores a ban or mute, and returns the members that it removes from the group.
+/// Stores or lifts a ban or mute. Returns whether that is a change.
 pub(crate) fn restrict(
     ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     restriction: &Restriction,
-) -> Result<Vec<String>, Outcome> {
+) -> Result<bool, Error> {
     let (list, user) = (restriction.list(), &restriction.user);
-    if !matches!(list, AccessList::Bans | AccessList::Mutes) || !UserId::is_app_user(user) {
-        return Err(rejected(
-            Code::Invalid,
-            "only app users can be banned or muted",
-        ));
+    let number = restriction.is_listed.then_some(restriction.mute_ends_ms);
+    if fan_out::restriction(ctx, group, list, user)? == number {
+        return Ok(false);
     }
     let key = Key::Access(ctx.prefix(), group, list, user);
-    if restriction.is_listed {
-        ctx.txn.put_row(&key, &Number::default());
-    } else {
-        ctx.txn.delete_row(&key);
+    match number {
+        Some(number) => ctx.txn.put_row(&key, &Number { number }),
+        None => ctx.txn.delete_row(&key),
     }
-    let is_banned = restriction.is_listed && list == AccessList::Bans;
-    Ok(is_banned.then(|| user.clone()).into_iter().collect())
+    Ok(true)
 }
 
 /// Sends the deletion of a message to all members, in the name of `service`. Deleting an edit
@@ -104,6 +133,13 @@ pub(crate) fn delete_message(
     };
     let key = Key::GroupReceipts(ctx.prefix(), &group.name, seq);
     let receipts: Option<GroupReceipts> = ctx.txn.row(&key)?;
+    let may_be_by_phone_user = receipts
+        .as_ref()
+        .map_or(group.row.has_had_phone_users, |it| it.is_by_phone_user);
+    if may_be_by_phone_user && seq < group.user.next_seq {
+        let reason = "the author may be a user who signed up by phone number";
+        return Ok(rejected(Code::Forbidden, reason));
+    }
     let author = match &receipts {
         Some(receipts) if receipts.is_deleted => return Ok(done(false)),
         Some(receipts) => group.members.get(&receipts.sender),

@@ -18,7 +18,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, SendResponse, Status};
 
 use super::dedup::PairId;
-use super::eviction::Capacity;
+use super::eviction::{Capacity, Share};
 use super::{
     dedup, dedup_quota, delivery_tracking, entries, eviction, producers, read_marks, redaction,
 };
@@ -392,7 +392,8 @@ impl<'a> PairRows<'a> {
         }
         let bytes = entries::entry_bytes(&envelope);
         let before = (user.entries, user.history_seq);
-        let capacity = eviction::ensure_capacity(ctx, self.to, user, self.id.sender, bytes)?;
+        let capacity =
+            eviction::ensure_capacity(ctx, self.to, user, Share::Sender(self.id.sender), bytes)?;
         // Entries may have been evicted or moved to the history even if the message is rejected.
         self.is_dirty |= (user.entries, user.history_seq) != before;
         let is_counted = match capacity {

@@ -39,19 +39,57 @@ pub(crate) enum Capacity {
     Exhausted(Code),
 }
 
-/// Frees capacity for another entry from a sender, if possible. The caller stores `user`.
+/// The part of a queue that an entry may use, and the hash under which its usage is counted.
+#[derive(Clone, Copy)]
+pub(crate) enum Share {
+    /// As much as is still free.
+    Sender(UserHash),
+    /// For a service account's events about one chat's receipts: a sixteenth of the queue, while a
+    /// quarter is free. One user's messages and receipts together never reach that limit.
+    Receipts(UserHash),
+    /// For a service account's other events: half of the queue's size, even if users have filled
+    /// it.
+    Reserved(UserHash),
+}
+
+impl Share {
+    pub(crate) fn holder(self) -> UserHash {
+        let (Self::Sender(holder) | Self::Receipts(holder) | Self::Reserved(holder)) = self;
+        holder
+    }
+
+    /// Returns the reason why a holder that uses `held` of a limit cannot add `amount`.
+    fn check(self, limit: FairShare, held: u64, amount: u64) -> Option<Code> {
+        let (used, total) = (held.saturating_add(amount), limit.max);
+        let (has_capacity, is_allowed) = match self {
+            Self::Sender(_) => (limit.has_capacity(amount), limit.allows(held, amount)),
+            Self::Receipts(_) => (
+                limit.has_capacity(amount.saturating_add(total / 4)),
+                held == 0 || used <= total / 16,
+            ),
+            Self::Reserved(_) => (true, used <= total / 2),
+        };
+        let codes = [
+            (has_capacity, Code::QueueFull),
+            (is_allowed, Code::SenderQuota),
+        ];
+        codes.into_iter().find(|(is_ok, _)| !is_ok).map(|it| it.1)
+    }
+}
+
+/// Frees capacity for another entry, if possible. The caller stores `user`.
 pub(crate) fn ensure_capacity(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
-    sender: UserHash,
+    share: Share,
     bytes: u64,
 ) -> Result<Capacity, Error> {
     if is_uncontended(ctx, user, bytes) {
         return Ok(Capacity::Available { is_counted: false });
     }
     let mut evicted_count = 0;
-    while let Some(code) = exceeded_limit(ctx, user_id, user, sender, bytes)? {
+    while let Some(code) = exceeded_limit(ctx, user_id, user, share, bytes)? {
         if user.trimmed_seq < user.trimmable_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
             return Ok(Capacity::RetryLater);
         }
@@ -76,10 +114,10 @@ pub(crate) fn ensure_capacity_without_retry(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &mut User,
-    sender: UserHash,
+    share: Share,
     bytes: u64,
 ) -> Result<Option<bool>, Error> {
-    Ok(match ensure_capacity(ctx, user_id, user, sender, bytes)? {
+    Ok(match ensure_capacity(ctx, user_id, user, share, bytes)? {
         Capacity::Available { is_counted } => Some(is_counted),
         Capacity::RetryLater => may_overfill(ctx, user, bytes).then_some(true),
         Capacity::Exhausted(_) => None,
@@ -129,21 +167,22 @@ fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShar
     (entries, bytes)
 }
 
-/// Returns the reason why another entry from a sender does not fit, or `None` if it does.
+/// Returns the reason why another entry does not fit, or `None` if it does.
 fn exceeded_limit(
     ctx: &mut ApplyContext<'_, '_>,
     user_id: &str,
     user: &User,
-    sender: UserHash,
+    share: Share,
     bytes: u64,
 ) -> Result<Option<Code>, Error> {
     let (entries, total_bytes) = queue_limits(ctx, user);
-    if !entries.has_capacity(1) || !total_bytes.has_capacity(bytes) {
-        return Ok(Some(Code::QueueFull));
-    }
-    let share = entries::load_share(ctx, user_id, sender)?;
-    let is_allowed = entries.allows(share.entries, 1) && total_bytes.allows(share.bytes, bytes);
-    Ok((!is_allowed).then_some(Code::SenderQuota))
+    let held = entries::load_share(ctx, user_id, share.holder())?;
+    let codes = [
+        share.check(entries, held.entries, 1),
+        share.check(total_bytes, held.bytes, bytes),
+    ];
+    // `QUEUE_FULL` takes precedence.
+    Ok(codes.into_iter().flatten().min())
 }
 
 /// Deletes one page of the oldest entries that any device has acked, and returns their count.

@@ -186,7 +186,7 @@ fn finish_pass(
     if user.history_window.is_none() {
         return Ok(());
     }
-    if ctx.limits.history_ms == 0 {
+    if !history::is_enabled(ctx, user_id, user) {
         user.history_window = None;
         acks::trim_and_report(ctx, user_id, user)?;
     }

@@ -14,15 +14,21 @@
 use roost_proto::storage::{HistoryWindow, User};
 
 use super::cleanup_schedule;
+use crate::shard::accounts::devices;
 use crate::shard::engine::apply_context::ApplyContext;
 
 /// Number of expiry passes per window. Each pass reads the user's entire queue.
 const PASSES_PER_WINDOW: u64 = 16;
 
+/// Whether an account retains its delivered entries.
+pub(crate) fn is_enabled(ctx: &ApplyContext<'_, '_>, user_id: &str, user: &User) -> bool {
+    ctx.limits.history_ms > 0 && !devices::is_api_only(user_id, user)
+}
+
 /// Retains the entry or receipt that is about to be stored, if history is enabled. The caller
 /// stores `user`.
 pub(crate) fn retain_next(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
-    if ctx.limits.history_ms > 0 && user.history_window.is_none() {
+    if is_enabled(ctx, user_id, user) && user.history_window.is_none() {
         user.history_window = Some(empty_window(user));
     }
     // If history has been disabled, the pass is due immediately and closes the window.

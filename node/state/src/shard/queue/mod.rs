@@ -12,6 +12,7 @@ pub(crate) mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod history;
 pub(crate) mod message_index;
+pub(crate) mod moderation;
 pub(crate) mod notices;
 pub(crate) mod producers;
 pub(crate) mod read_marks;

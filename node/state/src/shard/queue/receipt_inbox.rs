@@ -19,7 +19,7 @@ use roost_proto::v1::service_event::Event;
 use roost_proto::v1::{Code, Receipt};
 
 use super::{cleanup_schedule, history};
-use crate::shard::accounts::service_events;
+use crate::shard::accounts::{devices, service_events};
 use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
 use crate::shard::engine::outbox::is_watermark;
@@ -122,6 +122,17 @@ pub(crate) fn merge(
         return Ok(false);
     };
     let revision = user.next_revision;
+    if devices::is_api_only(user_id, &user) {
+        // The revision distinguishes the events' ids.
+        user.next_revision += 1;
+        let receipt = || Receipt {
+            revision,
+            ..receipt.clone()
+        };
+        service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt()))?;
+        ctx.txn.put_user(user_id, user);
+        return Ok(true);
+    }
     if !replace_watermark(ctx, user_id, &mut user, receipt)? {
         return Ok(true);
     }

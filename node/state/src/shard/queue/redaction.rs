@@ -17,6 +17,9 @@ use crate::storage::keys::Key;
 const CAPTION_FIELD: u32 = 7;
 const STANZA_FILE_FIELD: u32 = 5;
 
+/// The name under which moderators' deletions count toward a queue's limits.
+pub(crate) const MODERATOR: &str = "#moderator";
+
 /// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
 pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
     match &item.relates_to {

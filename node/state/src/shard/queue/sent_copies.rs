@@ -12,9 +12,9 @@
 use roost_proto::storage::{MarkRead, MessageCopy, Outcome, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
-use super::eviction::Capacity;
-use super::{delivery_tracking, entries, eviction, notices, read_marks, redaction};
-use crate::shard::accounts::media;
+use super::eviction::{Capacity, Share};
+use super::{delivery_tracking, entries, eviction, history, notices, read_marks, redaction};
+use crate::shard::accounts::{devices, media};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
@@ -30,14 +30,19 @@ pub(crate) fn accept(
     };
     // Device numbers are never reused, so a recreated account does not receive copies of the old
     // account's messages.
-    let Some((mut user, _)) = ctx.device(user_id, envelope.device)? else {
+    let user = if envelope.is_moderation {
+        ctx.account(user_id)?
+    } else {
+        ctx.device(user_id, envelope.device)?.map(|(user, _)| user)
+    };
+    let Some(mut user) = user else {
         return Ok(false);
     };
     // Apply the redaction even if the copy has expired or does not fit.
     redaction::redact(ctx, user_id, &mut user, &envelope)?;
     media::record_sent(ctx, user_id, &envelope)?;
     let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
-    if ttl_ms > 0 && is_needed(ctx, &user, &envelope) {
+    if ttl_ms > 0 && is_needed(ctx, user_id, &user, &envelope) {
         append(ctx, user_id, &mut user, envelope, ttl_ms)?;
     }
     ctx.txn.put_user(user_id, user);
@@ -73,7 +78,7 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
         to: read.from.clone(),
         ..notices::envelope(ctx, notice)
     };
-    if is_needed(ctx, &user, &envelope)
+    if is_needed(ctx, &read.user, &user, &envelope)
         && eviction::is_half_free(ctx, &user, entries::entry_bytes(&envelope))
     {
         let ttl_ms = notices::TTL_MS.max(ctx.limits.history_ms);
@@ -87,14 +92,16 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
 
 /// Whether another device, or the history, needs a copy. A copy behind an undelivered message
 /// counts against the queue's limits, so the history gets it only while the queue is nearly empty.
-fn is_needed(ctx: &ApplyContext<'_, '_>, user: &User, copy: &Envelope) -> bool {
+fn is_needed(ctx: &ApplyContext<'_, '_>, user_id: &str, user: &User, copy: &Envelope) -> bool {
     // An edit replaces the text that it has just removed from the history.
     let is_redaction = copy
         .relates_to
         .as_ref()
         .is_some_and(|target| target.redacts());
     let has_room = eviction::is_uncontended(ctx, user, entries::entry_bytes(copy));
-    user.devices.len() > 1 || ctx.limits.history_ms > 0 && (has_room || is_redaction)
+    user.devices.len() > 1
+        || copy.is_moderation && !devices::is_api_only(user_id, user)
+        || history::is_enabled(ctx, user_id, user) && (has_room || is_redaction)
 }
 
 /// Appends the copy to the queue if it fits. The caller stores `user`.
@@ -106,8 +113,13 @@ pub(crate) fn append(
     ttl_ms: u64,
 ) -> Result<(), Error> {
     let bytes = entries::entry_bytes(&envelope);
-    let sender = ctx.user_hash(user_id);
-    match eviction::ensure_capacity(ctx, user_id, user, sender, bytes)? {
+    // The author must not be able to keep a moderator's deletion out by using up their share.
+    let sender = ctx.user_hash(if envelope.is_moderation {
+        redaction::MODERATOR
+    } else {
+        user_id
+    });
+    match eviction::ensure_capacity(ctx, user_id, user, Share::Sender(sender), bytes)? {
         Capacity::Available { is_counted } => {
             let seq = entries::append(
                 ctx,

@@ -8,18 +8,18 @@ use roost_base::auth::ClusterSecret;
 use roost_base::ids::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
-    AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupBudget,
-    ProfileSummary, PublishedItem, PublishedItems, PublishedTopic, ReadAccessList,
-    ReadFileRecipients, ReadGroup, ReadGroupReceipts, ReadLookupBudget, ReadMedia, ReadProfile,
-    ReadPublishedItems, UserList, UserSummary,
+    AccessListEntry, AccessListPage, AccountState, DeviceSummary, EphemeralRequest, FindUsers,
+    FoundUsers, ListUsers, LookupBudget, ProfileSummary, PublishedItem, PublishedItems,
+    PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup, ReadGroupReceipts,
+    ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
 };
-use roost_proto::storage::{Access, FileRecipients, Media, MemberRow};
+use roost_proto::storage::{Access, AccessList, FileRecipients, FormerAccount, Media, MemberRow};
 use roost_proto::v1::ChatStates;
 use roost_proto::v1::{Cursor, ephemeral_event};
 
 use super::Reader;
 use crate::shard::groups::file_recipients::{file_hash, recipient_hash};
-use crate::shard::groups::group_receipts;
+use crate::shard::groups::{group_receipts, moderation};
 use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, to_group_member};
 use crate::storage::keys::Key;
 use crate::storage::{self, value};
@@ -46,14 +46,23 @@ pub enum Error {
 }
 
 /// Returns a user's devices and settings.
-pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
+pub fn account(
+    reader: &Reader<'_>,
+    secret: &ClusterSecret,
+    user: &str,
+) -> Result<AccountState, Error> {
     let user = UserId::parse(user)?;
-    let row = reader.user(user.as_str())?;
+    let (row, account) = (reader.user(user.as_str())?, reader.account(user.as_str())?);
     let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
-        return Ok(AccountState::default());
+        let key = Key::FormerAccount(reader.prefix, secret.user_hash(user.as_str()));
+        let tombstone: FormerAccount = value::get(reader.store, &key)?.unwrap_or_default();
+        return Ok(AccountState {
+            revoked_tokens: account.revoked_tokens.or(tombstone.revoked_tokens),
+            ..AccountState::default()
+        });
     };
-    let account = reader.account(user.as_str())?;
     Ok(AccountState {
+        revoked_tokens: account.revoked_tokens,
         exists: true,
         incarnation: row.incarnation,
         service: account.service,
@@ -136,21 +145,26 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
 }
 
 /// Returns a page of an access list.
-pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<FoundUsers, Error> {
-    let owner = UserId::parse(&request.owner)?;
-    if !request.only_user.is_empty() {
+pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<AccessListPage, Error> {
+    let (owner, list) = (UserId::parse(&request.owner)?, request.list());
+    let rows = if request.only_user.is_empty() {
+        if !request.after.is_empty() {
+            UserId::parse(&request.after)?;
+        }
+        let limit = (request.limit as usize).min(ACCESS_LIST_PAGE_MAX);
+        reader.access_list(owner.as_str(), list, &request.after, limit)?
+    } else {
         let user = UserId::parse(&request.only_user)?.to_string();
-        let is_listed = reader.is_in_access_list(owner.as_str(), request.list(), &user)?;
-        return Ok(FoundUsers {
-            users: is_listed.then_some(user).into_iter().collect(),
-        });
-    }
-    if !request.after.is_empty() {
-        UserId::parse(&request.after)?;
-    }
-    let limit = (request.limit as usize).min(ACCESS_LIST_PAGE_MAX);
-    let users = reader.access_list(owner.as_str(), request.list(), &request.after, limit)?;
-    Ok(FoundUsers { users })
+        let number = reader.access(owner.as_str(), list, &user)?;
+        number.map(|number| (user, number)).into_iter().collect()
+    };
+    let entries = rows.into_iter().map(|(user, number)| AccessListEntry {
+        user,
+        mute_ends_ms: if list == AccessList::Mutes { number } else { 0 },
+    });
+    Ok(AccessListPage {
+        entries: entries.collect(),
+    })
 }
 
 /// Returns the metadata of a user's file.
@@ -276,11 +290,15 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     let (row, members) = reader.group(group.as_str())?;
     let members: Vec<_> = members
         .iter()
+        .filter(|(_, row)| !(request.is_for_backend && UserId::is_phone_user(&row.user)))
         .map(|(_, row)| to_group_member(row))
         .collect();
-    if !requester.is_empty() && !members.iter().any(|member| member.user == *requester) {
+    if !requester.is_empty() && !members.iter().any(|member| member.user == *requester)
+        || request.is_for_backend && !moderation::is_in_reach(group.as_str(), &row)
+    {
         return Ok(Group::default());
     }
+    let mute_ends_ms = reader.access(group.as_str(), AccessList::Mutes, requester)?;
     let Some(user) = reader.user(group.as_str())? else {
         return Ok(Group::default());
     };
@@ -291,6 +309,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         members,
         avatar_id: summarize_profile(reader.profile(group.as_str())?).avatar_id,
         newest_seq: user.next_seq - 1,
+        mute_ends_ms: mute_ends_ms.unwrap_or(0),
         ..Group::default()
     })
 }

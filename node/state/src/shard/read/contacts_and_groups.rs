@@ -3,7 +3,7 @@
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    AccessList, ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow,
+    AccessList, ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow, Number,
     TopicRow,
 };
 use roost_proto::v1::{ChatState, Contact};
@@ -32,7 +32,7 @@ impl Reader<'_> {
         Ok(rows?.into_iter().flatten().collect())
     }
 
-    /// Returns up to `limit` users of an access list who sort after `after`.
+    /// Returns up to `limit` users of an access list who sort after `after`, with their numbers.
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
@@ -42,11 +42,13 @@ impl Reader<'_> {
         list: AccessList,
         after: &str,
         limit: usize,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<Vec<(String, u64)>, Error> {
         let range = keys::access_list_of(self.prefix, owner, list, after);
-        let users = decode_rows(self.store.scan(Column::State, range), limit, |key, _, _| {
+        let rows = self.store.scan(Column::State, range);
+        let users = decode_rows(rows, limit, |key, bytes, value| {
+            let Number { number } = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
-                Key::Access(_, _, _, user) => Some(user.to_owned()),
+                Key::Access(_, _, _, user) => Some((user.to_owned(), number)),
                 _ => None,
             })
         });
@@ -59,17 +61,18 @@ impl Reader<'_> {
     /// Fails if the store fails.
     pub fn may_contact(&self, from: &str, to: &str) -> Result<bool, Error> {
         Ok(!peers::needs_permission(from, to)
-            || self.is_in_access_list(to, AccessList::Peers, from)?)
+            || self.access(to, AccessList::Peers, from)?.is_some())
     }
 
-    pub(super) fn is_in_access_list(
+    /// Returns the number that an access list stores for a user, if it has them.
+    pub(super) fn access(
         &self,
         owner: &str,
         list: AccessList,
         user: &str,
-    ) -> Result<bool, Error> {
+    ) -> Result<Option<u64>, Error> {
         let key = Key::Access(self.prefix, owner, list, user);
-        Ok(self.store.get(Column::State, &key.bytes())?.is_some())
+        Ok(value::get(self.store, &key)?.map(|Number { number }| number))
     }
 
     /// Returns a user's contact list, in order.

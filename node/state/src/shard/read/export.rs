@@ -1,29 +1,71 @@
-//! Exports the data that a shard stores about a user as JSON objects. Device keys are omitted.
+//! Exports the data that a shard stores about a user as JSON objects. Secrets are omitted.
+//!
+//! The match over rows and the patterns over their fields are exhaustive, so that new data does not
+//! compile until it is exported or deliberately left out.
+
+#![deny(clippy::wildcard_enum_match_arm)]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
+use roost_proto::content::{Body, Content};
 use roost_proto::peer::{ExportUser, UserExport};
 use roost_proto::storage::{
-    AccountSettings, ChargedLookups, Device, Entry, ItemRow, Media, MembershipRow, ReadMarkRow,
-    ReceiptRow, User,
+    AccessList, AccountSettings, ChargedLookups, Device, Entry, ItemRow, Media, MembershipRow,
+    Number, ReadMarkRow, ReceiptRow, User,
 };
 use roost_proto::v1::{ChatState, Contact, Kind, Range, Receipt};
 use serde_json::{Value, json};
 
 use super::{Reader, UserRow};
-use crate::storage::keys::Key;
+use crate::storage::keys::{self, Key};
 use crate::storage::{self, Column, value};
 
-/// Maximum number of rows per page.
-const PAGE_ROWS_MAX: usize = 500;
+/// Maximum number of rows per page of an export.
+pub const EXPORT_ROWS_MAX: usize = 500;
+/// Maximum number of bans and mutes that one query examines.
+const SCANNED_RESTRICTIONS_MAX: usize = 16_384;
 /// Maximum size of a page's JSON. A row that exceeds this size gets a page of its own.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns a page of the user's data. The page is empty if the account does not exist.
 pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
     export_page(reader, &request.user, &request.page_token)
+}
+
+/// Returns a page of the user's bans and mutes in this shard's groups. They have no index, because
+/// they are few and exports are rare.
+pub fn export_restrictions(
+    reader: &Reader<'_>,
+    request: &ExportUser,
+) -> Result<UserExport, storage::Error> {
+    let mut page = UserExport {
+        shards: reader.applied()?.shards,
+        ..UserExport::default()
+    };
+    let mut range = keys::group_access_lists(reader.prefix);
+    let prefix_bytes = keys::generation_range(reader.prefix).start;
+    let from = [&prefix_bytes[..], &request.page_token].concat();
+    range.start = range.start.max(from.into());
+    for (count, row) in reader.store.scan(Column::State, range).enumerate() {
+        let (key, value) = row?;
+        if count == SCANNED_RESTRICTIONS_MAX || page.rows.len() == EXPORT_ROWS_MAX / 2 {
+            page.next_page_token = key.slice(prefix_bytes.len()..);
+            break;
+        }
+        if let Key::Access(_, group, list, user) = Key::decode(Column::State, &key)?
+            && user == request.user
+        {
+            let Number { number } = value::decode("restriction", &key, value)?;
+            page.rows.push(if list == AccessList::Mutes {
+                json_row("mute", &json!({ "group": group, "ends_ms": number }))
+            } else {
+                json_row("ban", &json!({ "group": group }))
+            });
+        }
+    }
+    Ok(page)
 }
 
 fn export_page(
@@ -44,7 +86,7 @@ fn export_page(
             .map(|row| row.json.len())
             .sum::<usize>();
         let rows = page.rows.len() + exported_rows.len();
-        if !page.rows.is_empty() && (rows > PAGE_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
+        if !page.rows.is_empty() && (rows > EXPORT_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
             page.next_page_token = row.position;
             break;
         }
@@ -71,7 +113,9 @@ fn export_row(
             let rows = std::iter::once(("account", account_json(user_id, user))).chain(devices);
             rows.map(|(kind, json)| json_row(kind, &json)).collect()
         }
-        Key::Entry(_, _, seq) if seq > user.trimmable_seq => {
+        // The entry is about to be deleted.
+        Key::Entry(_, _, seq) if seq <= user.trimmable_seq => Vec::new(),
+        Key::Entry(_, _, seq) => {
             let entry = value::decode(row_kind, &row.key, value)?;
             vec![json_row("message", &entry_json(seq, entry))]
         }
@@ -90,14 +134,7 @@ fn export_row(
         }
         Key::AccountSettings(..) => {
             let row: AccountSettings = value::decode(row_kind, &row.key, value)?;
-            let targets = row.push_targets.iter().map(|target| {
-                json!({ "device": target.device, "service": target.service().as_str_name() })
-            });
-            let json = json!({
-                "has_registration_lock": !row.lock_hash.is_empty(),
-                "push_targets": targets.collect::<Vec<_>>(),
-            });
-            vec![json_row("settings", &json)]
+            vec![json_row("settings", &settings_json(row))]
         }
         Key::Lookups(..) => {
             let row: ChargedLookups = value::decode(row_kind, &row.key, value)?;
@@ -127,16 +164,25 @@ fn export_row(
             vec![json_row("chat", &json)]
         }
         Key::Profile(..) => {
-            let profile: Profile = value::decode(row_kind, &row.key, value)?;
+            let Profile {
+                name,
+                avatar,
+                avatar_type,
+                contacts_only,
+                is_unlisted,
+                // Stored in the settings.
+                last_seen_ms: _,
+            } = value::decode(row_kind, &row.key, value)?;
             let json = json!({
-                "name": profile.name,
-                "avatar_type": profile.avatar_type,
-                "avatar_base64": STANDARD.encode(&profile.avatar),
-                "contacts_only": profile.contacts_only,
-                "is_unlisted": profile.is_unlisted,
+                "name": name,
+                "avatar_type": avatar_type,
+                "avatar_base64": STANDARD.encode(avatar),
+                "contacts_only": contacts_only,
+                "is_unlisted": is_unlisted,
             });
             vec![json_row("profile", &json)]
         }
+        Key::Topic(_, _, topic) => vec![json_row("topic", &json!({ "topic": topic }))],
         Key::Item(_, _, topic, id) => {
             let item: ItemRow = value::decode(row_kind, &row.key, value)?;
             let json = json!({ "topic": topic, "item": id, "payload": item.payload });
@@ -151,13 +197,98 @@ fn export_row(
             let media: Media = value::decode(row_kind, &row.key, value)?;
             let json = json!({
                 "id": id, "type": media.r#type, "size": media.size, "reader": media.reader,
+                "expires_ms": media.expires_ms,
             });
             vec![json_row("file", &json)]
         }
         Key::FormerDevice(_, _, device) => {
             vec![json_row("former_device", &json!({ "device": device.0 }))]
         }
-        _ => Vec::new(),
+        // Indexes and counters that only repeat the rows above.
+        Key::ReceiptIndex(..)
+        | Key::Trim(..)
+        | Key::QueueShare(..)
+        | Key::MessageIndex(..)
+        | Key::InviterShare(..)
+        | Key::SentFile(..)
+        | Key::MessageId(..) => Vec::new(),
+        // A group is not a user.
+        Key::Group(..) | Key::Member(..) | Key::GroupReceipts(..) => Vec::new(),
+        // These have no owner; see `Key::owner`.
+        Key::Identity
+        | Key::Plan
+        | Key::Replica(_)
+        | Key::ClusterCache
+        | Key::SyncMark
+        | Key::DeletedRange(..)
+        | Key::Vote(_)
+        | Key::Purged(_)
+        | Key::LogEntry(..)
+        | Key::AppliedState(_)
+        | Key::RaftState(_)
+        | Key::Expiry(..)
+        | Key::DedupEntry(..)
+        | Key::Sender(..)
+        | Key::DedupUsage(..)
+        | Key::Outbox(..)
+        | Key::OutboxIndex(..)
+        | Key::OutboxHead(..)
+        | Key::InboundMark(..)
+        | Key::Cluster(_)
+        | Key::SignUp(..)
+        | Key::Job(..)
+        | Key::FormerAccount(..)
+        | Key::FileRecipients(..) => Vec::new(),
+    })
+}
+
+fn settings_json(settings: AccountSettings) -> Value {
+    let AccountSettings {
+        lock_hash,
+        push_targets,
+        last_seen_ms,
+        used_tokens,
+        service,
+        // Secrets, and their state.
+        link_hash: _,
+        link_expires_ms: _,
+        lock_since_ms: _,
+        registration_attempts: _,
+        change_attempts: _,
+        revoked_tokens: _,
+        // Counters of other rows.
+        contacts: _,
+        subscription_requests: _,
+        topics: _,
+        published_bytes: _,
+        media_bytes: _,
+        history_media_bytes: _,
+        groups: _,
+        app_groups: _,
+        groups_added_by_strangers: _,
+        chat_states: _,
+        // The progress of the shard's own work.
+        last_device_removed_day: _,
+        media_job: _,
+        last_scanned_media_id: _,
+        next_media_expiry_ms: _,
+        lookup_budget_refilled_ms: _,
+        history_first_device: _,
+        report_hashes: _,
+        last_deletion_hash: _,
+        predecessor_erased_ms: _,
+    } = settings;
+    let targets = push_targets.iter().map(|target| {
+        let service = target.service().as_str_name();
+        json!({ "device": target.device, "service": service, "token": target.token })
+    });
+    let logins_ms: Vec<_> = used_tokens.iter().map(|token| token.used_ms).collect();
+    json!({
+        "has_registration_lock": !lock_hash.is_empty(),
+        "push_targets": targets.collect::<Vec<_>>(),
+        "last_seen_ms": last_seen_ms,
+        "recent_logins_ms": logins_ms,
+        "has_webhook": service.is_some_and(|service| service.webhook.is_some()),
     })
 }
 
@@ -190,15 +321,25 @@ fn device_json(device: &Device) -> Value {
 }
 
 fn contact_json(user: &str, contact: &Contact) -> Value {
+    let Contact {
+        user: _,
+        name,
+        groups,
+        is_subscribed,
+        is_subscriber,
+        is_pending_out,
+        is_pending_in,
+        is_listed,
+    } = contact;
     json!({
         "user": user,
-        "name": contact.name,
-        "groups": contact.groups,
-        "is_subscribed": contact.is_subscribed,
-        "is_subscriber": contact.is_subscriber,
-        "is_pending_out": contact.is_pending_out,
-        "is_pending_in": contact.is_pending_in,
-        "is_listed": contact.is_listed,
+        "name": name,
+        "groups": groups,
+        "is_subscribed": is_subscribed,
+        "is_subscriber": is_subscriber,
+        "is_pending_out": is_pending_out,
+        "is_pending_in": is_pending_in,
+        "is_listed": is_listed,
     })
 }
 
@@ -226,6 +367,27 @@ fn entry_json(seq: u64, entry: Entry) -> Value {
     match text {
         Some(text) => fields["body"] = text.into(),
         None => fields["body_base64"] = STANDARD.encode(&envelope.body).into(),
+    }
+    let content = Content::of(&envelope);
+    if text.is_none() && !content.text().is_empty() {
+        fields["text"] = content.text().into();
+    }
+    if let Some((relation, target)) = content.relation() {
+        let (relation, seq) = (relation.as_str_name(), target.message_ref.seq);
+        fields["relates_to"] = json!({ "relation": relation, "author": target.author, "seq": seq });
+    }
+    if let Content::Post { body, .. } = content {
+        match body {
+            Body::File(file) => {
+                fields["file"] = json!({
+                    "id": file.id, "name": file.name, "type": file.r#type, "size": file.size,
+                });
+            }
+            Body::Custom(custom) => {
+                fields["custom"] = json!({ "type": custom.r#type, "payload": custom.payload });
+            }
+            Body::Text(_) | Body::Data | Body::Redacted | Body::Unsupported => {}
+        }
     }
     fields
 }
@@ -333,13 +495,13 @@ mod tests {
     /// Pages are limited in size, and together they contain each row exactly once.
     #[test]
     fn each_page_resumes_after_the_previous_one() {
-        let count = 2 * PAGE_ROWS_MAX as u64;
+        let count = 2 * EXPORT_ROWS_MAX as u64;
         let sends = (1..=count).step_by(100);
         let sends = sends.map(|first| messages("bob", first..=first + 99));
         let store = store_with(std::iter::once(add("bob")).chain(sends).collect());
         let (pages, rows) = export(&store, "bob");
         assert_eq!(pages.len(), 3);
-        assert!(pages.iter().all(|page| page.rows.len() <= PAGE_ROWS_MAX));
+        assert!(pages.iter().all(|page| page.rows.len() <= EXPORT_ROWS_MAX));
         assert!(
             pages
                 .iter()

@@ -7,7 +7,7 @@ mod export;
 mod queue;
 
 use bytes::Bytes;
-pub use export::export;
+pub use export::{EXPORT_ROWS_MAX, export, export_restrictions};
 pub use queue::{OLDEST_QUEUES_MAX, Slice};
 use roost_base::admission_policy::queue_count;
 use roost_base::ids::{DeviceId, ShardId, UserId};

@@ -33,6 +33,7 @@ pub(super) fn add_user(user: &str, device: Option<TokenDevice>) -> Command {
         user: user.into(),
         name: "Ann".into(),
         device,
+        removes_avatar: false,
     })
 }
 

@@ -76,6 +76,11 @@ fn restrict(list: AccessList, user: &str, is_listed: bool) -> Command {
         list: list.into(),
         user: user.into(),
         is_listed,
+        mute_ends_ms: if list == AccessList::Mutes {
+            u64::MAX
+        } else {
+            0
+        },
     }))
 }
 
@@ -91,10 +96,8 @@ fn allow_pair(shard: &mut Shard, first: &str, second: &str) {
 }
 
 fn list(shard: &Shard, owner: &str, list: AccessList) -> Vec<String> {
-    shard
-        .reader()
-        .access_list(owner, list, "", usize::MAX)
-        .unwrap()
+    let rows = shard.reader().access_list(owner, list, "", usize::MAX);
+    rows.unwrap().into_iter().map(|(user, _)| user).collect()
 }
 
 fn events(shard: &Shard) -> Vec<Event> {
@@ -205,19 +208,132 @@ fn erasure_ends_all_pairs_but_not_those_of_the_next_account() {
 }
 
 #[test]
-fn sign_out_and_erasure_revoke_earlier_tokens() {
-    for command in [
-        Command::RemoveAllDevices(RemoveAllDevices { user: ANN.into() }),
-        remove_account(ANN),
-    ] {
-        let mut shard = restricted_app();
-        shard.now_ms += 1_000;
-        run(&mut shard, command);
-        assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
-        run(&mut shard, add_user(ANN, None));
-        assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
-        assert_eq!(shard.user(ANN).devices, []);
+fn sign_out_and_erasure_revoke_earlier_and_used_tokens() {
+    let sign_out = Command::RemoveAllDevices(RemoveAllDevices { user: ANN.into() });
+    for command in [sign_out, remove_account(ANN)] {
+        // The tokens are issued at noon. Without a delay, they look as new as a later one.
+        for delay_ms in [0, 1_000] {
+            let mut shard = restricted_app();
+            log_in(&mut shard, 1, 1).unwrap();
+            shard.now_ms += delay_ms;
+            for _ in 0..2 {
+                run(&mut shard, command.clone());
+                assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
+                run(&mut shard, add_user(ANN, None));
+                assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Unauthenticated));
+            }
+            assert_eq!(shard.user(ANN).devices, []);
+            assert_eq!(log_in(&mut shard, 2, 2).is_ok(), delay_ms == 0);
+        }
     }
+}
+
+/// One user fills the queue in every way they can while the webhook is down.
+#[test]
+fn one_user_cannot_crowd_out_other_events() {
+    let mut shard = restricted_app();
+    shard.limits.queue_entries_max = 64;
+    for position in 1..=64 {
+        shard.send_one(EVE, SHOP, item(position)).ok();
+        shard.send_one(EVE, EVE, item(position)).unwrap();
+        let seq = shard.user(EVE).next_seq - 1;
+        shard.ack(EVE, 1, seq).unwrap();
+        run(&mut shard, read(EVE, 1, SHOP, seq));
+    }
+    shard.send_one(SHOP, ANN, item(1)).unwrap();
+    shard.ack(ANN, 1, shard.user(ANN).next_seq - 1).unwrap();
+    run(&mut shard, restrict(AccessList::Bans, ANN, true));
+    let events = events(&shard);
+    assert!(matches!(&events[events.len() - 2], Event::Receipt(it) if it.peer == ANN));
+    assert!(matches!(events.last(), Some(Event::MemberLeft(_))));
+}
+
+fn deletion(position: u64, author: &str, seq: u64) -> SendItem {
+    let target = Reference {
+        relation: Relation::Deletion.into(),
+        author: author.into(),
+        message_ref: Some(Cursor {
+            incarnation: 1,
+            seq,
+        }),
+    };
+    SendItem {
+        relates_to: Some(Box::new(target)),
+        ..item(position)
+    }
+}
+
+#[test]
+fn mute_ends_and_allows_deleting_own_messages() {
+    let mut shard = restricted_app();
+    let seq = shard.user(TEAM).next_seq;
+    for user in [EVE, ANN] {
+        shard.send_one(user, TEAM, item(1)).unwrap();
+    }
+    shard.drain_outbox();
+    let queue_ends = |shard: &Shard| [EVE, ANN].map(|user| shard.user(user).next_seq);
+    let [eve, ann] = queue_ends(&shard);
+    let mute = moderate(Restrict(Restriction {
+        list: AccessList::Mutes.into(),
+        user: EVE.into(),
+        is_listed: true,
+        mute_ends_ms: shard.now_ms + 1_000,
+    }));
+    run(&mut shard, mute);
+    assert_eq!(queue_ends(&shard), [eve + 1, ann], "only Eve is told, once");
+    let items = [item(2), deletion(3, ANN, seq + 1), deletion(4, EVE, seq)];
+    let results = items.map(|item| shard.send_one(EVE, TEAM, item).is_ok());
+    assert_eq!(results, [false, false, true]);
+    shard.now_ms += 1_000;
+    assert_eq!(shard.send_one(EVE, TEAM, item(5)), Ok(Status::Accepted));
+}
+
+#[test]
+fn backend_moderates_an_app_users_group_but_not_its_phone_users() {
+    const FORUM: &str = "group.forum";
+    let mut shard = restricted_app();
+    shard.limits.restricts_app_users = false;
+    let moderate_in = |group, action| {
+        let action = Some(action);
+        in_group(group, SHOP, Action::Moderate(Moderation { action }))
+    };
+    run(&mut shard, create_group("group.private", PHONE, &[EVE]));
+    let delete = moderate_in("group.private", DeleteGroup(true));
+    assert_eq!(shard.execute(delete), Err(Code::NotFound));
+
+    run(&mut shard, create_group(FORUM, ANN, &[EVE, PHONE]));
+    run(
+        &mut shard,
+        in_group(FORUM, ANN, Action::Invite("code".into())),
+    );
+    for (author, expected) in [(EVE, Ok(false)), (PHONE, Err(Code::Forbidden))] {
+        let delete = moderate_in(FORUM, DeleteMessage(shard.user(FORUM).next_seq));
+        shard.send_one(author, FORUM, item(1)).unwrap();
+        assert_eq!(shard.execute(delete), expected);
+    }
+    let join_as_service = in_group(FORUM, SHOP, Action::EditAsService(adding(&[SHOP])));
+    assert_eq!(shard.execute(join_as_service), Err(Code::Invalid));
+    let ban = Restrict(Restriction {
+        list: AccessList::Bans.into(),
+        user: EVE.into(),
+        is_listed: true,
+        mute_ends_ms: 0,
+    });
+    run(&mut shard, moderate_in(FORUM, ban));
+    run(
+        &mut shard,
+        in_group(FORUM, ANN, Action::Invite("new".into())),
+    );
+    let join = in_group(FORUM, EVE, Action::Join("new".into()));
+    assert_eq!(shard.execute(join), Err(Code::Forbidden));
+    run(
+        &mut shard,
+        in_group(FORUM, ANN, Action::Edit(adding(&[EVE]))),
+    );
+    assert_eq!(shard.reader().group(FORUM).unwrap().1.len(), 2);
+    run(&mut shard, moderate_in(FORUM, DeleteGroup(true)));
+    let (_, members) = shard.reader().group(FORUM).unwrap();
+    assert!(matches!(&members[..], [(_, member)] if member.user == PHONE));
 }
 
 #[test]
@@ -287,6 +403,9 @@ fn deleted_group_leaves_no_members_or_mutes() {
     assert_eq!(shard.reader().user(TEAM).unwrap(), None);
     assert_eq!(shard.reader().memberships(ANN).unwrap(), []);
     assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
+    let mut removal = GroupEdit::default();
+    removal.remove.push(EVE.into());
+    assert_eq!(shard.execute(edit(removal)), Err(Code::NotFound));
 }
 
 #[test]

@@ -236,9 +236,9 @@ proptest! {
         assert_counters_match_rows(&shard);
         for user_id in command_generator::USERS {
             if shard.reader().user(user_id).unwrap().is_none() {
-                let rows = keys::rows_of_user(STATE_PREFIX, user_id)
+                let rows = keys::rows_of_user(STATE_PREFIX, user_id).into_iter()
                     .map(|range| shard.store.scan(Column::State, range));
-                prop_assert_eq!(rows.into_iter().flatten().count(), 0, "{}", user_id);
+                prop_assert_eq!(rows.flatten().count(), 0, "{}", user_id);
             }
         }
     }

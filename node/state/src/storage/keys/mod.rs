@@ -21,11 +21,11 @@ pub use self::codec::KeyBytes;
 pub use self::ranges::{
     access_list_of, all_entries, blocks_of, chat_states_of, contacts_of, dedup_entries_before,
     dedup_entries_of_day, dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of,
-    entries_of_user, expiry_until, former_devices_of, generation_range, inbound_marks, is_user_key,
-    is_write_once, items_of, jobs_until, log_entries, media, media_of, memberships_of,
-    outbox_heads, outbox_index_of, outbox_of, receipts_of, replica_log_range, replica_of,
-    replica_state_range, replicas, rows_of_user, section_of, senders, senders_of, series_of,
-    time_ordered_rows, topics_of, trims, user_data_row, users, with_prefix,
+    entries_of_user, expiry_until, former_devices_of, generation_range, group_access_lists,
+    inbound_marks, is_user_key, is_write_once, items_of, jobs_until, log_entries, media, media_of,
+    memberships_of, outbox_heads, outbox_index_of, outbox_of, receipts_of, replica_log_range,
+    replica_of, replica_state_range, replicas, rows_of_user, section_of, senders, senders_of,
+    series_of, time_ordered_rows, topics_of, trims, user_data_row, users, with_prefix,
 };
 use super::Column;
 
@@ -176,8 +176,8 @@ pub enum Key<'a> {
     /// State, `R G 38 user page(8) #conversation seq(8)`: `storage.MessageId`, the id under which a
     /// message is delivered to a webhook. Kept for two pages of seqs.
     MessageId(StatePrefix, &'a str, u64, UserHash, u64),
-    /// State, `R G 39 owner list(1) user`: `storage.Number`, the user's incarnation for a peer and
-    /// otherwise 0. Kept until a service account removes it or the owner is erased. A peer is also
+    /// State, `R G 39 owner list(1) user`: `storage.Number`, a peer's incarnation, the end of a
+    /// mute, or 0. Kept until a service account removes it or the owner is erased. A peer is also
     /// removed when that peer is erased.
     Access(StatePrefix, &'a str, AccessList, &'a str),
     /// State, `R G 40 #file`: `storage.FileRecipients`, under a hash of the group, the sender and
@@ -186,6 +186,68 @@ pub enum Key<'a> {
     /// State, `R G 41 user chat`: `v1.ChatState`, without the chat's id. Kept until the account is
     /// erased or gets a new owner; `AccountSettings.chat_states` counts these rows.
     ChatState(StatePrefix, &'a str, &'a str),
+}
+
+impl<'a> Key<'a> {
+    /// Returns the user or group whose data the row is. Erasure deletes exactly the rows with an
+    /// owner, and an export reads them; see [`rows_of_user`].
+    #[must_use]
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn owner(&self) -> Option<&'a str> {
+        match *self {
+            Self::User(_, owner)
+            | Self::Entry(_, owner, _)
+            | Self::ReadMark(_, owner, _)
+            | Self::Receipt(_, owner, _)
+            | Self::ReceiptIndex(_, owner, ..)
+            | Self::Trim(_, owner)
+            | Self::QueueShare(_, owner, _)
+            | Self::AccountSettings(_, owner)
+            | Self::Block(_, owner, _)
+            | Self::FormerDevice(_, owner, _)
+            | Self::Contact(_, owner, _)
+            | Self::Profile(_, owner)
+            | Self::Topic(_, owner, _)
+            | Self::Item(_, owner, ..)
+            | Self::Group(_, owner)
+            | Self::Member(_, owner, _)
+            | Self::GroupReceipts(_, owner, _)
+            | Self::Membership(_, owner, _)
+            | Self::Media(_, owner, _)
+            | Self::MessageIndex(_, owner, ..)
+            | Self::InviterShare(_, owner, _)
+            | Self::SentFile(_, owner, ..)
+            | Self::Lookups(_, owner)
+            | Self::MessageId(_, owner, ..)
+            | Self::Access(_, owner, ..)
+            | Self::ChatState(_, owner, _) => Some(owner),
+            // Removing an account cancels its timers, and an outbox row is deleted on delivery.
+            Self::Expiry(..) | Self::Job(..) | Self::Outbox(..) => None,
+            // These refer to users only by keyed hashes.
+            Self::DedupEntry(..)
+            | Self::Sender(..)
+            | Self::DedupUsage(..)
+            | Self::OutboxIndex(..)
+            | Self::SignUp(..)
+            | Self::FormerAccount(..)
+            | Self::FileRecipients(..) => None,
+            // These belong to a node or a shard.
+            Self::Identity
+            | Self::Plan
+            | Self::Replica(_)
+            | Self::ClusterCache
+            | Self::SyncMark
+            | Self::DeletedRange(..)
+            | Self::Vote(_)
+            | Self::Purged(_)
+            | Self::LogEntry(..)
+            | Self::AppliedState(_)
+            | Self::RaftState(_)
+            | Self::OutboxHead(..)
+            | Self::InboundMark(..)
+            | Self::Cluster(_) => None,
+        }
+    }
 }
 
 /// The components of a dedup entry's key.

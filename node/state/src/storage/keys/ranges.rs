@@ -3,9 +3,10 @@
 //! their name.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, GROUP_PREFIX, ReplicaId, ShardId, UserHash};
 use roost_proto::storage::AccessList;
 
 use super::codec::{Writer, ordinal};
@@ -141,39 +142,21 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
         .then(|| key.clone()..[&key[..], &[0]].concat().into())
 }
 
-/// All rows stored under a user's id, starting with the user row. **Every kind of row that belongs
-/// to a user must be in this list**: account erasure deletes these ranges, and exports read them.
+/// All rows whose [owner](Key::owner) is `user`, in order, starting with the user row.
 #[must_use]
-pub fn rows_of_user(prefix: StatePrefix, user: &str) -> [Range<Bytes>; 26] {
-    [
-        ordinal::USER,
-        ordinal::ENTRY,
-        ordinal::READ_MARK,
-        ordinal::RECEIPT,
-        ordinal::RECEIPT_INDEX,
-        ordinal::TRIM,
-        ordinal::QUEUE_SHARE,
-        ordinal::ACCOUNT_SETTINGS,
-        ordinal::BLOCK,
-        ordinal::FORMER_DEVICE,
-        ordinal::CONTACT,
-        ordinal::PROFILE,
-        ordinal::TOPIC,
-        ordinal::ITEM,
-        ordinal::GROUP,
-        ordinal::MEMBER,
-        ordinal::GROUP_RECEIPTS,
-        ordinal::MEMBERSHIP,
-        ordinal::MEDIA,
-        ordinal::MESSAGE_INDEX,
-        ordinal::INVITER_SHARE,
-        ordinal::SENT_FILE,
-        ordinal::LOOKUPS,
-        ordinal::MESSAGE_ID,
-        ordinal::ACCESS,
-        ordinal::CHAT_STATE,
-    ]
-    .map(|kind| prefix_range(Writer::state(prefix, kind).text(user)))
+pub fn rows_of_user(prefix: StatePrefix, user: &str) -> Vec<Range<Bytes>> {
+    // The ordinals come from decoding a sample key of each kind, so no second list can be
+    // incomplete. An owner is the first component of its key, and zeros are valid for the others.
+    static OWNED_KINDS: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let has_owner = |kind: &u8| {
+            let sample = [&[0; STATE_PREFIX_BYTES][..], &[*kind, b'a'], &[0; 64]].concat();
+            let mut keys = (0..sample.len()).map(|end| Key::decode(Column::State, &sample[..end]));
+            keys.any(|key| key.is_ok_and(|key| key.owner().is_some()))
+        };
+        (0..u8::MAX).filter(has_owner).collect()
+    });
+    let rows = |kind: &u8| prefix_range(Writer::state(prefix, *kind).text(user));
+    OWNED_KINDS.iter().map(rows).collect()
 }
 
 /// Whether `key` belongs to a user row.
@@ -364,6 +347,13 @@ pub fn access_list_of(
             .u8(list as u8)
     };
     successor(list_prefix().text(after))..prefix_range(list_prefix()).end
+}
+
+/// The bans and mutes of all groups.
+#[must_use]
+pub fn group_access_lists(prefix: StatePrefix) -> Range<Bytes> {
+    let kind = Writer::state(prefix, ordinal::ACCESS);
+    prefix_range(GROUP_PREFIX.bytes().fold(kind, Writer::u8))
 }
 
 /// The items of one topic.

@@ -584,18 +584,7 @@ proptest! {
             prop_assert_eq!(is_timed, matches!(key, Key::Expiry(..) | Key::Job(..)));
             let user_ranges = rows_of_user(prefix, a);
             prop_assert!(user_ranges.is_sorted_by(|one, next| one.end <= next.start));
-            let is_user_row = in_prefix && match key {
-                Key::User(_, u) | Key::Entry(_, u, _) | Key::ReadMark(_, u, _)
-                | Key::Receipt(_, u, _) | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u)
-                | Key::QueueShare(_, u, _) | Key::AccountSettings(_, u) | Key::Block(_, u, _)
-                | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
-                | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u)
-                | Key::Member(_, u, _) | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _)
-                | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..) | Key::InviterShare(_, u, _)
-                | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..)
-                | Key::Access(_, u, ..) | Key::ChatState(_, u, _) => u == a,
-                _ => false,
-            };
+            let is_user_row = in_prefix && key.owner() == Some(a);
             prop_assert_eq!(user_ranges.iter().any(|range| range.contains(&bytes)), is_user_row);
         }
         for (index, (range_column, range, expected)) in checks.into_iter().enumerate() {

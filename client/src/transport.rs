@@ -1,0 +1,61 @@
+//! Opens HTTP/2 connections, with TLS and through an HTTP proxy if configured.
+
+use std::sync::Arc;
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use tonic::transport::{self, Channel, Endpoint, Uri};
+
+use crate::error::Error;
+use crate::tls::{self, TlsVerifier};
+
+/// An HTTP proxy that tunnels connections with `CONNECT` (RFC 9110, section 9.3.6). It sees the
+/// server's name, but with TLS, nothing else.
+#[derive(Clone, Debug)]
+pub struct Proxy(Arc<Intercept>);
+
+/// The means to reach the servers of one list.
+#[derive(Clone, Debug)]
+pub(crate) struct Transport {
+    /// `None` without TLS.
+    pub(crate) verifier: Option<TlsVerifier>,
+    pub(crate) proxy: Option<Proxy>,
+}
+
+impl Proxy {
+    /// Parses `http://host:port` or `http://user:password@host:port`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for any other URL.
+    pub fn parse(url: &str) -> Result<Self, Error> {
+        let any_server = Uri::from_static("https://server");
+        let proxy = Matcher::builder().all(url).build().intercept(&any_server);
+        let reason = "a proxy's URL must be http://host:port, optionally with user:password@";
+        proxy
+            .filter(|proxy| proxy.uri().scheme_str() == Some("http"))
+            .map(|proxy| Self(Arc::new(proxy)))
+            .ok_or_else(|| Error::Invalid(reason.to_owned()))
+    }
+}
+
+impl Transport {
+    /// Returns the endpoint for a server's URL.
+    pub(crate) fn endpoint(&self, server: &str) -> Result<Endpoint, transport::Error> {
+        tls::endpoint(server, self.verifier.as_ref())
+    }
+
+    pub(crate) async fn connect(&self, endpoint: Endpoint) -> Result<Channel, transport::Error> {
+        let Some(Proxy(proxy)) = &self.proxy else {
+            return endpoint.connect().await;
+        };
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        // Boxed, so that connections without a proxy do not reserve its memory.
+        Box::pin(endpoint.connect_with_connector(tunnel)).await
+    }
+}

@@ -1,0 +1,1 @@
+CREATE INDEX unread_chats ON chats (id) WHERE data ->> 'unread' > 0;
