@@ -5,6 +5,7 @@ import {
   type ChatView,
   type ConnectionState,
   type GroupRole,
+  isAppUser,
   isGroup,
   type MessageView,
   type Roost,
@@ -108,6 +109,23 @@ export function useMembers(chat: string): { user: string; role: GroupRole }[] | 
       ? (await roost.accounts.getGroup({ group: chat })).members
       : []
   return useQuery(chat, fetchValue, affectsChat(chat))
+}
+
+/** Returns the time at which a moderator's mute of this user in a group ends, while it lasts. */
+export function useMuteEnd(chat: string): number | undefined {
+  const fetchValue = async (roost: Roost) =>
+    isGroup(chat) && isAppUser(roost.account?.user ?? '') && !(await roost.getChat(chat)).hasLeft
+      ? Number((await roost.accounts.getGroup({ group: chat })).muteEndsMs)
+      : 0
+  const endsMs = useQuery(chat, fetchValue, affectsChat(chat)) ?? 0
+  const [, rerender] = useState(0)
+  useEffect(() => {
+    const remainingMs = endsMs - Date.now()
+    if (remainingMs <= 0 || remainingMs >= 2 ** 31) return
+    const timer = setTimeout(() => rerender(endsMs), remainingMs + 1)
+    return () => clearTimeout(timer)
+  }, [endsMs])
+  return endsMs > Date.now() ? endsMs : undefined
 }
 
 /**

@@ -21,6 +21,7 @@ import {
 import { type HistoryTransfer, isWithheld } from './core/history_state.js'
 import { addSignInNotice } from './core/inbox.js'
 import { deleteMessage, findReferenced, getOrCreateChat } from './core/messages.js'
+import { MIGRATIONS, migrate } from './core/migrations.js'
 import {
   abandonInFlight,
   type Draft,
@@ -43,7 +44,7 @@ import {
   updateProfile,
   type WriteTransaction,
 } from './core/store.js'
-import { enqueueDownload } from './core/transfer_state.js'
+import { cancelDownload, enqueueDownload, evictFile } from './core/transfer_state.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Subscription } from './gen/roost/v1/messaging_pb.js'
 import type { History } from './history/index.js'
@@ -107,6 +108,20 @@ export interface PinRequest {
   developmentPin?: string
 }
 
+/** Thrown if {@link Roost.findContacts} is interrupted, usually by the user's lookup budget. */
+export class IncompleteLookupError extends ServerError {
+  override name = 'IncompleteLookupError'
+  constructor(
+    { code, message, retryAfterMs, isRetryable }: ServerError,
+    /** The result for the numbers that were looked up. */
+    readonly found: FoundContact[],
+    /** The other numbers. */
+    readonly remaining: string[],
+  ) {
+    super(code, message, retryAfterMs, isRetryable)
+  }
+}
+
 type TransactionFn = (tx: WriteTransaction, account: Account) => Promise<void>
 
 /**
@@ -168,9 +183,10 @@ export class Roost {
    * Opens a client on a store and connects if the store has an account. Most callers use the `open`
    * function of the package instead.
    *
-   * @throws Error if the store cannot be read.
+   * @throws Error if the store cannot be read, or was written by a newer SDK.
    */
   static async open(options: RoostOptions): Promise<Roost> {
+    await migrate(options.store)
     const account = await options.store.read((tx) => getMetadata(tx, 'account'))
     const nodes = options.nodes.map((node) => node.replace(/\/$/, ''))
     return new Roost({ ...options, nodes }, account)
@@ -335,19 +351,19 @@ export class Roost {
    *
    * @param country ISO 3166-1 alpha-2 code for numbers without a country code. Defaults to the
    *   user's own country.
-   * @throws {@link ServerError} if the server rejects the request or no node is reachable.
+   * @throws {@link ServerError} if the server rejects the request or no node is reachable. After
+   *   the first 1,000 numbers, it is an {@link IncompleteLookupError} with the partial result.
    */
   async findContacts(phones: string[], country = ''): Promise<FoundContact[]> {
     const contacts: FoundContact[] = []
     for (let offset = 0; offset < phones.length; offset += PHONES_MAX) {
-      contacts.push(
-        ...(
-          await this.accounts.findContacts({
-            phones: phones.slice(offset, offset + PHONES_MAX),
-            country,
-          })
-        ).contacts,
-      )
+      const request = { phones: phones.slice(offset, offset + PHONES_MAX), country }
+      try {
+        contacts.push(...(await this.accounts.findContacts(request)).contacts)
+      } catch (error) {
+        if (offset === 0 || !(error instanceof ServerError)) throw error
+        throw new IncompleteLookupError(error, contacts, phones.slice(offset))
+      }
     }
     return contacts
   }
@@ -641,6 +657,32 @@ export class Roost {
     })
   }
 
+  /** Stops a download, and discards the part that has arrived. `download` starts it again. */
+  async cancelDownload({ chat, sortKey }: Message): Promise<void> {
+    await this.#update([chat], (tx) => cancelDownload(tx, chat, sortKey))
+  }
+
+  /** Turns automatic downloads on or off for later messages. The setting is stored. */
+  async setAutoDownload(isEnabled: boolean): Promise<void> {
+    await this.#options.store.write(async (tx) =>
+      setMetadata(tx, 'downloadsOnlyOnRequest', !isEnabled),
+    )
+  }
+
+  /**
+   * Frees the space of a message's file, and keeps the message. This may be the last copy: the
+   * server deletes a file once all devices have downloaded it.
+   *
+   * @returns False, and keeps the file, if the message is queued or can be resent.
+   */
+  async evictFile({ chat, sortKey }: Message): Promise<boolean> {
+    let isEvicted = true
+    await this.#update([chat], async (tx) => {
+      isEvicted = await evictFile(tx, chat, sortKey)
+    })
+    return isEvicted
+  }
+
   /**
    * Deletes a message on this device only. A queued message is withdrawn: it is never sent, or is
    * deleted for everyone if the server turns out to have it.
@@ -830,6 +872,7 @@ export class Roost {
       if (previousAccount && !isSameDevice(previousAccount, account))
         await resetDeviceState(tx, previousAccount)
       setMetadata(tx, 'account', account)
+      setMetadata(tx, 'version', MIGRATIONS.length)
       tx.delete('metadata', 'pendingKey')
       setMetadata(tx, 'accountFetch', Math.random())
     })

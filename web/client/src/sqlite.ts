@@ -120,7 +120,9 @@ class SqliteTransaction implements WriteTransaction {
     const result = this.#prepare(
       `SELECT row FROM "${table}" WHERE ${compare(table, key, '=')}`,
     ).get(...keyParts(key))
-    return result && deserialize(result.row as Uint8Array)
+    // Without its account, the store would let another user sign in next to these chats.
+    if (table === 'metadata') return result && deserialize(result.row as Uint8Array)
+    return result && decode<Tables[T]>(result.row)[0]
   }
 
   async scan<T extends Table>(
@@ -137,12 +139,17 @@ class SqliteTransaction implements WriteTransaction {
     const select = this.#prepare(
       `SELECT row FROM "${table}" WHERE ${conditions.join(' AND ')} ORDER BY ${orderBy.join()} LIMIT ?`,
     )
-    const rows = select.all(
-      ...keyParts(first ?? []),
-      ...keyParts(last ?? []),
-      limit === Infinity ? -1 : limit,
-    )
-    return rows.map(({ row }) => deserialize(row as Uint8Array))
+    // An undecodable row is skipped. It must not count, or callers would take it for the end.
+    for (let count = limit; ; ) {
+      const rows = select.all(
+        ...keyParts(first ?? []),
+        ...keyParts(last ?? []),
+        count === Infinity ? -1 : count,
+      )
+      const decoded = rows.flatMap(({ row }) => decode<Tables[T]>(row))
+      if (rows.length < count || decoded.length >= limit) return decoded.slice(0, limit)
+      count *= 2
+    }
   }
 
   put<T extends Table>(table: T, row: Tables[T]): void {
@@ -163,6 +170,15 @@ class SqliteTransaction implements WriteTransaction {
     const statement = this.#statements.get(sql) ?? this.database.prepare(sql)
     this.#statements.set(sql, statement)
     return statement
+  }
+}
+
+/** Returns a list with the decoded row, or an empty one if the row is damaged. */
+function decode<Row>(bytes: unknown): Row[] {
+  try {
+    return [deserialize(bytes as Uint8Array)]
+  } catch {
+    return []
   }
 }
 

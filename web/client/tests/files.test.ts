@@ -7,8 +7,13 @@ import { deleteMessage } from '../src/core/messages.js'
 import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
 import { listSendable } from '../src/core/resend_after_restore.js'
 import { rebase } from '../src/core/revisions.js'
-import type { Account, Message, Store } from '../src/core/store.js'
-import { deleteFile } from '../src/core/transfer_state.js'
+import { type Account, type Message, type Store, setMetadata } from '../src/core/store.js'
+import {
+  cancelDownload,
+  deleteFile,
+  enqueueDownload,
+  evictFile,
+} from '../src/core/transfer_state.js'
 import { FileTransfers } from '../src/file_transfers.js'
 import {
   Code,
@@ -271,6 +276,31 @@ test('an image is downloaded automatically, stored and released', async () => {
   const storedFiles = await store.read((tx) => tx.scan('files'))
   assert.ok(Buffer.from(storedFiles[0]?.bytes ?? []).equals(PHOTO))
   assert.deepEqual(server.released, ['lake'])
+})
+
+test('a download can be withheld, canceled and evicted, but an unsent file is kept', async () => {
+  const transferCount = async () => (await store.read((tx) => tx.scan('transfers'))).length
+  server.files.set('lake', { size: PHOTO.length, bytes: PHOTO, to: BOB })
+  await store.write(async (tx) => setMetadata(tx, 'downloadsOnlyOnRequest', true))
+  await receive('lake', PHOTO.length)
+  assert.equal(await transferCount(), 0)
+  const { sortKey, content } = (await message()) as Message
+  assert.ok(content.type === 'file')
+  const download = () => store.write(async (tx) => enqueueDownload(tx, BOB, sortKey, content.file))
+  await download()
+  await store.write((tx) => cancelDownload(tx, BOB, sortKey))
+  assert.equal(await transferCount(), 0)
+  await download()
+  await runLeader()
+  await send(CAROL)
+  const queued = (await message(CAROL)) as Message
+  assert.equal(await store.write((tx) => evictFile(tx, CAROL, queued.sortKey)), false)
+  assert.equal(await store.write((tx) => evictFile(tx, BOB, sortKey)), true)
+  const files = await store.read((tx) => tx.scan('files'))
+  assert.deepEqual(
+    files.map(({ chat }) => chat),
+    [CAROL],
+  )
 })
 
 test('an image that is too large to decode becomes a plain file', async () => {

@@ -3,10 +3,12 @@ import { spawnSync } from 'node:child_process'
 import { mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
 import { after, test } from 'node:test'
 import 'fake-indexeddb/auto'
+import { migrate } from '../src/core/migrations.js'
 import { markAmbiguousNames } from '../src/core/names.js'
-import type { Message, Store } from '../src/core/store.js'
+import { type Message, type Store, setMetadata, type WriteTransaction } from '../src/core/store.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { openSqlite } from '../src/sqlite.js'
 
@@ -132,5 +134,35 @@ test('SQLite: deleting a row erases its content and shrinks the file', async () 
     const bytes = await readFile(join(directory, name))
     assert.ok(!bytes.includes('secret') && bytes.length < 1e6, name)
   }
+  store.close()
+})
+
+test('a store is migrated once and atomically, and a newer one is refused', async () => {
+  const store = openSqlite(join(directory, 'migration'))
+  const add = (sortKey: number) => async (tx: WriteTransaction) =>
+    tx.put('messages', message('a', sortKey + (await tx.scan('messages')).length))
+  await store.write(async (tx) => setMetadata(tx, 'version', 1))
+  const steps = [add(10), add(20), add(30)]
+  await assert.rejects(migrate(store, [...steps, () => Promise.reject(new Error('crash'))]))
+  await Promise.all([migrate(store, steps), migrate(store, steps)])
+  assert.equal((await sortKeys(store, {})).length, 2)
+  await assert.rejects(migrate(store, steps.slice(1)), /newer SDK/)
+  store.close()
+})
+
+test('SQLite: an undecodable row does not fail or shorten a list', async () => {
+  const path = join(directory, 'damaged')
+  let store = openSqlite(path)
+  await store.write(async (tx) => {
+    for (const sortKey of [1, 2, 3, 4]) tx.put('messages', message('a', sortKey))
+  })
+  store.close()
+  const database = new DatabaseSync(path)
+  database.exec("UPDATE messages SET row = x'00' WHERE sortKey = 2")
+  database.close()
+  store = openSqlite(path)
+  const rows = await store.read((tx) => tx.scan('messages', { limit: 2 }))
+  assert.deepEqual(rows, [message('a', 1), message('a', 3)])
+  assert.equal(await store.read((tx) => tx.get('messages', ['a', 2])), undefined)
   store.close()
 })

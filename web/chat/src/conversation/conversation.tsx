@@ -24,10 +24,11 @@ import {
   useConnection,
   useDisplayName,
   useMembers,
+  useMuteEnd,
   useQuery,
   useRoost,
 } from '../hooks'
-import { strings } from '../i18n'
+import { formatMuteEnd, strings } from '../i18n'
 import { usePresenceLabel } from '../presence'
 import { chatInfoPath, navigate, navigateBack } from '../routes'
 import { type Attachments, useAttachments } from './attachment_tray'
@@ -88,7 +89,8 @@ export function Conversation({
   const role = useMembers(view?.onlyAdminsPost ? chat : '')?.find(
     ({ user }) => user === roost.account?.user,
   )?.role
-  const isReadOnly = role === GroupRole.MEMBER
+  const muteEndsMs = useMuteEnd(chat)
+  const isReadOnly = role === GroupRole.MEMBER || muteEndsMs !== undefined
   const canSend =
     view !== undefined &&
     !isReadOnly &&
@@ -136,7 +138,11 @@ export function Conversation({
       ) : view?.isMessageRequest ? (
         <MessageRequestPrompt chat={chat} addedBy={view.addedBy} />
       ) : isReadOnly ? (
-        <p className="hint">{strings.onlyAdminsPost}</p>
+        <p className="hint">
+          {muteEndsMs
+            ? strings.mutedByModerator(formatMuteEnd(muteEndsMs))
+            : strings.onlyAdminsPost}
+        </p>
       ) : (
         // Editing uses a separate composer instance, so that it does not overwrite the draft.
         canSend && (

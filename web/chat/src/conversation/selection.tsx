@@ -84,10 +84,15 @@ export function DeleteDialog(props: {
 }): ReactNode {
   const { chat, messages, isOpen, onDeleted, onClose } = props
   const roost = useRoost()
-  const isAdmin = useMembers(chat)?.some(
+  const members = useMembers(chat)
+  const isAdmin = members?.some(
     ({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER,
   )
   const canSend = use(CanSendContext)
+  // A member who cannot post can still delete their own messages.
+  const isMember = members?.some(({ user }) => user === roost.account?.user)
+  const canDelete = (message: MessageView) =>
+    canRevise(message) && (message.isOwn ? canSend || isMember : canSend && isAdmin)
   if (!isOpen) return null
   const action = (text: string, remove: (message: MessageView) => Promise<void>) => ({
     text,
@@ -95,7 +100,7 @@ export function DeleteDialog(props: {
     onPress: () => void Promise.all(messages.map(remove)).then(onDeleted),
   })
   const actions = [action(strings.deleteLocally, (message) => roost.deleteLocally(message))]
-  if (canSend && messages.every((message) => (message.isOwn || isAdmin) && canRevise(message)))
+  if (messages.every(canDelete))
     actions.unshift(
       action(strings.deleteForEveryone, (target) => roost.send(chat, { type: 'deletion', target })),
     )

@@ -3,7 +3,7 @@
 import type { Content, MessageView, Roost } from 'roost-client'
 import { displayName } from '../display_names'
 import { useQuery } from '../hooks'
-import { language, strings } from '../i18n'
+import { formatMuteEnd, language, strings } from '../i18n'
 
 export const isSystemEvent = ({ type }: Content): boolean =>
   type === 'group' || type === 'account' || type === 'gap'
@@ -34,7 +34,9 @@ async function systemEventText(roost: Roost, { content }: MessageView): Promise<
   const me = roost.account?.user
   const nameOf = async (id: string): Promise<string> =>
     id === me ? strings.you : displayName(id, (await roost.getChat(id)).profile)
-  const { by, added, removed, name: title, onlyAdminsPost } = content.change
+  const { by, added, removed, name: title, onlyAdminsPost, muteEndsMs } = content.change
+  if (muteEndsMs === 0) return strings.unmutedByModerator
+  if (muteEndsMs) return strings.mutedByModerator(formatMuteEnd(muteEndsMs))
   const author = await nameOf(by)
   // List this user first.
   const listNames = async (ids: string[]): Promise<string> =>

@@ -203,6 +203,9 @@ export const de: Strings = {
   restrictedPosts: (by: string) => `${by}: Nur noch Admins dürfen schreiben`,
   allowedPosts: (by: string) => `${by}: Alle Mitglieder dürfen schreiben`,
   onlyAdminsPost: 'Hier können nur Admins schreiben.',
+  mutedByModerator: (end: string) =>
+    `Die Moderation hat dich${end && ` bis ${end}`} stummgeschaltet`,
+  unmutedByModerator: 'Die Moderation hat deine Stummschaltung aufgehoben',
   inviteExpired: 'Dieser Link gilt nicht mehr. Bitte um einen neuen.',
   unnamedGroup: 'Gruppe',
   noSuchChat: 'diese Person oder Gruppe gibt es nicht',

@@ -200,6 +200,8 @@ export const en = {
   restrictedPosts: (by: string) => `${by} allowed only admins to send messages`,
   allowedPosts: (by: string) => `${by} allowed all members to send messages`,
   onlyAdminsPost: 'Only admins can send messages.',
+  mutedByModerator: (end: string) => `A moderator has muted you${end && ` until ${end}`}`,
+  unmutedByModerator: 'A moderator has lifted your mute',
   inviteExpired: 'This link no longer works. Ask for a new one.',
   unnamedGroup: 'Group',
   noSuchChat: 'this person or group does not exist',

@@ -78,6 +78,12 @@ export function formatDay(ms: number): string {
     : dateWithYearFormat.format(ms)
 }
 
+/** Formats the end of a mute. Returns an empty string if it has none. */
+export const formatMuteEnd = (ms: number): string =>
+  Number.isNaN(new Date(ms).getTime())
+    ? ''
+    : new Date(ms).toLocaleString(language, { dateStyle: 'medium', timeStyle: 'short' })
+
 const UNITS = ['kilobyte', 'megabyte', 'gigabyte'] as const
 
 /** Formats a size, such as "1.2 MB". */

@@ -31,7 +31,7 @@ import {
 } from './messages.js'
 import { markAmbiguousNames } from './names.js'
 import { resolveStatus } from './receipts.js'
-import { JUMP_SEQS_MIN } from './revisions.js'
+import { JUMP_SEQS_MIN, MODERATOR } from './revisions.js'
 import { type Cursor, covers, fromWire } from './session.js'
 import {
   type Account,
@@ -233,7 +233,7 @@ class EntryHandler {
   }
 
   async #handleMessage(chat: string): Promise<string | undefined> {
-    const by = this.envelope.from
+    const by = this.envelope.isModeration ? MODERATOR : this.envelope.from
     const meaning = meaningOf(this.envelope)
     switch (meaning.type) {
       case 'post': {
@@ -477,6 +477,7 @@ class EntryHandler {
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
     const postingRuleChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
+    if (notice.muteEndsMs !== undefined) change.muteEndsMs = Number(notice.muteEndsMs)
     if (postingRuleChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
     const noticePosition = this.queuePosition
     const message = { ...this.#buildMessage(chat, by, { type: 'group', change }), noticePosition }
@@ -663,5 +664,7 @@ async function handleReadOnOtherDevice(
 /** Returns the group's name if the notice does not change the members, roles or avatar. */
 function changedName(notice: GroupNotice): string | undefined {
   const isRename = notice.added.length + notice.removed.length + notice.roles.length === 0
-  return isRename && !notice.hasNewAvatar ? notice.name : undefined
+  return isRename && !notice.hasNewAvatar && notice.muteEndsMs === undefined
+    ? notice.name
+    : undefined
 }

@@ -20,6 +20,9 @@ import {
 } from './store.js'
 import { deleteFile, maybeAutoDownload } from './transfer_state.js'
 
+/** `Revision.by` for a deletion by the app's backend in a direct chat. No user has this id. */
+export const MODERATOR = '#moderator'
+
 /** Minimum size of the range of seqs that the server skips after a recovery or restore. */
 export const JUMP_SEQS_MIN = 2 ** 31
 
@@ -35,7 +38,7 @@ export function revise(
   const { content, author, chat, versions } = original
   if (content.type === 'deleted') return original
   // In a group, the server checks that the sender is the author or an admin.
-  if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
+  if (relation === Relation.DELETION && (by === author || by === MODERATOR || isGroup(chat))) {
     const deleted = { type: 'deleted', isBySelf: by === me } as const
     return { ...original, content: deleted, reactions: undefined, reply: undefined }
   }

@@ -229,6 +229,8 @@ export interface GroupChange {
   name?: string
   /** Set if the change restricts posting to admins or lifts that restriction. */
   onlyAdminsPost?: boolean
+  /** Set if a moderator has muted this user, or with 0, lifted the mute; see `Group.muteEndsMs`. */
+  muteEndsMs?: number
   added: string[]
   removed: string[]
 }
@@ -386,6 +388,10 @@ export interface Account {
 /** The values in the `metadata` table, keyed by name. */
 export interface Metadata {
   account: Account
+  /** The number of `MIGRATIONS` that the rows reflect. Set together with `account`. */
+  version: number
+  /** Set while the app has turned automatic downloads off. */
+  downloadsOnlyOnRequest: boolean
   /** Key of the device being added. A retry must use the same key. */
   pendingKey: { user: string; key: Uint8Array }
   cursor: Cursor

@@ -7,15 +7,16 @@
 
 import { encodeBody, isImage, mediaKind } from './body.js'
 import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
-import type {
-  Chat,
-  Content,
-  FileChunk,
-  FileInfo,
-  Message,
-  ReadTransaction,
-  Transfer,
-  WriteTransaction,
+import {
+  type Chat,
+  type Content,
+  type FileChunk,
+  type FileInfo,
+  getMetadata,
+  type Message,
+  type ReadTransaction,
+  type Transfer,
+  type WriteTransaction,
 } from './store.js'
 
 /** Larger images are downloaded only on request. */
@@ -43,8 +44,43 @@ export async function maybeAutoDownload(
     !file.isDownloaded &&
     !file.isExpired &&
     file.sizeBytes <= AUTO_DOWNLOAD_BYTES_MAX
-  if (shouldDownload && !(await tx.get('profiles', author))?.isBlocked)
+  if (
+    shouldDownload &&
+    !(await tx.get('profiles', author))?.isBlocked &&
+    !(await getMetadata(tx, 'downloadsOnlyOnRequest'))
+  )
     enqueueDownload(tx, chat, sortKey, file)
+}
+
+/** Stops a message's download, if it has one. The server keeps the file for this device. */
+export async function cancelDownload(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+): Promise<void> {
+  if ((await tx.get('transfers', [chat, sortKey]))?.type !== 'download') return
+  tx.delete('transfers', [chat, sortKey])
+  await takeFileChunks(tx, chat, sortKey)
+}
+
+/**
+ * Deletes the content of a message's file, unless it may still have to be uploaded. Returns whether
+ * no content is left.
+ */
+export async function evictFile(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+): Promise<boolean> {
+  const message = await tx.get('messages', [chat, sortKey])
+  if (message?.content.type !== 'file') return !(await tx.get('files', [chat, sortKey]))
+  const isSent = ['accepted', 'delivered', 'read'].includes(message.status?.type ?? 'read')
+  if (!isSent || (await tx.get('transfers', [chat, sortKey]))?.type === 'upload') return false
+  await cancelDownload(tx, chat, sortKey)
+  tx.delete('files', [chat, sortKey])
+  const file = { ...message.content.file, isDownloaded: false }
+  tx.put('messages', { ...message, content: { ...message.content, file } })
+  return true
 }
 
 export function enqueueDownload(

@@ -112,8 +112,11 @@ function toArchivedContent(content: Content): MessageInitShape<typeof MessageSch
       return { case: 'custom', value: toCustomMessage(content) }
     case 'deleted':
       return { case: 'deleted', value: { isByOwner: content.isBySelf } }
-    case 'group':
-      return { case: 'groupChange', value: content.change }
+    case 'group': {
+      const endsMs = content.change.muteEndsMs
+      const muteEndsMs = endsMs === undefined ? undefined : BigInt(endsMs)
+      return { case: 'groupChange', value: { ...content.change, muteEndsMs } }
+    }
     case 'redacted':
     case 'unsupported':
     case 'gap':
@@ -133,8 +136,10 @@ function fromArchivedContent({ content, author }: ArchivedMessage): Content {
     case 'deleted':
       return { type: 'deleted', isBySelf: content.value.isByOwner }
     case 'groupChange': {
-      const { name, onlyAdminsPost, added, removed } = content.value
-      return { type: 'group', change: { by: author, name, onlyAdminsPost, added, removed } }
+      const { name, onlyAdminsPost, muteEndsMs, added, removed } = content.value
+      const mute = muteEndsMs === undefined ? {} : { muteEndsMs: Number(muteEndsMs) }
+      const change = { by: author, name, onlyAdminsPost, added, removed, ...mute }
+      return { type: 'group', change }
     }
     case undefined:
       return { type: 'unsupported' }
