@@ -75,7 +75,7 @@ gateway:
 proxy:
   # The proxy's addresses or CIDR ranges. Nodes accept X-Forwarded-For only from these.
   trusted: []
-  # A second DNS name, for gRPC clients such as the native SDK. If empty, gRPC is not routed.
+  # A second DNS name, for gRPC clients such as the native SDK. Only an Ingress needs it.
   grpcHostname: ""
 
 networkPolicy:

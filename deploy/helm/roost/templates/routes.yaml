@@ -51,6 +51,15 @@ spec:
   parentRefs: {{- toYaml $.Values.gateway.parentRefs | nindent 2 }}
   hostnames: [{{ quote $host }}]
   rules:
+  {{- if not $isGrpc }}
+  # Native clients. Browsers call the same methods with another content type.
+  - matches:
+    - headers: [{name: content-type, value: application/grpc}]
+    backendRefs:
+    - name: {{ $name }}
+      port: {{ $.Values.service.ports.client }}
+    timeouts: {request: 0s}
+  {{- end }}
   - backendRefs:
     - name: {{ $name }}
       port: {{ get $.Values.service.ports $port }}
