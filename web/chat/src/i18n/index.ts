@@ -80,9 +80,7 @@ export function formatDay(ms: number): string {
 
 /** Formats the end of a mute. Returns an empty string if it has none. */
 export const formatMuteEnd = (ms: number): string =>
-  Number.isNaN(new Date(ms).getTime())
-    ? ''
-    : new Date(ms).toLocaleString(language, { dateStyle: 'medium', timeStyle: 'short' })
+  Number.isNaN(new Date(ms).getTime()) ? '' : `${dateWithYearFormat.format(ms)}, ${formatTime(ms)}`
 
 const UNITS = ['kilobyte', 'megabyte', 'gigabyte'] as const
 
