@@ -48,6 +48,7 @@ function seedChat({ page, phone }) {
       lastSortKey: count,
       unread: 0,
       isPinned: true,
+      state: { pinned: { isSet: true, changedMs: timestampMs } },
     })
     await new Promise((resolve) => (tx.oncomplete = resolve))
     request.result.close()
