@@ -9,11 +9,12 @@ use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
     Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
-    FinishBackupRequest, FinishUpgradeRequest, ListAccountsRequest, PauseMovesRequest,
-    ReadBackupRequest, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
-    RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest, SetNodeStateResponse,
-    SetShardTargetRequest, ShardLoss, StatusRequest, StatusResponse, SuspendAccountRequest,
-    UnlockAccountRequest, read_backup_request,
+    FinishBackupRequest, FinishUpgradeRequest, KeepBackupRequest, ListAccountsRequest,
+    PauseMovesRequest, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
+    RemoveAccountRequest, RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest,
+    SetNodeStateResponse, SetShardTargetRequest, ShardLoss, StatusRequest, StatusResponse,
+    SuspendAccountRequest, UnlockAccountRequest, UploadShardRequest, UploadShardResponse,
+    read_backup_request,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{NodeState, ServiceChange};
@@ -24,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum response size. Large enough for a status response, which lists every shard and replica.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Timeout for the next chunk of a backup. The server makes several attempts to fetch it.
+/// Timeout for a backup snapshot, and for its next chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error from an admin call.
@@ -421,14 +422,45 @@ impl Admin {
         .map(drop)
     }
 
-    /// Takes a backup snapshot of all user shards.
+    /// Takes a backup snapshot of all user shards. Call [`Admin::keep_backup`] while it is needed.
     ///
     /// # Errors
-    /// [`AdminError::Unavailable`] if a shard has no leader, or changes its leader during the
-    /// snapshot.
+    /// [`AdminError::Unavailable`] if a shard has no leader, or splits during the snapshot.
     pub async fn begin_backup(&self) -> Result<BackupSnapshot, AdminError> {
-        self.call(BeginBackupRequest {}, async |mut client, request| {
+        let response = self.call(BeginBackupRequest {}, async |mut client, request| {
             client.begin_backup(request).await
+        });
+        let snapshot = next_message(&mut response.await?).await?;
+        snapshot.ok_or_else(|| ServerError::new(Code::Unavailable, "the response is empty").into())
+    }
+
+    /// Has the nodes keep a backup snapshot for another five minutes, or delete it.
+    ///
+    /// # Errors
+    /// Only the [common errors](Self#common-errors).
+    pub async fn keep_backup(&self, snapshot_id: u64, is_needed: bool) -> Result<(), AdminError> {
+        let request = KeepBackupRequest {
+            snapshot_id,
+            is_needed,
+        };
+        self.call(request, async |mut client, request| {
+            client.keep_backup(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Starts a node's upload of a shard to a bucket, or returns its progress. Repeat the call
+    /// until the response has a result.
+    ///
+    /// # Errors
+    /// [`AdminError::Unavailable`] if that node does not respond.
+    pub async fn upload_shard(
+        &self,
+        request: UploadShardRequest,
+    ) -> Result<UploadShardResponse, AdminError> {
+        self.call(request, async |mut client, request| {
+            client.upload_shard(request).await
         })
         .await
     }
@@ -485,17 +517,20 @@ impl BackupChunks {
     /// # Errors
     /// - [`AdminError::Unavailable`] if no chunk arrives within 60 s, the connection drops, or the
     ///   node that holds the snapshot is unreachable.
-    /// - [`AdminError::Rejected`] with `NOT_DELIVERED` if no node can read the file.
+    /// - [`AdminError::Rejected`] with `NOT_DELIVERED` if no node can read the file, or
+    ///   `NOT_FOUND` if the node no longer has the snapshot.
     /// - [`AdminError::Internal`] if the node fails to read the snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>, AdminError> {
-        let timed_out =
-            |_| ServerError::new(Code::Unavailable, "timed out waiting for the next chunk");
-        let chunk = tokio::time::timeout(CHUNK_TIMEOUT, self.0.message()).await;
-        let chunk = chunk
-            .map_err(timed_out)?
-            .map_err(|status| convert_status("the server", &status))?;
-        Ok(chunk.map(|chunk| chunk.bytes))
+        Ok(next_message(&mut self.0).await?.map(|chunk| chunk.bytes))
     }
+}
+
+async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, AdminError> {
+    let timed_out = |_| ServerError::new(Code::Unavailable, "timed out waiting for the server");
+    let message = tokio::time::timeout(CHUNK_TIMEOUT, stream.message()).await;
+    message
+        .map_err(timed_out)?
+        .map_err(|status| convert_status("the server", &status))
 }
 
 fn convert_status(server: &str, status: &Status) -> AdminError {

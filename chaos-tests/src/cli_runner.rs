@@ -42,6 +42,7 @@ pub struct Cli {
     token: Option<PathBuf>,
     ca: Option<PathBuf>,
     env: Vec<(String, String)>,
+    timeout: Duration,
 }
 
 /// The result of a finished command.
@@ -90,6 +91,7 @@ impl Cli {
             token: Some(token),
             ca: None,
             env: Vec::new(),
+            timeout: COMMAND_TIMEOUT,
         })
     }
 
@@ -188,6 +190,15 @@ impl Cli {
         command
     }
 
+    /// Returns a CLI whose commands may run for this long.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self {
+            timeout,
+            ..self.clone()
+        }
+    }
+
     /// Runs a command to completion.
     ///
     /// # Errors
@@ -197,7 +208,7 @@ impl Cli {
             .command(args)
             .spawn()
             .context("failed to start roost")?;
-        collect_output(child, args.join(" "), COMMAND_TIMEOUT).await
+        collect_output(child, args.join(" "), self.timeout).await
     }
 
     /// Runs a command to completion with `input` on its stdin.
@@ -216,7 +227,7 @@ impl Cli {
             let _ = stdin.write_all(input).await;
         };
         let (output, ()) =
-            futures::join!(collect_output(child, args.join(" "), COMMAND_TIMEOUT), feed);
+            futures::join!(collect_output(child, args.join(" "), self.timeout), feed);
         output
     }
 

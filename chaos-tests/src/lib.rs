@@ -21,6 +21,7 @@ pub mod nemesis;
 pub mod peer_tls_decryption;
 pub mod recording_client;
 pub mod runner;
+pub mod seaweedfs;
 pub mod test_cluster;
 pub mod workload;
 pub mod xmpp_client;

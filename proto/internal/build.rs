@@ -50,6 +50,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.peer.v1.MediaLookupResponse.media")
         .boxed(".roost.peer.v1.ShardRequest.request.ephemeral")
         .boxed(".roost.peer.v1.Push.push.ephemeral")
+        .boxed(".roost.peer.v1.Request.request.upload_shard")
         // Boxed because most messages leave these fields unset.
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")

@@ -99,6 +99,20 @@ pub(crate) fn helm(workspace: &Workspace) -> Option<Command> {
     conda_tool(workspace, "helm", "kubernetes-helm=4")
 }
 
+/// Returns the path of the SeaweedFS binary: `ROOST_WEED`, or a download from conda-forge.
+///
+/// # Errors
+///
+/// Fails if the download fails.
+pub(crate) fn seaweedfs(workspace: &Workspace) -> Result<PathBuf> {
+    let prefix = workspace.target.join("tools/seaweedfs");
+    let binary = std::env::var_os("ROOST_WEED").map_or(prefix.join("bin/weed"), PathBuf::from);
+    if !binary.exists() {
+        conda::create(&prefix, &["seaweedfs=4"]).context("set ROOST_WEED to a SeaweedFS binary")?;
+    }
+    Ok(binary)
+}
+
 /// Returns a command that runs a tool in the workspace root, or `None` if it is neither on the
 /// `PATH` nor installable from conda-forge.
 fn conda_tool(workspace: &Workspace, name: &str, package: &str) -> Option<Command> {

@@ -1,5 +1,5 @@
-//! Measures the numbers quoted in `docs/BACKUPS.md`: backup and restore throughput, and message
-//! latency during a backup.
+//! Measures the numbers quoted in `docs/BACKUPS.md`: backup and restore throughput, how they and
+//! splits scale with the nodes, and message latency during a backup.
 
 use std::fs;
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use rand::RngCore as _;
-use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::backups::{Backups, start_empty_nodes};
 use roost_chaos_tests::cli_runner;
+use roost_chaos_tests::seaweedfs::SeaweedFs;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
@@ -117,4 +118,58 @@ async fn large_backup_under_load_is_restored() -> Result<()> {
     ensure!(restored_cluster.queued_entries(&users[USERS - 1]).await? > QUEUED_MESSAGES as u64);
     restored_cluster.finish().await?;
     cluster.finish().await
+}
+
+/// Prints how long three and six nodes take to back up, restore and double the same data, with a
+/// per-node rate so low that CPUs do not matter.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
+async fn backup_restore_and_doubling_on_three_and_six_nodes() -> Result<()> {
+    const RATE: &str = "[raft]\nsnapshot_bytes_per_second = 1048576";
+    let s3_server = SeaweedFs::start().await?;
+    for nodes in [3, 6] {
+        let setup = Setup::nodes(nodes).shards(32).toml(RATE);
+        let mut cluster = TestCluster::prepare(setup, |config| config)?;
+        let backups = s3_server
+            .create_repository(&mut cluster, &nodes.to_string())
+            .await?;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
+        let sender = cluster.add_device("+4915199999999", "phone").await?;
+        let client = Client::connect(cluster.client_options(&sender))?;
+        let users = Vec::from_iter((0..640).map(|number| format!("+491510000{number:04}")));
+        for user in &users {
+            cluster.add_device(user, "phone").await?;
+            try_join_all((0..4).map(|_| send(&client, user, 32_000))).await?;
+        }
+        client.close().await;
+        let backups = Backups {
+            cli: backups.cli.timeout(Duration::from_secs(900)),
+            ..backups
+        };
+        let start = Instant::now();
+        backups
+            .run(&["backup"], &[])
+            .await?
+            .expect(cli_runner::OK)?;
+        println!("{nodes} nodes back up in {:.1?}", start.elapsed());
+        start_empty_nodes(&mut cluster).await?;
+        let start = Instant::now();
+        backups
+            .restore_to_nodes(&cluster, &[])
+            .await?
+            .expect(cli_runner::OK)?;
+        cluster.local.wait_ready().await?;
+        println!("{nodes} nodes restore in {:.1?}", start.elapsed());
+        let start = Instant::now();
+        backups
+            .cli
+            .run(&["shard", "double"])
+            .await?
+            .expect(cli_runner::OK)?;
+        println!("{nodes} nodes double in {:.1?}", start.elapsed());
+        ensure!(cluster.queued_entries(&users[0]).await? >= 4);
+        cluster.tear_down().await?;
+    }
+    Ok(())
 }

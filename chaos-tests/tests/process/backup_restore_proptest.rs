@@ -1,5 +1,6 @@
 //! Random sequences of backups, failed backups, corruption, prunes, restores and recoveries,
-//! interleaved with messages, groups and files.
+//! interleaved with messages, groups and files. Backups to a bucket and restores from it also run
+//! on several nodes in parallel, while nodes are killed and shards split.
 //!
 //! Two invariants must hold throughout: the last good backup can be restored, and no message is
 //! reported as delivered unless it arrived. Set `PROPTEST_RNG_SEED` to select a different sequence.
@@ -15,7 +16,8 @@ use futures::StreamExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::backups::{Backups, start_empty_nodes};
+use roost_chaos_tests::seaweedfs::SeaweedFs;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::{cli_runner, test_cluster};
 use roost_client::wire::accounts::ChangeGroupRequest;
@@ -24,6 +26,7 @@ use roost_client::{
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::backups::{account_client, restore, upload};
 use crate::media::file_content;
@@ -31,6 +34,11 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 20_000;
 const RETENTION: [&str; 2] = ["--keep-last", "2"];
+/// Index of the repository in a bucket. The ones before it are directories.
+const BUCKET: usize = 2;
+/// With this rate, files of [`BALLAST_BYTES`] make parallel backups and restores last seconds.
+const SLOW_TRANSFERS: &str = "[raft]\nsnapshot_bytes_per_second = 1048576";
+const BALLAST_BYTES: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -40,6 +48,8 @@ enum Step {
     Prune,
     Restore,
     Recover,
+    ParallelBackup,
+    ParallelRestore,
 }
 
 /// The messages that a cluster, or a backup of it, must be able to deliver to Bob.
@@ -79,6 +89,9 @@ struct Fixture {
     durable: DurableData,
     sent_count: usize,
     tasks: JoinSet<()>,
+    /// Number of kills that hit a running parallel backup, and a running parallel restore.
+    kill_counts: [u32; 2],
+    _s3_server: SeaweedFs,
 }
 
 #[tokio::test]
@@ -92,7 +105,9 @@ async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message_slow()
         (Step::FailedBackup, 2),
         (Step::Corrupt, 3),
         (Step::Prune, 3),
-        (Step::Restore, 7),
+        (Step::Restore, 5),
+        (Step::ParallelBackup, 3),
+        (Step::ParallelRestore, 3),
     ] {
         steps.extend(std::iter::repeat_n(step, count));
     }
@@ -103,14 +118,20 @@ async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message_slow()
         result.with_context(|| format!("PROPTEST_RNG_SEED={seed}, step {number}: {step:?}"))?;
     }
     fixture.check_delivery().await?;
+    println!(
+        "kills during backups and restores: {:?}",
+        fixture.kill_counts
+    );
+    ensure!(!fixture.kill_counts.contains(&0), "the kills came too late");
     fixture.cluster.tear_down().await
 }
 
 impl Fixture {
     async fn new(seed: u64) -> Result<Self> {
-        let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(2), |config| {
-            config.bootstrap_nodes(1)
-        })?;
+        let setup = Setup::nodes(3).shards(2).toml(SLOW_TRANSFERS);
+        let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(1))?;
+        let s3_server = SeaweedFs::start().await?;
+        let bucket = s3_server.create_repository(&mut cluster, "test").await?;
         cluster.restart(1).await?;
         let mut devices = Vec::new();
         for user in [ANN, BOB, CAROL] {
@@ -143,9 +164,10 @@ impl Fixture {
             .create_group("Team", vec![BOB.to_owned()])
             .await?;
         let mut repositories = Vec::new();
-        for _ in 0..2 {
+        let directory = async || Backups::create(&cluster).await;
+        for backups in [directory().await?, directory().await?, bucket] {
             repositories.push(Repository {
-                backups: Backups::create(&cluster).await?,
+                backups,
                 contents: BTreeMap::new(),
                 last_good: None,
             });
@@ -162,9 +184,14 @@ impl Fixture {
             sent_count: 0,
             tasks,
             cluster,
+            kill_counts: [0; 2],
+            _s3_server: s3_server,
         };
-        for index in 0..2 {
+        for index in 0..=BUCKET {
             fixture.generate_traffic().await?;
+            if index == BUCKET {
+                upload(&fixture.cluster, &fixture.ann.0, BALLAST_BYTES).await?;
+            }
             fixture.backup(index).await?;
             fixture.check_repository(index, false).await?;
         }
@@ -173,7 +200,11 @@ impl Fixture {
 
     async fn run_step(&mut self, step: Step) -> Result<()> {
         self.generate_traffic().await?;
-        let index = self.rng.random_range(0..self.repositories.len());
+        let index = match step {
+            Step::ParallelBackup | Step::ParallelRestore => BUCKET,
+            Step::FailedBackup | Step::Corrupt => self.rng.random_range(0..BUCKET),
+            _ => self.rng.random_range(0..=BUCKET),
+        };
         let backups = self.repositories[index].backups.clone();
         match step {
             Step::Backup => self.backup(index).await?,
@@ -187,10 +218,12 @@ impl Fixture {
             ),
             Step::Restore => self.restore(index).await?,
             Step::Recover => self.recover().await?,
+            Step::ParallelBackup => self.back_up_in_parallel().await?,
+            Step::ParallelRestore => self.restore_in_parallel().await?,
         }
         self.check_repository(index, matches!(step, Step::Corrupt))
             .await?;
-        if matches!(step, Step::Restore | Step::Recover) {
+        if matches!(step, Step::Restore | Step::ParallelRestore | Step::Recover) {
             self.check_delivery().await?;
         }
         self.check_receipts()
@@ -302,11 +335,74 @@ impl Fixture {
         Ok(())
     }
 
-    /// Grows the cluster to three nodes, lets node 1 fall behind, and then recovers from the loss
-    /// of the other two nodes.
-    async fn recover(&mut self) -> Result<()> {
-        for node_number in 2..=3 {
-            self.cluster.restart(node_number).await?;
+    /// Backs up three nodes while their shards split and one of them is killed.
+    async fn back_up_in_parallel(&mut self) -> Result<()> {
+        self.grow().await?;
+        upload(&self.cluster, &self.ann.0, BALLAST_BYTES).await?;
+        let backups = self.repositories[BUCKET].backups.clone();
+        self.start_splits().await?;
+        sleep(Duration::from_millis(self.rng.random_range(0..2_000))).await;
+        let output = self
+            .with_kill(0, backups.run(&["backup"], &RETENTION))
+            .await?;
+        output.expect(cli_runner::OK)?;
+        let newest = list_backups(&backups).await?.pop().unwrap_or_default();
+        ensure!(is_intact(&backups, &newest).await?, "{newest} is corrupt");
+        Ok(self.cluster.local.wait_ready().await?)
+    }
+
+    /// Restores to three nodes while one of them and the command are killed, and splits at once.
+    async fn restore_in_parallel(&mut self) -> Result<()> {
+        let repository = &self.repositories[BUCKET];
+        let name = repository.last_good.clone().context("no good backup")?;
+        let (backups, options) = (repository.backups.clone(), ["--backup", &name]);
+        self.durable = repository.contents[&name].clone();
+        start_empty_nodes(&mut self.cluster).await?;
+        let delay = Duration::from_millis(self.rng.random_range(0..1_500));
+        drop(timeout(delay, backups.restore_to_nodes(&self.cluster, &options)).await);
+        let restore = backups.restore_to_nodes(&self.cluster, &options);
+        self.with_kill(1, restore).await?.expect(cli_runner::OK)?;
+        self.cluster.local.wait_ready().await?;
+        self.start_splits().await
+    }
+
+    async fn start_splits(&self) -> Result<()> {
+        let admin = self.cluster.admin()?;
+        let count = admin.status().await?.shards.len() as u32;
+        // The count includes the meta shard, so this is the next doubling.
+        Ok(admin
+            .set_shard_target(count.next_power_of_two().min(16))
+            .await?)
+    }
+
+    /// Kills and restarts a random node soon after `work` has started.
+    async fn with_kill<T>(
+        &mut self,
+        kind: usize,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        let delay = Duration::from_millis(self.rng.random_range(100..1_800));
+        let node = self.rng.random_range(1..=3);
+        if let Ok(result) = timeout(delay, &mut work).await {
+            return result;
+        }
+        self.kill_counts[kind] += 1;
+        self.cluster.kill(node).await?;
+        self.cluster.local.node_mut(node).start()?;
+        work.await
+    }
+
+    /// Starts the missing nodes with empty disks, and waits until they have their replicas.
+    async fn grow(&mut self) -> Result<()> {
+        for number in 2..=3 {
+            let node = self.cluster.local.node_mut(number);
+            if !node.is_running() {
+                if node.data_dir().exists() {
+                    fs::remove_dir_all(node.data_dir())?;
+                }
+                self.cluster.restart(number).await?;
+            }
         }
         let cluster = &self.cluster;
         let has_grown = async || {
@@ -318,11 +414,17 @@ impl Fixture {
             Ok((has_no_moves && cluster.is_fully_replicated(3).await?).then_some(()))
         };
         poll_until(
-            STEP_TIMEOUT,
+            4 * STEP_TIMEOUT,
             "every shard to have three replicas",
             has_grown,
         )
-        .await?;
+        .await
+    }
+
+    /// Grows the cluster to three nodes, lets node 1 fall behind, and then recovers from the loss
+    /// of the other two nodes.
+    async fn recover(&mut self) -> Result<()> {
+        self.grow().await?;
         self.cluster.kill(1).await?;
         let durable = self.durable.clone();
         self.generate_traffic().await?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::backups::{Backups, start_empty_nodes};
 use roost_chaos_tests::cli_runner::{Cli, Output};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::{cli_runner, test_cluster};
@@ -236,14 +236,15 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
         .expect(cli_runner::OK)?;
     let target = TestCluster::prepare(setup(), |config| config)?;
     let node = target.local.node(1);
-    let objects = [
+    let mut objects = [
         list_objects(&backups, "backups")?,
         list_objects(&backups, "files")?,
     ]
     .concat();
+    objects.retain(|object| !object.ends_with("finished"));
     ensure!(
-        objects.len() == 4,
-        "expected two shards, a file and the manifest: {objects:?}"
+        objects.len() == 6,
+        "expected two shards, their file lists, a file and the manifest: {objects:?}"
     );
     for object in objects {
         let original = fs::read(&object)?;
@@ -620,7 +621,7 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
         "the backup finished before the crash"
     );
     ensure!(
-        output.stderr.contains("copying and verifying files: "),
+        output.stderr.contains("copying and verifying"),
         "no progress was reported"
     );
     ensure!(
@@ -628,6 +629,44 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
         "{}",
         output.stdout
     );
+    cluster.finish().await
+}
+
+/// The nodes upload their shards to a bucket and download them again. Until all have finished, none
+/// serves, even after a restart without `cluster.restore`.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn nodes_back_up_and_restore_their_own_shards() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(2), |config| config)?;
+    bucket.configure(&mut cluster);
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let file = upload(&cluster, &ann, FILE_BYTES).await?;
+    send(&cluster, &ann, BOB, "queued").await?;
+    let mut backups = Backups::create(&cluster).await?;
+    backups.cli = backups.cli.env(bucket.env());
+    "s3://pictures/backups".clone_into(&mut backups.location);
+    cluster.kill(3).await?;
+    for command in [&["backup", "init"][..], &["backup"]] {
+        backups.run(command, &[]).await?.expect(cli_runner::OK)?;
+    }
+
+    start_empty_nodes(&mut cluster).await?;
+    cluster.local.kill_all().await?;
+    cluster.local.start_all()?;
+    for _ in 0..2 {
+        let output = backups.restore_to_nodes(&cluster, &[]).await?;
+        output.expect(cli_runner::OK)?;
+    }
+    cluster.local.wait_ready().await?;
+    cluster.kill(2).await?;
+    ensure!(receive(&cluster, &bob, &[], "queued").await?.0 == ["queued"]);
+    let account = account_client(&cluster, &bob)?;
+    let path = account.download(ANN, &file, cluster.directory(), |_, _| ());
+    ensure!(fs::read(path.await?)? == file_content(FILE_BYTES));
     cluster.finish().await
 }
 

@@ -28,6 +28,7 @@ mod forward_compatibility;
 mod groups;
 mod health_and_reflection;
 mod interactive_cli;
+mod interrupted_admin_commands;
 mod invalid_connections;
 mod kills;
 mod mcabber;

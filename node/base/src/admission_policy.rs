@@ -433,6 +433,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::Expire(_)
         | Command::RevokeTokens(_)
         | Command::OutboxTrim(_)
+        | Command::PauseTrimming(_)
         | Command::SweepDedupEntries(_)
         | Command::CheckConsistency(_)
         | Command::Bootstrap(_)

@@ -137,6 +137,12 @@ impl AuditLog {
         Self(data_dir.join("admin.log"))
     }
 
+    /// Returns the path of the log file, which may not exist.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// Appends records and syncs them. Blocks the calling thread.
     ///
     /// # Errors

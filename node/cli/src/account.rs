@@ -180,27 +180,23 @@ async fn remove(
 ) -> Result<Exit, Failure> {
     let dir = server.credentials_dir()?;
     let admin = admin.admin(server)?;
-    // Update the server first: if the command is interrupted here, rerunning it removes the
-    // credentials.
     let result = match device {
         Some(device) => admin.remove_device(user, device).await,
         None => admin.remove_account(user).await,
     };
-    // Keep the local credentials: they may belong to another cluster and hold the only key to a
-    // device there.
     if let Err(AdminError::Rejected(rejection)) = &result
         && rejection.code == Code::NotFound
-        && !Credentials::list_devices(&dir, user)?.is_empty()
     {
-        let credentials_path = dir.join(user);
-        return Err(Failure::new(
-            Exit::Rejected,
-            format!(
-                "{rejection}; the credentials in {} belong to another cluster: delete them if \
-                 that cluster no longer exists",
-                credentials_path.display()
-            ),
-        ));
+        let mut message =
+            format!("{rejection}; if an earlier command removed it, nothing is left to do");
+        // They may hold the only key to a device in another cluster.
+        if !Credentials::list_devices(&dir, user)?.is_empty() {
+            let path = dir.join(user).display().to_string();
+            message += &format!(
+                ". The credentials in {path} are kept, in case they belong to another cluster"
+            );
+        }
+        return Err(Failure::new(Exit::Rejected, message));
     }
     result?;
     match device {

@@ -121,7 +121,8 @@ enum Command {
     /// Write an encrypted backup of the running cluster to a repository (requires the admin token),
     /// or create, list, verify or prune a repository.
     Backup(backup::Args),
-    /// Restore a backup into an empty data directory, as the first node of a new cluster.
+    /// Restore a backup as a new cluster: to the waiting nodes if cluster.restore is set, and
+    /// otherwise into an empty data directory. If interrupted, rerun the command to complete it.
     Restore(backup::RestoreArgs),
     /// List or delete files that old clusters left in the media bucket.
     Bucket(bucket_cleanup::Args),

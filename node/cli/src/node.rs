@@ -29,7 +29,8 @@ pub(crate) struct Args {
     /// Print all settings and their values, including the cluster tokens, and exit.
     #[arg(long)]
     dump_config: bool,
-    /// Validate the settings and exit. Unlike `roost doctor`, this does not examine the host.
+    /// Validate the settings, and the certificate and keys that they refer to, and exit. Unlike
+    /// `roost doctor`, this does not examine the host.
     #[arg(long, conflicts_with = "dump_config")]
     check_config: bool,
 }
@@ -67,6 +68,8 @@ fn environment() -> impl Iterator<Item = (String, String)> {
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let config = args.settings.load()?;
     if args.check_config {
+        let result = node::preflight(&config).await;
+        result.map_err(|error| Failure::usage(format!("{error:#}")))?;
         writeln!(std::io::stdout(), "the settings are valid")?;
         return Ok(Exit::Done);
     }

@@ -1,5 +1,5 @@
-//! `roost node list`, `drain`, `resume` and `remove`: admin commands for the nodes of a running
-//! cluster.
+//! `roost node list`, `ok-to-stop`, `drain`, `resume` and `remove`: admin commands for the nodes
+//! of a running cluster.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
 use roost_base::ids::ShardId;
-use roost_proto::admin::{Node, ShardLoss, StatusResponse};
+use roost_proto::admin::{Node, Shard, ShardLoss, StatusResponse};
 use roost_proto::storage::NodeState;
 use serde_json::json;
 
@@ -30,6 +30,9 @@ pub(crate) enum Action {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// Check that each of the node's shards would keep a healthy majority without it. Shards with
+    /// fewer than three replicas cannot, so they only need their other replica to be healthy.
+    OkToStop(NodeArgs),
     /// Before maintenance: transfer leadership of the node's shards to other nodes. The node keeps
     /// its replicas and continues to serve its clients. Waits until all other nodes are healthy, so
     /// that this one can be stopped.
@@ -63,6 +66,11 @@ pub(crate) struct NodeArgs {
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     match action {
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
+        Action::OkToStop(node) => {
+            check_ok_to_stop(&node.admin.admin(server)?.status().await?, &node.name)?;
+            writeln!(std::io::stdout(), "{} can be stopped", node.name)?;
+            Ok(Exit::Done)
+        }
         Action::Drain(node) => drain(&node.name, &node.admin.admin(server)?).await,
         Action::Resume(node) => {
             node.admin
@@ -88,13 +96,39 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
     }
 }
 
+fn check_ok_to_stop(status: &StatusResponse, name: &str) -> Result<(), Failure> {
+    let is_target = |node: &Node| node.name == name || node.id == name;
+    if !status.nodes.iter().any(is_target) {
+        let reason = format!("node {name} is not in the cluster; see `roost node list`");
+        return Err(Failure::new(Exit::Rejected, reason));
+    }
+    for shard in &status.shards {
+        let is_host = |node: &&Node| shard.replicas.iter().any(|it| it.node == node.id);
+        let hosts = status.nodes.iter().filter(is_host);
+        let others = Vec::from_iter(hosts.clone().filter(|node| !is_target(node)).cloned());
+        let needed = (shard.replicas.len() / 2 + 1).min(shard.replicas.len().saturating_sub(1));
+        let problems = problems(&others);
+        if hosts.count() > others.len() && others.len() - problems.len() < needed {
+            let (shard, problems) = (ShardId(shard.id), problems.join("; "));
+            let reason = format!("do not stop {name}, because shard {shard} needs it: {problems}");
+            return Err(Failure::new(Exit::Unavailable, reason));
+        }
+    }
+    Ok(())
+}
+
 async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
     let id = admin.set_node_state(name, NodeState::Drained).await?;
     let mut last_progress = String::new();
     loop {
         let status = poll_status(admin).await?;
         let caution = fault_tolerance_caution(&status);
-        let problems = problems_of_other_nodes(status, &id);
+        let is_stuck = |it: &Shard| it.leader == id && has_serving_follower(&status, it);
+        let is_leading = status.shards.iter().any(is_stuck);
+        let mut problems = problems_of_other_nodes(status, &id);
+        if problems.is_empty() && is_leading {
+            problems = "it still leads a shard".to_owned();
+        }
         if problems.is_empty() {
             if let Some(caution) = caution {
                 eprintln!("warning: {caution}");
@@ -108,6 +142,16 @@ async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
         )
         .await;
     }
+}
+
+/// Whether a node that is not drained could take over a shard's leadership.
+fn has_serving_follower(status: &StatusResponse, shard: &Shard) -> bool {
+    let is_serving = |id: &str| {
+        let mut nodes = status.nodes.iter();
+        nodes.any(|node| node.id == id && node.state() == NodeState::Serving)
+    };
+    let mut replicas = shard.replicas.iter();
+    replicas.any(|replica| replica.node != shard.leader && is_serving(&replica.node))
 }
 
 async fn dry_run(name: &str, admin: &Admin) -> Result<Exit, Failure> {
@@ -333,5 +377,51 @@ fn warn_about_files(name: &str, state: NodeState, status: &StatusResponse) {
              some user files (lost: {lost}, missing copies: {missing}); see RoostFilesLost in the \
              runbook"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::admin::Replica;
+
+    use super::*;
+
+    #[test]
+    fn node_may_stop_only_if_its_shards_keep_a_majority() {
+        // Each letter is a node, and each word lists the nodes of a shard.
+        for (shards, unhealthy, expected) in [
+            ("abc", "", true),
+            ("abc", "a", true),
+            ("abc", "b", false),
+            ("abc", "bc", false),
+            ("abc cde", "e", true),
+            ("abc ade", "e", false),
+            ("abcde", "e", true),
+            ("abcde", "de", false),
+            ("a", "", true),
+            ("ab", "b", false),
+        ] {
+            let node = |name: char| Node {
+                id: name.into(),
+                name: name.into(),
+                problem: unhealthy.matches(name).collect(),
+                ..Node::default()
+            };
+            let replica = |name: char| Replica {
+                node: name.into(),
+                ..Replica::default()
+            };
+            let shard = |names: &str| Shard {
+                replicas: names.chars().map(replica).collect(),
+                ..Shard::default()
+            };
+            let status = StatusResponse {
+                nodes: "abcde".chars().map(node).collect(),
+                shards: shards.split(' ').map(shard).collect(),
+                ..StatusResponse::default()
+            };
+            let is_ok = check_ok_to_stop(&status, "a").is_ok();
+            assert_eq!(is_ok, expected, "{shards} without {unhealthy}");
+        }
     }
 }

@@ -35,6 +35,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         return Ok(Exit::Done);
     }
     let code = stdin::prompt_secret("New code (6 to 64 characters)").await?;
+    if code.is_empty() {
+        return Err(Failure::usage(
+            "the new code is empty; to remove the lock, use --remove",
+        ));
+    }
     if std::io::stdin().is_terminal() && stdin::prompt_secret("Repeat the new code").await? != code
     {
         return Err(Failure::usage(
@@ -42,10 +47,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         ));
     }
     account.set_registration_lock(&code, &current_code).await?;
-    writeln!(
-        out,
-        "set the registration lock for {user}; an account's first lock takes effect after 7 days"
-    )?;
+    let note = match current_code.is_empty() {
+        true => "; an account's first lock takes effect after 7 days",
+        false => "",
+    };
+    writeln!(out, "set the registration lock for {user}{note}")?;
     Ok(Exit::Done)
 }
 

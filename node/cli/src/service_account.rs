@@ -157,7 +157,8 @@ async fn revoke(
         .unwrap_or_default();
     if existing.tokens.iter().all(|token| token.name != name) {
         let message = format!(
-            "{0} has no token named {name}; list its tokens with `roost account service {0}`",
+            "{0} has no token named {name}; if an earlier command removed it, nothing is left to \
+             do. List its tokens with `roost account service {0}`",
             service.user
         );
         return Err(Failure::new(Exit::Rejected, message));

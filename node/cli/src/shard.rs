@@ -1,7 +1,8 @@
 //! `roost shard`: admin commands for shards.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
@@ -18,8 +19,17 @@ const ROLLBACK_WARNING: &str = "warning: a recovered shard loses its most recent
 /// Interval between polls while a shard's data is being copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time allowed for a new shard to appear in the placement.
-const CHILD_REPORT_TIME: Duration = Duration::from_secs(3);
+/// Interval between status checks. Each one queries every node.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time allowed for a recovered shard to apply a split that was left in its log.
+const SPLIT_TIME: Duration = Duration::from_secs(3);
+
+/// Time allowed for the shards to be available after the last recovery.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of attempts to recover each of several shards.
+const ATTEMPTS_MAX: u32 = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -90,6 +100,16 @@ enum ShardSelector {
 }
 
 impl ShardSelector {
+    /// Returns the selected shards that are down. The meta shard comes first, because it records
+    /// the other shards' recoveries.
+    fn down_shards(self, status: &StatusResponse) -> Vec<ShardId> {
+        let shards = status.shards.iter().filter(|shard| is_down(shard));
+        let mut shards: Vec<_> = shards.map(|shard| ShardId(shard.id)).collect();
+        shards.retain(|shard| self == Self::All || self == Self::One(*shard));
+        shards.sort_by_key(|shard| *shard != ShardId::META);
+        shards
+    }
+
     fn parse(text: &str) -> Result<Self, String> {
         match text {
             "all" => Ok(Self::All),
@@ -194,8 +214,6 @@ async fn follow_splits(
     initial_status: &StatusResponse,
     target: u32,
 ) -> Result<Exit, Failure> {
-    /// Interval between progress checks. Each one queries every node.
-    const STATUS_INTERVAL: Duration = Duration::from_secs(1);
     let mut out = std::io::stdout();
     let mut shards = user_shard_count(initial_status);
     let mut warnings: Vec<String> = Vec::new();
@@ -233,69 +251,76 @@ pub(crate) fn user_shard_count(status: &StatusResponse) -> u32 {
     shards.filter(|shard| shard.id != ShardId::META.0).count() as u32
 }
 
+/// Recovers the selected shards, and verifies that they are available.
 async fn recover(
-    shard: ShardSelector,
+    selector: ShardSelector,
     request: &RecoverShardRequest,
     admin: &Admin,
 ) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
     eprintln!("{ROLLBACK_WARNING}");
-    let (mut shards, status) = match shard {
-        ShardSelector::One(shard) => {
-            let response = recover_one(shard, request, admin).await?;
-            writeln!(out, "{}", format_recovery(shard, &response))?;
-            return Ok(Exit::Done);
+    let (mut attempts, mut errors) = (BTreeMap::new(), BTreeMap::new());
+    if let ShardSelector::One(shard) = selector {
+        let response = recover_one(shard, request, admin).await?;
+        writeln!(out, "{}", format_recovery(shard, &response))?;
+        attempts.insert(shard, ATTEMPTS_MAX);
+    }
+    let mut last_attempt = Instant::now();
+    // A recovery may complete a split, whose child also lacks a majority, so look again after each
+    // round.
+    loop {
+        let status = admin.status().await?;
+        let down = selector.down_shards(&status);
+        let mut is_settled = !status.has_unlisted_shard || selector != ShardSelector::All;
+        is_settled &= status.target_shards == 0 || last_attempt.elapsed() >= SPLIT_TIME;
+        errors.retain(|shard, _| down.contains(shard));
+        for &shard in &down {
+            let count = attempts.entry(shard).or_insert(0);
+            if *count >= ATTEMPTS_MAX {
+                is_settled &= errors.contains_key(&shard);
+                continue;
+            }
+            match recover_one(shard, request, admin).await {
+                Ok(response) => {
+                    writeln!(out, "{}", format_recovery(shard, &response))?;
+                    errors.remove(&shard);
+                    *count = ATTEMPTS_MAX;
+                }
+                Err(error) if shard == ShardId::META && !request.dry_run => {
+                    return Err(error.into());
+                }
+                Err(error) => {
+                    errors.insert(shard, error);
+                    *count += 1;
+                }
+            }
+            (is_settled, last_attempt) = (false, Instant::now());
         }
-        ShardSelector::All => {
-            let status = admin.status().await?;
-            let down_shards = status.shards.iter().filter(|shard| is_down(shard));
-            let mut shards: Vec<ShardId> = down_shards.map(|shard| ShardId(shard.id)).collect();
-            // Recover the meta shard first, because it records the other shards' recoveries.
-            shards.sort_by_key(|shard| *shard != ShardId::META);
-            (shards, status)
+        if is_settled || request.dry_run {
+            break;
         }
-    };
-    if shards.is_empty() {
+        if last_attempt.elapsed() > VERIFY_TIMEOUT {
+            let reason = "not all shards are available yet; see `roost status`, and run this \
+                          command again";
+            return Err(Failure::new(Exit::TimedOut, reason));
+        }
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+    for (shard, error) in &errors {
+        writeln!(out, "failed to recover shard {shard}: {error}")?;
+    }
+    if !errors.is_empty() {
+        let reason = format!(
+            "failed to recover {} of {} shards",
+            errors.len(),
+            attempts.len()
+        );
+        return Err(Failure::new(Exit::Rejected, reason));
+    }
+    if attempts.is_empty() {
         writeln!(out, "every shard has a leader; nothing was changed")?;
     }
-    let mut failure_count = 0;
-    let mut done_count = 0;
-    while let Some(&shard) = shards.get(done_count) {
-        match recover_one(shard, request, admin).await {
-            Ok(response) => writeln!(out, "{}", format_recovery(shard, &response))?,
-            Err(error) if shard == ShardId::META && !request.dry_run => return Err(error.into()),
-            Err(error) => {
-                failure_count += 1;
-                writeln!(out, "failed to recover shard {shard}: {error}")?;
-            }
-        }
-        done_count += 1;
-        if done_count == shards.len() && status.target_shards > 0 && !request.dry_run {
-            // The recovery may have completed a split, whose child also lacks a majority.
-            tokio::time::sleep(CHILD_REPORT_TIME).await;
-            let new_status = admin.status().await?;
-            let is_new = |id: u32| status.shards.iter().all(|old| old.id != id);
-            let children = new_status
-                .shards
-                .iter()
-                .filter(|it| is_new(it.id) && is_down(it));
-            let children: Vec<_> = children
-                .map(|it| ShardId(it.id))
-                .filter(|id| !shards.contains(id))
-                .collect();
-            shards.extend(children);
-        }
-    }
-    match failure_count {
-        0 => Ok(Exit::Done),
-        _ => Err(Failure::new(
-            Exit::Rejected,
-            format!(
-                "failed to recover {failure_count} of {} shards",
-                shards.len()
-            ),
-        )),
-    }
+    Ok(Exit::Done)
 }
 
 /// Returns whether a shard is unable to commit. Having a leader is not enough: a leader still reports

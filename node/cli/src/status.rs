@@ -132,9 +132,9 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
 
 pub(crate) fn to_text(status: &StatusResponse) -> String {
     let labels = node_labels(&status.nodes);
-    let label = |id: &str| labels.get(id).copied().unwrap_or(id).to_owned();
+    let label = |id: &str| labels.get(id).map_or(id, String::as_str).to_owned();
     let mut text = format!("cluster {} epoch {}\n", status.cluster_id, status.epoch);
-    for node in &status.nodes {
+    for node in (status.nodes.iter()).filter(|node| !is_replaced(node, &status.nodes)) {
         let ready = if node.ready { "ready" } else { "NOT READY" };
         text += &format!("node {} {} {ready}\n", node.name, node.address);
     }
@@ -210,7 +210,13 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
 pub(crate) fn problems(nodes: &[Node]) -> Vec<String> {
     let unhealthy_nodes = nodes.iter().filter(|node| !node.problem.is_empty());
     unhealthy_nodes
-        .map(|node| format!("{} {}", node.name, node.problem))
+        .map(|node| match is_replaced(node, nodes) {
+            true => format!(
+                "{} has a new disk, which has yet to replace the old one",
+                node.name
+            ),
+            false => format!("{} {}", node.name, node.problem),
+        })
         .collect()
 }
 
@@ -231,18 +237,23 @@ fn format_health(status: &StatusResponse) -> String {
     }
 }
 
+/// Whether a node is gone, and one with a new disk runs under its name.
+fn is_replaced(node: &Node, nodes: &[Node]) -> bool {
+    let is_successor = |other: &Node| other.name == node.name && other.load.is_some();
+    node.load.is_none() && nodes.iter().any(is_successor)
+}
+
 /// Returns each node's display label by node id: its name, or its address if the name is not
 /// unique.
-fn node_labels(nodes: &[Node]) -> BTreeMap<&str, &str> {
+fn node_labels(nodes: &[Node]) -> BTreeMap<&str, String> {
     let mut names: BTreeMap<&str, usize> = BTreeMap::new();
-    for node in nodes {
+    for node in nodes.iter().filter(|node| !is_replaced(node, nodes)) {
         *names.entry(&node.name).or_default() += 1;
     }
-    let mut labels = BTreeMap::new();
-    for node in nodes {
-        let is_unique = names.get(node.name.as_str()) == Some(&1);
-        let label = if is_unique { &node.name } else { &node.address };
-        labels.insert(node.id.as_str(), label.as_str());
-    }
-    labels
+    let label = |node: &Node| match names.get(node.name.as_str()) {
+        _ if is_replaced(node, nodes) => format!("{} (old disk)", node.name),
+        Some(1) => node.name.clone(),
+        _ => node.address.clone(),
+    };
+    nodes.iter().map(|it| (it.id.as_str(), label(it))).collect()
 }

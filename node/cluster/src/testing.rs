@@ -403,3 +403,19 @@ pub fn accept_all(request: &Request) -> Option<Response> {
         }),
     }
 }
+
+/// Returns the initial placement of a cluster with three replicas per shard.
+///
+/// # Panics
+/// Panics if either number is 0.
+#[must_use]
+pub fn placement(nodes: u8, shards: u32) -> crate::context::Placement {
+    let records = (0..nodes).map(|number| roost_proto::storage::NodeRecord {
+        id: NodeId::from_random([number; 16]).to_string(),
+        ..Default::default()
+    });
+    let (id, token_hash) = (String::new(), bytes::Bytes::new());
+    let plan = roost_state::placement::plan(id, records.collect(), shards, 3, token_hash);
+    let state = roost_state::placement::initial_state(&plan.expect("the plan should be valid"));
+    crate::context::Placement::from_state(&state).expect("the node ids should be valid")
+}

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 
 use super::{Outcome, Plan, SEED_VARIABLE, passed, skipped};
 use crate::system_packages::{ensure_browsers, ensure_test_tools, is_root, path_with_node};
-use crate::tools::nextest;
+use crate::tools::{nextest, seaweedfs};
 use crate::workspace::{NODE_TESTS, Profile, Workspace, output, run};
 use crate::{chaos, sdk, web};
 
@@ -49,6 +49,7 @@ pub(super) fn slow(workspace: &Workspace, plan: &Plan) -> Result<()> {
     let fast = workspace.prepare(Profile::Fast)?;
     let mut tests = process_tests(&fast, plan, "slow", "all()")?;
     tests.arg("--tests");
+    tests.env("ROOST_WEED", seaweedfs(workspace)?);
     tests.env("ROOST_SDK", sdk::build(workspace, &[])?);
     run(tests.env("ROOST_BIN", fast.build_roost()?))
 }

@@ -303,6 +303,13 @@ impl ClusterSecret {
         hash(&self.secret, "service", &[service.as_bytes()])
     }
 
+    /// Derives the key of a file in a backup repository from its id and SHA-256. The nodes forget
+    /// the digest when the file is deleted, and can then no longer read that copy.
+    #[must_use]
+    pub fn backup_file_key(&self, id: &str, digest: &[u8]) -> [u8; 32] {
+        hash(&self.secret, "backup file", &[id.as_bytes(), digest])
+    }
+
     /// Derives the secret that signs a service account's webhook requests.
     #[must_use]
     pub fn webhook_secret(&self, service: &str, salt: u64) -> String {

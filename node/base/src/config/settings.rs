@@ -292,6 +292,10 @@ section! {
         /// peer address can replace it. The node is not replaced while a shard still needs its
         /// disk. Once replaced, the old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
+        /// Makes a node with an empty data directory wait for
+        /// [`roost restore`](BACKUPS.md#restore) instead of creating an empty cluster. It keeps
+        /// waiting even if this setting is then removed. No effect on members of a cluster.
+        restore: bool = false;
     }
 }
 

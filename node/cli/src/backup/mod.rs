@@ -52,7 +52,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct RepositoryArgs {
     /// A directory, or a URL such as s3://bucket/path. S3 credentials are read from
-    /// AWS_ACCESS_KEY_ID and the other AWS environment variables.
+    /// AWS_ACCESS_KEY_ID and the other AWS environment variables, which the nodes need too.
     #[arg(value_name = "REPOSITORY")]
     location: String,
     /// File containing the backup encryption key; generate one with `roost token`. Keep a copy
@@ -189,10 +189,10 @@ async fn write(
     let warn = |error: &anyhow::Error| eprintln!("retrying: {error:#}");
     let work = repository.with_lock(async |lock| {
         let started_at = Instant::now();
-        let completed_backup =
-            backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
-        let (name, manifest) = (&completed_backup.name, &completed_backup.manifest);
-        let bytes = manifest.shard_bytes.iter().sum::<u64>() + completed_backup.new_file_bytes;
+        let Backup { name, manifest, .. } =
+            &backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
+        let shards = manifest.shards.iter();
+        let bytes: u64 = shards.map(|it| it.state_bytes + it.new_file_bytes).sum();
         output.print_line(format!("backup {name}: {}", format_summary(manifest)))?;
         output.print_line(format!(
             "copied and verified {}",
@@ -200,7 +200,7 @@ async fn write(
         ))?;
         output.set("backup", output::backup_json(name, manifest));
         output.set("copied_bytes", bytes);
-        if !completed_backup.is_intact {
+        if backup::file_totals(manifest).missing > 0 {
             return Ok(false);
         }
         // Record the backup before pruning, so that a failed prune does not also trigger the
@@ -257,8 +257,8 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
         .map_err(to_failure)?;
     for name in repository.list_backups().await.map_err(to_failure)? {
         let read = async {
-            let mut manifest = repository.read_manifest(&name).await?;
-            anyhow::Ok((verifier.verify(&name, &mut manifest).await?, manifest))
+            let mut backup = Backup::open(&repository, name.clone()).await?;
+            anyhow::Ok((verifier.verify(&mut backup).await?, backup.manifest))
         };
         let (text, value) = match read.await {
             Ok((damage, manifest)) => {

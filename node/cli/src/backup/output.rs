@@ -3,8 +3,8 @@
 use std::io::{self, Write as _, stdout};
 use std::time::Instant;
 
-use roost_proto::storage::{BackupManifest, FileStatus};
-use roost_server::backup::{Name, Plan, Verdict};
+use roost_proto::storage::BackupManifest;
+use roost_server::backup::{Name, Plan, Verdict, file_totals};
 use serde_json::{Map, Value, json};
 
 use crate::exit_code::{Exit, Failure};
@@ -98,38 +98,37 @@ impl Output {
 }
 
 pub(super) fn backup_json(name: &Name, manifest: &BackupManifest) -> Value {
+    let files = file_totals(manifest);
     json!({
         "name": name.to_string(),
         "number": name.sequence,
         "time": format_time(name.time_s * 1_000),
         "cluster": manifest.cluster_id,
-        "shards": manifest.shard_bytes.len(),
-        "state_bytes": manifest.shard_bytes.iter().sum::<u64>(),
-        "files": file_sizes(manifest, FileStatus::Stored).count(),
-        "file_bytes": file_sizes(manifest, FileStatus::Stored).sum::<u64>(),
-        "missing_files": file_sizes(manifest, FileStatus::Missing).count(),
-        "lost_files": file_sizes(manifest, FileStatus::Lost).count(),
+        "shards": manifest.shards.len(),
+        "state_bytes": state_bytes(manifest),
+        "files": files.stored,
+        "file_bytes": files.stored_bytes,
+        "missing_files": files.missing,
+        "lost_files": files.lost,
     })
 }
 
 pub(super) fn format_summary(manifest: &BackupManifest) -> String {
+    let files = file_totals(manifest);
     let text = format!(
         "cluster {}, {} ({:.1} MB), {} ({:.1} MB)",
         manifest.cluster_id,
-        format_count(manifest.shard_bytes.len() as u64, "shard"),
-        megabytes(manifest.shard_bytes.iter().sum()),
-        format_count(
-            file_sizes(manifest, FileStatus::Stored).count() as u64,
-            "file"
-        ),
-        megabytes(file_sizes(manifest, FileStatus::Stored).sum()),
+        format_count(manifest.shards.len() as u64, "shard"),
+        megabytes(state_bytes(manifest)),
+        format_count(files.stored, "file"),
+        megabytes(files.stored_bytes),
     );
-    let note = |status, label| match file_sizes(manifest, status).count() {
+    let note = |count, label| match count {
         0 => String::new(),
         1 => format!(", 1 file is {label}"),
         count => format!(", {count} files are {label}"),
     };
-    text + &note(FileStatus::Missing, "MISSING") + &note(FileStatus::Lost, "LOST")
+    text + &note(files.missing, "MISSING") + &note(files.lost, "LOST")
 }
 
 pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {
@@ -137,12 +136,8 @@ pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {
     format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
 }
 
-/// Returns the sizes of the files in the given state.
-fn file_sizes(manifest: &BackupManifest, status: FileStatus) -> impl Iterator<Item = u64> {
-    let files = manifest.files.iter();
-    files
-        .filter(move |file| file.status() == status)
-        .map(|file| file.size)
+fn state_bytes(manifest: &BackupManifest) -> u64 {
+    manifest.shards.iter().map(|shard| shard.state_bytes).sum()
 }
 
 fn megabytes(bytes: u64) -> f64 {

@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use roost_proto::storage::FileStatus;
 use roost_server::backup::audit_log_replay::{Entry, Replay, Verdict};
-use roost_server::backup::{Backup, Name, Repository};
+use roost_server::backup::{Backup, Name, Repository, file_totals};
 use roost_server::node;
 use serde_json::{Value, json};
 
@@ -31,6 +30,10 @@ pub(crate) struct Args {
     /// else.
     #[arg(long)]
     without_lost_files: bool,
+    /// With cluster.restore: the peer address of a waiting node that is not in
+    /// cluster.initial_nodes. May be repeated.
+    #[arg(long, value_name = "HOST:PORT")]
+    node: Vec<String>,
     #[command(flatten)]
     settings: Settings,
 }
@@ -54,13 +57,26 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
             return Err(to_failure(error));
         }
     };
-    let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
+    let options = node::RestoreOptions {
+        allows_missing_files: args.without_lost_files,
+        nodes: args.node,
+    };
+    let restore = node::restore(&config, &mut backup, &mut replay, &options);
     let restore_summary = with_progress(&repository, restore)
         .await
         .map_err(to_failure)?;
 
     let (name, manifest) = (&backup.name, &backup.manifest);
     let mut output = Output::new(args.selection.repository.json);
+    if restore_summary.is_repeated {
+        let cluster = restore_summary.cluster_id;
+        output.print_line(format!(
+            "restored backup {name} in an earlier run, as cluster {cluster}; nothing was changed"
+        ))?;
+        output.set("backup", output::backup_json(name, manifest));
+        output.set("cluster", cluster);
+        return output.finish(Ok(()));
+    }
     output.print_line(format!(
         "restored backup {name}: {}",
         format_summary(manifest)
@@ -83,14 +99,19 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     } else {
         ", except those that were replayed"
     };
+    let next_step = if config.cluster.restore {
+        "The nodes are now serving"
+    } else {
+        "Start this node with the same settings, then start any other nodes with empty data \
+         directories"
+    };
     output.print_line(format!(
         "All changes since {} have been rolled back{replay_hint}: removed devices, erased \
          accounts and revoked tokens are active again, and accounts and blocks added since then \
          are lost.\nNext: unless this is a rehearsal on an isolated host, make sure that all \
-         nodes of the old cluster are stopped. Start this node with the same settings, then start \
-         any other nodes with empty data directories. The new admin token will be in {}.",
+         nodes of the old cluster are stopped. {next_step}. The new admin token is in each node's \
+         data directory.",
         format_time(manifest.time_ms),
-        config.data_dir.join("admin.token").display(),
     ))?;
     output.set("backup", output::backup_json(name, manifest));
     output.set("cluster", restore_summary.cluster_id);
@@ -100,8 +121,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         "replay",
         replay.entries().iter().map(entry_json).collect::<Vec<_>>(),
     );
-    let is_left_out = |status| matches!(status, FileStatus::Missing | FileStatus::Lost);
-    if manifest.files.iter().any(|file| is_left_out(file.status())) {
+    let files = file_totals(manifest);
+    if files.missing + files.lost > 0 {
         eprintln!(
             "warning: some files were not restored. The old cluster's disks or bucket may hold \
              their only copies"

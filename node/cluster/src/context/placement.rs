@@ -49,7 +49,8 @@ pub struct Placement {
     new_shards: BTreeSet<ShardId>,
     nodes: BTreeMap<NodeId, NodeRecord>,
     node_states: BTreeMap<NodeId, NodeState>,
-    retired_nodes: BTreeSet<NodeId>,
+    /// The nodes that have left, oldest first, with their names.
+    retired_nodes: Vec<(NodeId, String)>,
     moves: Vec<Move>,
 }
 
@@ -78,7 +79,8 @@ impl Placement {
             nodes.insert(id, record);
             node_states.insert(id, member.state());
         }
-        let retired_nodes = state.retired_nodes.iter().map(|id| NodeId::parse(id));
+        let retired_nodes = state.retired_nodes.iter();
+        let retired_nodes = retired_nodes.map(|it| Ok((NodeId::parse(&it.id)?, it.name.clone())));
         Ok(Self {
             epoch: state.epoch,
             cluster_id: state.cluster_id.clone(),
@@ -157,7 +159,16 @@ impl Placement {
     /// the node is never readmitted.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.retired_nodes.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
+        self.retired_nodes.iter().any(|(id, _)| *id == node)
+            || self.node_state(node) == Some(NodeState::Lost)
+    }
+
+    /// Returns the last node with this name or id that has left the cluster.
+    #[must_use]
+    pub fn retired_node(&self, name: &str) -> Option<NodeId> {
+        let mut nodes = self.retired_nodes.iter();
+        let node = nodes.rfind(|(id, other)| other == name || id.to_string() == name);
+        node.map(|(id, _)| *id)
     }
 
     /// Returns the moves in progress, at most one per shard.

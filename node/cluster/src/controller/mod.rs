@@ -28,7 +28,7 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::value;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::context::NodeContext;
+use crate::context::{NodeContext, Placement};
 use crate::peer::Lane;
 use crate::replica::Replica;
 use crate::replica::clock::HealthReading;
@@ -48,6 +48,10 @@ const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(60);
 const PREFERRED_TRANSFERS_MAX: usize = 4;
 /// See [`PREFERRED_TRANSFERS_MAX`].
 const REPLICAS_PER_TRANSFER: usize = 64;
+
+/// Number of other nodes that a node probes in addition to those that it shares a shard with. They
+/// are its sample of the cluster's clocks, disks and sessions.
+const SAMPLED_PEERS: usize = 16;
 
 /// The controller of one node.
 pub struct Controller {
@@ -147,7 +151,7 @@ impl Controller {
     fn update_clock_warning(&self) {
         let warning = "the wall clock differs too much from that of most other nodes, so this node \
              will not lead any shards; correct its clock";
-        let is_skewed = self.is_clock_skewed(&self.all_nodes());
+        let is_skewed = self.is_clock_skewed(&self.watched_nodes());
         let warning = is_skewed.then(|| warning.to_owned());
         self.context.health.set_warning("clock", warning);
     }
@@ -179,16 +183,15 @@ impl Controller {
         }
     }
 
-    /// Reads the clock and health of every other node. Returns true if every node, except for lost
-    /// nodes, responded and is not shutting down.
+    /// Reads the clock and health of the [`watched_peers`]. Returns true if all of them, except for
+    /// lost nodes, responded and are not shutting down.
     async fn probe_peers(&self) -> bool {
         let placement = self.router.placement();
-        let peer_ids: Vec<NodeId> = placement
-            .nodes()
-            .keys()
-            .copied()
-            .filter(|node| *node != self.context.node_id)
-            .collect();
+        // The meta shard's leader plans for all nodes, and a joining node may replace any of them.
+        let watches_all = self.router.replicas.get(ShardId::META).is_some()
+            || !self.context.join_requests.pending().is_empty();
+        let peer_ids = watched_peers(&placement, self.context.node_id, watches_all);
+        self.router.replicas.peer_health.retain(&peer_ids);
         let readings = peer_ids.iter().map(|node| async {
             let sent_at = Instant::now();
             self.router.replicas.peer_health.record_probe(*node);
@@ -223,7 +226,7 @@ impl Controller {
             Some(reading)
         });
         let readings = futures::future::join_all(readings).await;
-        if let Some(offset_ms) = self.clock_offset_ms(&self.all_nodes()) {
+        if let Some(offset_ms) = self.clock_offset_ms(&self.watched_nodes()) {
             metrics::CLOCK_OFFSET
                 .handle()
                 .set(offset_ms as f64 / 1_000.0);
@@ -233,8 +236,13 @@ impl Controller {
         })
     }
 
-    fn all_nodes(&self) -> BTreeSet<NodeId> {
-        self.router.placement().nodes().keys().copied().collect()
+    /// Returns this node and the nodes that it probes.
+    fn watched_nodes(&self) -> BTreeSet<NodeId> {
+        let (placement, health) = (self.router.placement(), &self.router.replicas.peer_health);
+        let nodes = placement.nodes().keys().copied();
+        nodes
+            .filter(|node| *node == self.context.node_id || health.is_watched(*node))
+            .collect()
     }
 
     fn clock_offset_ms(&self, nodes: &BTreeSet<NodeId>) -> Option<i64> {
@@ -418,6 +426,28 @@ impl Controller {
     }
 }
 
+/// Returns the other nodes whose health `local` must know. Unless it `watches_all`, their number
+/// depends on its replicas, not on the size of the cluster.
+fn watched_peers(placement: &Placement, local: NodeId, watches_all: bool) -> BTreeSet<NodeId> {
+    let nodes = placement.nodes();
+    let successors = nodes.range(local..).chain(nodes.range(..local));
+    let successors = successors.map(|(id, _)| *id).filter(|id| *id != local);
+    let count = if watches_all {
+        usize::MAX
+    } else {
+        SAMPLED_PEERS
+    };
+    let mut peers: BTreeSet<NodeId> = successors.take(count).collect();
+    for shard in placement.all_shards() {
+        let target = (placement.move_of(shard)).and_then(|it| NodeId::parse(&it.node).ok());
+        let hosts = placement.hosts(shard).chain(target);
+        if hosts.clone().any(|node| node == local) {
+            peers.extend(hosts.filter(|node| *node != local));
+        }
+    }
+    peers
+}
+
 /// Transfers leadership of every shard that this node leads to other nodes. Called before shutdown.
 pub async fn transfer_all_leaders(router: &Router) {
     let (local_node, peers) = (router.context.node_id, &*router.peers);
@@ -437,4 +467,27 @@ pub async fn transfer_all_leaders(router: &Router) {
         }
     });
     futures::future::join_all(transfers).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probes_cover_shared_shards_and_do_not_grow_with_the_cluster() {
+        for nodes in [3, 17, 64, 255] {
+            let placement = crate::testing::placement(nodes, u32::from(nodes));
+            for &node in placement.nodes().keys() {
+                let peers = watched_peers(&placement, node, false);
+                let shards = placement.all_shards().map(|shard| placement.hosts(shard));
+                let shared: Vec<_> = shards
+                    .filter(|it| it.clone().any(|id| id == node))
+                    .collect();
+                assert!(peers.len() >= SAMPLED_PEERS.min(usize::from(nodes) - 1));
+                assert!(peers.len() <= SAMPLED_PEERS + 2 * shared.len());
+                let mut hosts = shared.into_iter().flatten();
+                assert!(hosts.all(|host| (host == node) != peers.contains(&host)));
+            }
+        }
+    }
 }

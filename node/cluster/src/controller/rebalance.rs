@@ -46,7 +46,9 @@ impl ClusterView {
             if node == context.node_id {
                 !context.health.disk_low() && !context.health.is_stopping()
             } else {
-                peer_health.can_lead(node)
+                // Only the planner's view must be exact. Other nodes use theirs to explain it.
+                let is_planner = router.replicas.get(ShardId::META).is_some();
+                peer_health.can_lead(node) || !(is_planner || peer_health.is_watched(node))
             }
         });
         for node in &mut view.nodes {

@@ -1,9 +1,11 @@
-//! Splits shards one at a time until the cluster has its target number of shards.
+//! Splits shards until the cluster has its target number of shards.
 //!
-//! The leader of the next parent has every replica copy its state, and then proposes `Split`. Any
+//! The leader of each upcoming parent has every replica copy its state. Many shards do so at once,
+//! but they propose `Split` one at a time, in order. Any
 //! node that has a replica of the child reports it to the meta shard. All progress is derived from
 //! the replicas and the placement, so a new leader or a restarted node simply continues.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use tokio::time::timeout;
 
 use super::ROUND_INTERVAL;
 use super::join_requests::propose_change;
+use crate::context::Placement;
 use crate::peer::Lane;
 use crate::replica::{Replica, reader};
 use crate::router::Router;
@@ -25,8 +28,54 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for all replicas to receive the leader's log, once their copies are complete.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs a round periodically and after each relevant event. Never returns.
+/// Maximum number of shards that a node copies for splits that have not happened yet. Each needs
+/// the space for a second copy of the shard.
+const COPIES_PER_NODE_MAX: usize = 4;
+
+/// Prepares and runs the splits of the shards that this node leads. Never returns.
 pub(super) async fn run(router: Arc<Router>) {
+    tokio::join!(split_in_order(&router), prepare_ahead(&router));
+}
+
+/// Advances the copies for later splits, and keeps complete ones from being discarded.
+async fn prepare_ahead(router: &Router) {
+    loop {
+        let children = upcoming_children(&router.placement());
+        let steps = children.into_iter().skip(1).map(async |child| {
+            let parent = router.replicas.get(child.parent()?)?;
+            if !parent.is_serving() || parent.view().has_split(child) {
+                return None;
+            }
+            // An error is reported once it is this shard's turn.
+            let members = check_ready(router, &parent).await.ok()?;
+            prepare_all(router, &members, child).await.ok()
+        });
+        if !join_all(steps).await.contains(&Some(false)) {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the next children whose parents may copy their state now, in order. A child stays in the
+/// list until it exists, unless replicas move.
+fn upcoming_children(placement: &Placement) -> Vec<ShardId> {
+    let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let last = placement.target_shards.min(2 * placement.shards);
+    let children = (placement.shards..last).map(ShardId).filter(|child| {
+        let parent = child.or_ancestor(placement.shards);
+        let mut has_room = parent.next_child(placement.shards) == Some(*child);
+        for node in placement.hosts(parent) {
+            let count = copies.entry(node).or_default();
+            *count += 1;
+            has_room &= *count <= COPIES_PER_NODE_MAX;
+        }
+        has_room
+    });
+    children.collect()
+}
+
+/// Runs a round periodically and after each relevant event.
+async fn split_in_order(router: &Router) {
     let mut placements = router.context.placements.subscribe();
     let mut last_warning = None;
     loop {
@@ -35,7 +84,7 @@ pub(super) async fn run(router: Arc<Router>) {
             () = router.replicas.child_opened.notified() => {}
             Ok(()) = placements.changed() => {}
         }
-        let warning = run_round(&router).await.err();
+        let warning = run_round(router).await.err();
         if let Some(reason) = warning.as_ref().filter(|_| warning != last_warning) {
             tracing::info!(reason, "a shard split is waiting");
         }
@@ -78,12 +127,7 @@ async fn split(router: &Router, parent: &Replica, child: ShardId) -> Result<(), 
         if !is_wanted(router, child) {
             return Ok(());
         }
-        let copies = members.iter().map(|it| prepare(router, *it, child));
-        if try_join_all(copies)
-            .await?
-            .iter()
-            .all(|is_complete| *is_complete)
-        {
+        if prepare_all(router, &members, child).await? {
             break members;
         }
         router.context.health.set_warning("split", None);
@@ -140,6 +184,16 @@ async fn check_ready(
     }
 }
 
+/// Advances the copies of all members. Returns whether they are complete.
+async fn prepare_all(
+    router: &Router,
+    members: &[(ReplicaId, NodeId)],
+    child: ShardId,
+) -> Result<bool, String> {
+    let copies = members.iter().map(|it| prepare(router, *it, child));
+    Ok(!try_join_all(copies).await?.contains(&false))
+}
+
 /// Advances the copy of one replica. Returns whether it is complete.
 async fn prepare(
     router: &Router,
@@ -184,22 +238,48 @@ async fn report_child(router: &Router, child: &Replica) -> Result<(), String> {
     result.map(drop).map_err(|error| error.to_string())
 }
 
-/// Tells the nodes of the next parent to read the placement, so that they do not wait for their
+/// Tells the nodes of the next parents to read the placement, so that they do not wait for their
 /// periodic read. Errors are ignored.
-pub async fn notify_next_parent(router: &Router) {
+pub async fn notify_next_parents(router: &Router) {
     let Ok(placement) = router.refresh_placement(ROUND_INTERVAL).await else {
         return;
     };
-    let parent = ShardId(placement.shards).or_ancestor(placement.shards);
-    if placement.target_shards > placement.shards {
-        let calls = placement.replicas(parent).iter().map(|(_, node)| {
-            let request = Request {
-                request: Some(request::Request::RefreshPlacement(RefreshPlacement {})),
-            };
-            router
-                .peers
-                .call(*node, Lane::Control, ROUND_INTERVAL, request)
-        });
-        join_all(calls).await;
+    let parents = upcoming_children(&placement).into_iter();
+    let parents = parents
+        .filter_map(ShardId::parent)
+        .take(COPIES_PER_NODE_MAX);
+    let nodes: BTreeSet<NodeId> = parents.flat_map(|it| placement.hosts(it)).collect();
+    let calls = nodes.into_iter().map(|node| {
+        let request = Request {
+            request: Some(request::Request::RefreshPlacement(RefreshPlacement {})),
+        };
+        router
+            .peers
+            .call(node, Lane::Control, ROUND_INTERVAL, request)
+    });
+    join_all(calls).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::placement;
+
+    #[test]
+    fn copies_are_bounded_per_node_and_grow_with_the_cluster() {
+        let mut counts = Vec::new();
+        for nodes in [3, 24] {
+            let mut placement = placement(nodes, 8 * u32::from(nodes).next_power_of_two());
+            placement.target_shards = 2 * placement.shards;
+            let children = upcoming_children(&placement);
+            assert_eq!(children.first(), Some(&ShardId(placement.shards)));
+            let parents = children.iter().filter_map(|child| child.parent());
+            let hosts: Vec<NodeId> = parents.flat_map(|it| placement.hosts(it)).collect();
+            for node in placement.nodes().keys() {
+                assert!(hosts.iter().filter(|it| *it == node).count() <= COPIES_PER_NODE_MAX);
+            }
+            counts.push(children.len());
+        }
+        assert!(counts[1] >= 4 * counts[0], "{counts:?}");
     }
 }

@@ -22,7 +22,7 @@ use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
 use roost_base::versions;
 use roost_proto::peer::peer_client::PeerClient;
-use roost_proto::peer::{Frame, Introduction};
+use roost_proto::peer::{Frame, Introduction, RestoreRequest, RestoreResponse};
 use roost_proto::status::is_malformed;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error as TlsError};
@@ -33,7 +33,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::{
     CONNECT_TIMEOUT, Dial, DialError, FrameQueue, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane,
@@ -252,6 +252,28 @@ pub async fn introduce(
         Ok(response.map_err(to_rejected_error(address))?.into_inner())
     })
     .await
+}
+
+/// Has the node at `address` run one step of a restore, which may take hours.
+///
+/// # Errors
+/// [`ConnectError::Rejected`] if the step fails, or [`ConnectError::NoConnection`] if the node
+/// cannot be reached or stops responding.
+pub async fn restore(
+    tls: &Arc<ClientConfig>,
+    address: &str,
+    request: RestoreRequest,
+) -> Result<RestoreResponse, ConnectError> {
+    let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE_INTERVAL);
+    let connection = connect(&endpoint, tls, address, None);
+    let mut client = with_timeout(address, OPEN_TIMEOUT, connection).await?;
+    match client.restore(request).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(to_rejected_error(address)(status))
+        }
+        Err(status) => Err(no_connection(address, status.message())),
+    }
 }
 
 async fn with_timeout<T>(

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
@@ -14,7 +15,7 @@ use roost_base::logging::Throttle;
 use roost_base::versions;
 use roost_base::versions::{PEER_WIRE_VERSION, PEER_WIRE_VERSION_MIN};
 use roost_proto::peer::peer_server::{Peer, PeerServer};
-use roost_proto::peer::{Frame, Introduction};
+use roost_proto::peer::{Frame, Introduction, RestoreRequest, RestoreResponse};
 use roost_proto::status::is_malformed;
 use roost_proto::storage::SyncCount;
 use rustls::ServerConfig;
@@ -55,6 +56,9 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
 
     /// Handles a node's introduction and returns this node's introduction.
     fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
+
+    /// Runs one step of a restore, or returns a message for the operator.
+    fn restore(&self, request: RestoreRequest) -> BoxFuture<'_, Result<RestoreResponse, String>>;
 }
 
 /// The gRPC server for peer nodes. Cheap to clone.
@@ -202,6 +206,18 @@ impl Peer for Server {
         Connection::from_extensions(request.extensions()).trust();
         let response = self.0.policy.introduce(from, request.into_inner());
         Ok(Response::new(response))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<RestoreRequest>,
+    ) -> Result<Response<RestoreResponse>, Status> {
+        caller_id(&request)?;
+        Connection::from_extensions(request.extensions()).trust();
+        let result = self.0.policy.restore(request.into_inner()).await;
+        result
+            .map(Response::new)
+            .map_err(Status::failed_precondition)
     }
 
     async fn control(

@@ -147,6 +147,13 @@ impl Service for FakeService {
 }
 
 impl AdmissionPolicy for FakeService {
+    fn restore(
+        &self,
+        _: roost_proto::peer::RestoreRequest,
+    ) -> BoxFuture<'_, Result<roost_proto::peer::RestoreResponse, String>> {
+        Box::pin(async { Err("not supported".to_owned()) })
+    }
+
     fn admit(&self, cluster_id: &str, caller: NodeId) -> Result<(), String> {
         if cluster_id == CLUSTER && caller == node(1) {
             Ok(())

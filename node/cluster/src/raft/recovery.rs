@@ -6,8 +6,7 @@
 //! ([`Machine::renumber`]). The old replica is left untouched until the new one is complete, and a
 //! single write then swaps them.
 //!
-//! A shard that is restored from a backup starts the same way, with an [`Import`] instead of the
-//! old replica.
+//! The replicas of a shard that is restored from a backup each [`Import`] the same state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +21,9 @@ use roost_state::shard::{Leap, Machine, Txn};
 use roost_state::storage::keys::{Key, replica_log_range, replica_state_range};
 use roost_state::storage::{Batch, Column, Error, Store};
 
-use super::apply::{Applier, ChildGroup, StateGenerations, View};
+use super::apply::{
+    Applier, ChildGroup, StateGenerations, View, initial_log_id, put_initial_state,
+};
 use super::log::{self, LogStore};
 use super::snapshot::{self, Chunk, ChunkWriter};
 use super::types::codec::decode_message;
@@ -154,10 +155,9 @@ impl Survivor {
     }
 }
 
-/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica. The target
-/// store must not be in use by a node.
+/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica. The replica
+/// must not be running.
 pub struct Import {
-    shard: ShardId,
     generations: StateGenerations,
     writer: Option<ChunkWriter>,
     /// The last applied entry of the imported state. Set once the state is complete.
@@ -165,13 +165,13 @@ pub struct Import {
 }
 
 impl Import {
-    /// Starts importing a replica that does not exist in the store yet.
+    /// Starts importing a replica, and discards what an earlier import of it has written.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.
     pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
+        Self::discard(&*store, replica)?;
         Ok(Self {
-            shard,
             generations: StateGenerations::open(store, shard, replica)?,
             writer: None,
             last: None,
@@ -191,25 +191,40 @@ impl Import {
         Ok(())
     }
 
-    /// Advances the shard's counters and makes the replica the only member of its group. Returns
-    /// the state, and the term and index of the last log entry that it includes. Nothing is synced.
+    /// Advances the shard's counters, and makes `replicas` the voters of a new group. Returns the
+    /// state. Nothing is synced, and the replica is not marked as active.
     ///
     /// # Errors
     /// Fails if the last chunk is missing, or on a storage error.
     pub fn finish(
         self,
-        node: NodeId,
+        replicas: &[(ReplicaId, NodeId)],
         machine: &dyn Machine,
         leap: Leap,
-    ) -> Result<(View, (u64, u64)), Error> {
+    ) -> Result<View, Error> {
         let incomplete_error = || snapshot::corrupt_snapshot("the last chunk is missing");
         let last = self.last.ok_or_else(incomplete_error)?;
-        let view = self.generations.view();
         renumber(&self.generations, machine, leap)?;
-        let term = last.leader_id.term + leap.distance;
-        let batch = single_member_batch(&self.generations, self.shard, node, last, term);
+        let nodes: BTreeMap<_, _> = replicas.iter().map(|(id, node)| (id.0, *node)).collect();
+        let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes);
+        let last = initial_log_id(last.leader_id.term + leap.distance, last.index);
+        let mut batch = Batch::default();
+        put_initial_state(&mut batch, self.generations.prefix(), membership, last);
         self.generations.write(batch)?;
-        Ok((view, (last.leader_id.term, last.index)))
+        Ok(self.generations.view())
+    }
+
+    /// Deletes an imported replica that has never run, if it exists.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    pub fn discard(store: &dyn Store, replica: ReplicaId) -> Result<(), Error> {
+        let (state, mut batch) = (replica_state_range(replica), Batch::default());
+        if store.scan(Column::State, state.clone()).next().is_some() {
+            batch.delete_range(Column::State, state);
+            batch.delete_range(Column::Log, replica_log_range(replica));
+        }
+        store.write(batch)
     }
 }
 

@@ -43,7 +43,7 @@ mod timers;
 
 use std::sync::Arc;
 
-use backup_snapshot::BackupSnapshots;
+pub use backup_snapshot::Checkpoints;
 use clock::{PeerHealth, ShardClock, Time};
 use consistency_check::Checksums;
 use delivery::Delivery;
@@ -114,7 +114,6 @@ pub struct Replica {
     /// See [`Replica::leader`].
     leader: watch::Sender<Option<NodeId>>,
     rules: RulesProvider,
-    backup_snapshots: BackupSnapshots,
     checksums: Checksums,
     /// See [`Replica::take_completed_files`].
     completed_files: Mutex<Vec<(String, String)>>,
@@ -200,7 +199,6 @@ impl Replica {
             ticker_origin: config.ticker_origin,
             leader: watch::Sender::default(),
             rules: config.rules,
-            backup_snapshots: BackupSnapshots::default(),
             checksums: Checksums::default(),
             completed_files: Mutex::default(),
             stop: stop_token,
@@ -516,10 +514,7 @@ impl Replica {
     /// Deletes an outbox's rows up to `number` with the next log entry, unless a backup has paused
     /// trimming or leadership changes first. The destination must have committed them.
     pub(crate) fn trim_outbox_later(&self, destination: ShardId, number: u64) {
-        // A pause that starts later does not matter: all of its snapshots follow that commit.
-        if !self.is_outbox_trim_paused() {
-            self.proposer.marks.trim_outbox(destination, number);
-        }
+        self.proposer.marks.trim_outbox(destination, number);
     }
 
     /// Proposes an entry that carries only the pending cleanup and this node's shard count.

@@ -24,8 +24,8 @@ use super::clock::{PeerHealth, ShardClock};
 use super::node_readiness::NodeFaults;
 use super::quorum_loss_recovery::RecoveryFuture;
 use super::{
-    BatchRules, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals, ProposerLimits,
-    Replica, ReplicaConfig, RulesProvider,
+    BatchRules, Checkpoints, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals,
+    ProposerLimits, Replica, ReplicaConfig, RulesProvider,
 };
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
@@ -94,6 +94,8 @@ pub struct Replicas {
     pub(super) seen_shard_count: Arc<AtomicU32>,
     /// Notified when a split has created a replica on this node.
     pub child_opened: Notify,
+    /// The checkpoints of running backups.
+    pub checkpoints: Checkpoints,
 }
 
 impl Replicas {
@@ -114,6 +116,7 @@ impl Replicas {
             snapshot_throttle: Arc::new(snapshot_limits),
             heartbeater: Heartbeater::new(Arc::clone(&peers), base_timing),
             created_at: tokio::time::Instant::now(),
+            checkpoints: Checkpoints::new(config.raft.snapshot_bytes_per_second),
             context,
             peers,
             peer_health: Arc::default(),
@@ -145,7 +148,7 @@ impl Replicas {
         std::mem::take(&mut self.external_jobs.1.lock())
     }
 
-    /// Returns the node's throttle for snapshots and backups.
+    /// Returns the node's throttle for snapshots, splits and file repair.
     #[must_use]
     pub fn snapshot_throttle(&self) -> &ByteThrottle {
         &self.snapshot_throttle.rate_limiter

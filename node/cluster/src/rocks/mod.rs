@@ -2,8 +2,8 @@
 //! log (WAL).
 //!
 //! The store directory contains `db/` (RocksDB), `LOCK` (held while the store is open), `SYNCED`
-//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, and `DAMAGED` after corruption that is
-//! not confined to a single replica.
+//! (see [`sync_marker`]), `SYNC_FAILED` after a failed sync, `DAMAGED` after corruption that is not
+//! confined to a single replica, and `checkpoints/` during a backup.
 //!
 //! **Recovery guarantees.** After a crash, the store holds all batches up to some point, in order,
 //! including every batch covered by a completed [`Store::sync`]. If it cannot, it fails to open and
@@ -20,6 +20,7 @@
 //! kill, all corruption of synced writes is detected. Corruption in table files is detected when
 //! they are read, not at startup.
 
+mod checkpoint;
 mod deleted_ranges;
 mod disk_health;
 pub mod disk_step_hooks;
@@ -51,6 +52,7 @@ use roost_state::storage::{
     Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage, keys, value,
 };
 
+use self::checkpoint::Checkpoint;
 use self::deleted_ranges::DeletedRanges;
 pub use self::disk_health::{DiskSpace, disk_space};
 pub use self::options::Options;
@@ -142,6 +144,7 @@ impl RocksStore {
         fs::create_dir_all(dir).map_err(file_error("creating", dir))?;
         disk_step_hooks::reached("the directory is created");
         let lock = lock(dir)?;
+        checkpoint::delete_all(dir).map_err(file_error("cleaning", dir))?;
         disk_step_hooks::reached("the store is locked");
         disk_health::check_after_failure(dir)?;
         quarantine::check(dir)?;
@@ -288,6 +291,10 @@ impl Store for RocksStore {
 
     fn snapshot(&self) -> Arc<dyn Read> {
         Arc::new(OwnedSnapshot::new(Arc::clone(&self.engine)))
+    }
+
+    fn checkpoint(&self) -> Result<Arc<dyn Read>, Error> {
+        Ok(Arc::new(Checkpoint::create(&self.engine.db, &self.dir)?))
     }
 
     fn purge(&self) -> Result<PurgeStats, Error> {

@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
+use roost_proto::admin::KeepBackupResponse;
 use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as PeerRequest;
 use roost_proto::peer::response::Response as PeerResponse;
@@ -106,10 +107,23 @@ impl Service for PeerService {
                     .boxed()
             }
             Some(PeerRequest::ReadSnapshotChunk(read)) => respond(async move {
-                replicas
-                    .read_snapshot_chunk(read)
-                    .await
-                    .map(PeerResponse::SnapshotChunk)
+                let chunk = replicas.checkpoints.read(read).await;
+                chunk.map(PeerResponse::SnapshotChunk)
+            })
+            .boxed(),
+            Some(PeerRequest::TakeCheckpoint(take)) => respond(async move {
+                let checkpoint = replicas.take_checkpoint(take).await;
+                checkpoint.map(PeerResponse::Checkpoint)
+            })
+            .boxed(),
+            Some(PeerRequest::KeepBackup(keep)) => {
+                replicas.checkpoints.keep(&keep);
+                respond(async { Ok(PeerResponse::KeepBackup(KeepBackupResponse {})) }).boxed()
+            }
+            Some(PeerRequest::UploadShard(upload)) => respond(async move {
+                let uploader = replicas.checkpoints.uploader.get();
+                let uploader = uploader.ok_or(Error::Stopping)?;
+                Ok(PeerResponse::UploadShard(uploader(*upload)))
             })
             .boxed(),
             Some(PeerRequest::PrepareSplit(prepare)) => respond(async move {

@@ -240,6 +240,7 @@ impl ServerCertVerifier for Certificate {
 
 async fn read_certified_key(chain_path: &Path, key_path: &Path) -> Result<CertifiedKey, Error> {
     let certificates = read_pem("certificate", chain_path, |text| {
+        CertificateDer::from_pem_slice(text)?;
         CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
     });
     let private_key = read_pem("private key", key_path, PrivateKeyDer::from_pem_slice);

@@ -41,7 +41,9 @@ pub struct Entry {
 }
 
 /// The result of replaying one line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 #[allow(missing_docs, reason = "`describe` explains each variant")]
 pub enum Verdict {
     Replayed,
@@ -158,83 +160,21 @@ impl Replay {
         &self.0
     }
 
-    /// Replays the lines for the accounts of one shard, whose backup ends at log position `end`.
-    /// `shards` is the number of shards in the backup.
-    /// `apply` applies a command to the state that `shard` reads, and returns `false` if the
-    /// command is rejected.
-    ///
-    /// Returns the applied lines in order, with accounts named as in the audit log.
-    ///
-    /// # Errors
-    /// Fails on a storage error.
-    pub fn run(
-        &mut self,
-        shard: &Reader<'_>,
-        (end, shards): (&Position, u32),
-        secret: &ClusterSecret,
-        mut apply: impl FnMut(Command) -> Result<bool>,
-    ) -> Result<Vec<AuditRecord>> {
-        let mut pending = self.pending_entries(end, shards);
-        // Lines without a position come last.
-        pending.sort_by_key(|entry| {
-            position(&entry.line).map_or((u64::MAX, 0), |pos| (pos.term, pos.index))
-        });
-        let users = find_users(
-            shard,
-            secret,
-            pending.iter().map(|entry| &entry.line.account),
-        )?;
-        let mut applied = Vec::new();
-        for entry in pending {
-            let user = users.get(&entry.line.account).map_or("", UserId::as_str);
-            if let Some(revocation) = token_revocation(&entry.line, user) {
-                ensure!(apply(revocation)?, "a token revocation was rejected");
-            }
-            let Some((command, verdict)) = replay_command(&entry.line, user, secret) else {
-                continue;
-            };
-            let Some(command) = command else {
-                entry.verdict = verdict;
-                continue;
-            };
-            // An earlier line may have erased the account.
-            let row = if user.is_empty() {
-                None
-            } else {
-                shard.user(user)?
-            };
-            let Some(row) = row.filter(|row| !row.removed) else {
-                continue;
-            };
-            let has_device = row
-                .devices
-                .iter()
-                .any(|device| device.name == entry.line.name);
-            entry.verdict = match entry.line.command {
-                Action::RemoveDevice if !has_device => Verdict::NoDevice,
-                _ if apply(command)? => verdict,
-                _ => Verdict::Rejected,
-            };
-            if entry.verdict.is_applied() {
-                let account = audit_log::audit_id(secret, user);
-                applied.push(AuditRecord {
-                    account,
-                    ..entry.line.clone()
-                });
-            }
+    /// Records the verdict that one shard has reached for a line. Only the account's shard can
+    /// reach a final one.
+    pub(crate) fn record(&mut self, index: usize, verdict: Verdict) {
+        if self.0[index].verdict == Verdict::NoAccount {
+            self.0[index].verdict = verdict;
         }
-        Ok(applied)
     }
 
-    /// Returns the lines that have no final verdict yet and whose changes may be missing from a
-    /// shard's backup. Also sets the verdict of the lines that must not be replayed.
-    fn pending_entries(&mut self, end: &Position, shards: u32) -> Vec<&mut Entry> {
+    /// Returns the indexes of the lines whose changes may be missing from a shard's backup, in the
+    /// order in which to [`run`] them. The backup has `shards` shards, and this one ends at `end`.
+    /// Also sets the verdict of the lines that must not be replayed.
+    pub(crate) fn select(&mut self, end: &Position, shards: u32) -> Vec<usize> {
         let (mut pending, mut seen) = (Vec::new(), HashSet::new());
-        for entry in self
-            .0
-            .iter_mut()
-            .filter(|item| item.verdict == Verdict::NoAccount)
-        {
+        let entries = self.0.iter_mut().enumerate();
+        for (index, entry) in entries.filter(|(_, it)| it.verdict == Verdict::NoAccount) {
             let line = &entry.line;
             let mut positions = line.replayed_at.iter().chain(position(line));
             // A shard that split off after the backup has higher terms than its ancestor had.
@@ -261,11 +201,53 @@ impl Replay {
             } else if positions.any(|pos| is_older(&pos)) {
                 entry.verdict = Verdict::OtherCluster;
             } else {
-                pending.push(entry);
+                pending.push(index);
             }
         }
+        // Lines without a position come last.
+        pending.sort_by_key(|index| {
+            position(&self.0[*index].line).map_or((u64::MAX, 0), |pos| (pos.term, pos.index))
+        });
         pending
     }
+}
+
+/// Replays lines for the accounts of one shard, and returns their verdicts. `apply` applies a
+/// command to the state that `shard` reads, and returns `false` if the command is rejected. In the
+/// applied lines, accounts are renamed as in the audit log.
+///
+/// # Errors
+/// Fails on a storage error.
+pub(crate) fn run(
+    lines: &mut [AuditRecord],
+    shard: &Reader<'_>,
+    secret: &ClusterSecret,
+    mut apply: impl FnMut(Command) -> Result<bool>,
+) -> Result<Vec<Verdict>> {
+    let users = find_users(shard, secret, lines.iter().map(|line| &line.account))?;
+    let run_line = |line: &mut AuditRecord| {
+        let user = users.get(&line.account).map_or("", UserId::as_str);
+        if let Some(revocation) = token_revocation(line, user) {
+            ensure!(apply(revocation)?, "a token revocation was rejected");
+        }
+        let (command, verdict) = match replay_command(line, user, secret) {
+            Some((Some(command), verdict)) if !user.is_empty() => (command, verdict),
+            Some((None, verdict)) => return Ok(verdict),
+            _ => return Ok(Verdict::NoAccount),
+        };
+        // An earlier line may have erased the account.
+        let Some(row) = shard.user(user)?.filter(|row| !row.removed) else {
+            return Ok(Verdict::NoAccount);
+        };
+        let has_device = row.devices.iter().any(|device| device.name == line.name);
+        line.account = audit_log::audit_id(secret, user);
+        Ok(match line.command {
+            Action::RemoveDevice if !has_device => Verdict::NoDevice,
+            _ if apply(command)? => verdict,
+            _ => Verdict::Rejected,
+        })
+    };
+    lines.iter_mut().map(run_line).collect()
 }
 
 fn position(line: &AuditRecord) -> Option<&Position> {

@@ -39,9 +39,9 @@ pub(super) enum Corruption {
     Content,
 }
 
-/// The secret key for all backups in a repository.
+/// The secret key of a repository, a backup or a file.
 #[derive(Clone)]
-pub struct Key([u8; 32]);
+pub struct Key(pub(super) [u8; 32]);
 
 impl Key {
     /// Parses a secret in the format that `roost token` prints.

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,13 +17,16 @@ use ring::digest::{SHA256, digest};
 use roost_admin_client::AdminError;
 use roost_base::auth::ClusterSecret;
 use roost_client::{Code, ServerError};
-use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
-use roost_proto::storage::{FileStatus, ManifestFile};
+use roost_cluster::blobs::BlobId;
+use roost_proto::admin::read_backup_request::Part;
+use roost_proto::admin::{BackupSnapshot, ShardSnapshot, SnapshotHolder};
+use roost_proto::storage::{ManifestFile, ShardLocation, ShardManifest};
 use tempfile::NamedTempFile;
 
-use super::repository::{BACKUPS, FILES, manifest_object, shard_object};
+use super::copy::copy_files;
+use super::repository::{BACKUPS, FILES, manifest_object};
 use super::tests::{DAY_MS, ORIGINAL_CLUSTER, corrupt, prune, repository};
-use super::write::{Source, Writer};
+use super::write::{self, Writer};
 use super::*;
 
 const SECRET: [u8; 32] = [7; 32];
@@ -39,6 +42,8 @@ struct Cluster {
     has_confirmed_losses: bool,
     /// Time that it takes to find that a file is unreadable.
     failure_delay: Duration,
+    /// The node, if any, that fails each upload just before it would finish.
+    failing_node: Option<String>,
     /// Number of requests after which the job is aborted.
     requests_left: Cell<u32>,
 }
@@ -55,25 +60,39 @@ impl Cluster {
     }
 }
 
-impl Source for Cluster {
+impl write::Cluster for Cluster {
     async fn take_snapshot(&self) -> Result<BackupSnapshot> {
+        let shards = 1 << self.splits;
+        let holder = |node: u8| SnapshotHolder {
+            node: node.to_string(),
+            name: node.to_string(),
+            shards: (0..shards).collect(),
+        };
         Ok(BackupSnapshot {
             time_ms: self.time_ms,
             cluster_id: ORIGINAL_CLUSTER.into(),
-            nodes: vec![String::new(); 1 << self.splits],
+            shards,
+            holders: (0..3).map(holder).collect(),
             secret_fingerprint: ClusterSecret::new(&SECRET).fingerprint(),
             ..BackupSnapshot::default()
         })
     }
 
-    async fn read_shard(
+    async fn keep_snapshot(&self, _: u64, _: bool) {}
+
+    async fn copy(
         &self,
         snapshot: ShardSnapshot,
-        files: &RefCell<Vec<ManifestFile>>,
-    ) -> Result<impl Stream<Item = Result<Bytes>>> {
+        _: &ShardLocation,
+        objects: &ShardObjects,
+    ) -> Result<ShardManifest> {
         self.count_request()?;
-        let rows = self.files.keys().map(|id| ManifestFile {
-            shard: u32::from(id.as_bytes()[0]) % (1 << self.splits),
+        let shard_of = |id: &str| BlobId::parse(id).unwrap().partition() % (1 << self.splits);
+        let ids = self
+            .files
+            .keys()
+            .filter(|id| shard_of(id) == snapshot.shard);
+        let files = ids.map(|id| ManifestFile {
             id: id.clone(),
             size: id.len() as u64,
             digest: Bytes::copy_from_slice(digest(&SHA256, id.as_bytes()).as_ref()),
@@ -81,13 +100,27 @@ impl Source for Cluster {
             is_lost: self.is_lost(id),
             ..ManifestFile::default()
         });
-        files
-            .borrow_mut()
-            .extend(rows.filter(|file| file.shard == snapshot.shard));
-        Ok(stream::iter([Ok("rows".into())]))
+        let (mut files, rows) = (Vec::from_iter(files), stream::iter([Ok("rows".into())]));
+        let manifest = ShardManifest {
+            state_bytes: objects.repository.write(&objects.names[0], rows).await?,
+            new_file_bytes: copy_files(self, objects, &mut files).await?,
+            files: Some(objects.write_file_list(&files).await?),
+            ..ShardManifest::default()
+        };
+        if self.failing_node == Some(snapshot.node) {
+            return Err(AdminError::Rejected(ServerError::new(Code::NotFound, "")).into());
+        }
+        Ok(manifest)
     }
 
-    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>> {
+    fn warn(&self, _: &anyhow::Error) {}
+}
+
+impl Source for Cluster {
+    async fn read(&self, part: Part) -> Result<impl Stream<Item = Result<Bytes>>> {
+        let Part::File(file) = part else {
+            unreachable!("only files are read through this trait");
+        };
         self.count_request()?;
         if !self.files[&file.id] {
             tokio::time::sleep(self.failure_delay).await;
@@ -95,6 +128,8 @@ impl Source for Cluster {
         }
         Ok(stream::iter([Ok(file.id.into())]))
     }
+
+    fn warn(&self, _: &anyhow::Error) {}
 }
 
 /// The expected contents of a backup.
@@ -105,6 +140,8 @@ struct Expected {
     required: BTreeSet<String>,
     /// The file ids that neither the cluster nor the repository could provide.
     absent: BTreeSet<String>,
+    /// The object that lists each of those files.
+    lists: BTreeMap<String, String>,
 }
 
 struct World {
@@ -148,26 +185,34 @@ impl World {
         intact.map(|(name, _)| name.clone()).collect()
     }
 
-    async fn write(&self, requests_max: u32) -> Result<CompletedBackup> {
+    /// Writes a backup, and returns its name, whether it is intact, and its shards' objects.
+    async fn write(&self, requests_max: u32) -> Result<(Name, bool, Vec<[String; 2]>)> {
         self.cluster.requests_left.set(requests_max);
-        let writer = Writer {
-            source: &self.cluster,
-            repository: &self.repository,
-            warn: &|_| (),
+        let write = async |lock: &Lock| {
+            let writer = Writer {
+                cluster: &self.cluster,
+                repository: &self.repository,
+                lock,
+            };
+            let backup = writer
+                .write(ORIGINAL_CLUSTER, self.secret_file.path())
+                .await?;
+            let shards = 0..backup.manifest.shards.len();
+            let objects = shards.map(|it| backup.shard(it).unwrap().names).collect();
+            Ok((
+                backup.name,
+                file_totals(&backup.manifest).missing == 0,
+                objects,
+            ))
         };
-        writer
-            .write(ORIGINAL_CLUSTER, self.secret_file.path())
-            .await
+        self.repository.with_lock(write).await
     }
 
     /// Runs a backup job, and returns whether it succeeded.
     async fn back_up(&mut self, retention: Retention, requests_max: u32) -> bool {
         self.cluster.time_ms += DAY_MS / 3;
         let undamaged = self.undamaged().await;
-        let Ok(CompletedBackup {
-            name, is_intact, ..
-        }) = self.write(requests_max).await
-        else {
+        let Ok((name, is_intact, objects)) = self.write(requests_max).await else {
             assert_eq!(self.cluster.requests_left.get(), 0);
             return false;
         };
@@ -178,14 +223,23 @@ impl World {
         let mut older = self.backups.iter();
         if let Some((_, last)) = older.rfind(|(it, _)| undamaged.contains(&manifest_object(it))) {
             let absent_twice = &absent & &last.absent;
-            required.retain(|id| !(absent_twice.contains(id) && self.cluster.is_lost(id)));
+            let is_known = |id| absent_twice.contains(id) && undamaged.contains(&last.lists[id]);
+            let excused = absent
+                .iter()
+                .filter(|id| is_known(*id) && self.cluster.is_lost(id));
+            required = &required - &excused.cloned().collect();
         }
         assert_eq!(is_intact, required.is_disjoint(&absent), "result of {name}");
         required.insert(manifest_object(&name));
-        required.extend((0..1 << self.cluster.splits).map(|shard| shard_object(&name, shard)));
+        required.extend(objects.concat());
+        let list = |id: &String| {
+            let shard = BlobId::parse(id).unwrap().partition() as usize % objects.len();
+            (id.clone(), objects[shard][1].clone())
+        };
         self.backups.insert(
             name.clone(),
             Expected {
+                lists: absent.iter().map(list).collect(),
                 referenced,
                 required,
                 absent,
@@ -230,10 +284,11 @@ impl World {
                 assert!(!is_intact);
                 continue;
             };
-            assert_eq!(backup.verify().await.unwrap().is_empty(), is_intact);
-            for file in &backup.manifest.files {
-                let is_restored = file.status() == FileStatus::Stored;
-                assert_eq!(is_restored, undamaged.contains(&file.id));
+            let damage = backup.verify().await.unwrap();
+            assert_eq!(damage.is_empty(), is_intact);
+            if damage.snapshots.is_empty() {
+                let stored = &self.backups[&backup.name].referenced & &undamaged;
+                assert_eq!(file_totals(&backup.manifest).stored, stored.len() as u64);
             }
         }
     }
@@ -245,6 +300,7 @@ impl World {
             weekly: random.random_range(0..2),
         };
         self.cluster.has_confirmed_losses = random.random();
+        self.cluster.failing_node = Some(random.random_range(0..6).to_string());
         let files = &mut self.cluster.files;
         match random.random_range(0..14) {
             0..3 => _ = files.insert(format!("{:032x}", random.random::<u128>()), random.random()),
@@ -301,10 +357,10 @@ async fn lost_files_in_a_bucket_never_hide_a_readable_one() {
             .map(|it| (format!("{it:032x}"), it == 200))
             .collect();
         for _ in 0..3 {
-            assert!(!world.write(u32::MAX).await.unwrap().is_intact);
+            assert!(!world.write(u32::MAX).await.unwrap().1);
         }
         world.cluster.has_confirmed_losses = true;
-        assert!(world.write(u32::MAX).await.unwrap().is_intact);
+        assert!(world.write(u32::MAX).await.unwrap().1);
         assert_eq!(world.repository.list(FILES).await.unwrap().len(), 1);
     }
 }
@@ -317,8 +373,10 @@ async fn file_copied_later_is_kept_for_the_backup_that_missed_it() {
         assert_eq!(world.back_up(keep_all, u32::MAX).await, is_readable);
     }
     let (later, _) = world.backups.pop_last().unwrap();
-    for object in [manifest_object(&later), shard_object(&later, 0)] {
-        world.repository.delete(&object).await.unwrap();
+    for object in world.repository.list(BACKUPS).await.unwrap().into_keys() {
+        if object.contains(&later.to_string()) {
+            world.repository.delete(&object).await.unwrap();
+        }
     }
     world.prune(keep_all, Scope::Expired(keep_all, None)).await;
     assert_eq!(world.intact().await.len(), 1);

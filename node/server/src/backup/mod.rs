@@ -1,21 +1,24 @@
 //! Backups of an entire cluster to a [`Repository`]: a directory or a path in an S3 bucket.
 //!
-//! This module runs in `roost backup` and `roost restore`, never in a node, so the cluster does not
-//! have the [`Key`]. A repository contains these objects:
+//! `roost backup` coordinates ([`write()`]). Each shard is [copied](copy) by one of its nodes if
+//! the repository is a bucket, and otherwise by the command. A repository contains these objects:
 //!
-//! | object | content |
-//! |---|---|
-//! | `config` | written by [`Repository::init`]; verifies that the location and the key are correct |
-//! | `backups/NAME/shard-N` | the state of a user shard (`replica/backup_snapshot.rs`), as snapshot chunks |
-//! | `backups/NAME/contents` | the manifest (`storage.BackupManifest`); written last to complete the backup |
-//! | `backups/NAME/unfinished` | empty; distinguishes a failed run from a backup whose manifest is lost |
-//! | `files/ID_PREFIX/FILE_ID` | a user's file; files are immutable, so all backups share them |
-//! | `lock`, `locks/ID` | empty; see [`lock`] |
+//! | object | content | key |
+//! |---|---|---|
+//! | `config` | written by [`Repository::init`]; verifies the location and the key | the repository's |
+//! | `backups/NAME/shard-N-ATTEMPT` | the state of a user shard, as snapshot chunks | the backup's |
+//! | `backups/NAME/files-N-ATTEMPT` | the files that this state references | the backup's |
+//! | `backups/NAME/contents` | the manifest (`storage.BackupManifest`), which completes the backup | the repository's |
+//! | `backups/NAME/finished` | empty; distinguishes a backup whose manifest is lost from a failed run | |
+//! | `files/PARTITION/FILE_ID` | a user's file; files are immutable, so all backups share them | the file's |
+//! | `lock`, `locks/ID` | empty; see [`lock`] | |
 //!
-//! All non-empty objects are encrypted ([`encryption`]). The meta shard is not backed up, because a
-//! restored cluster has different nodes.
+//! The nodes never get the repository's [`Key`]. A backup's key is random and is stored in its
+//! manifest. A file's key is derived from the cluster secret and the file's digest. The meta shard
+//! is not backed up, because a restored cluster has different nodes.
 
 pub mod audit_log_replay;
+mod copy;
 mod encryption;
 #[cfg(test)]
 mod generated_tests;
@@ -30,15 +33,18 @@ mod tests;
 mod verify;
 mod write;
 
+pub(crate) use copy::{Source, copy_shard};
 pub use encryption::Key;
 pub use lock::Lock;
 pub use name::Name;
 pub use progress::Progress;
 pub use prune::{Plan, Retention, Scope, Verdict};
-pub use read::{Backup, Part};
+pub use read::{Backup, file_totals};
+pub(crate) use read::{ShardObjects, count_file};
 pub use repository::Repository;
+pub(crate) use verify::none_if_corrupt;
 pub use verify::{Damage, Verifier};
-pub use write::{CompletedBackup, write};
+pub use write::write;
 
-/// Number of parts (shard snapshots and files) that are copied or verified concurrently.
-const PART_CONCURRENCY: usize = 4;
+/// Number of files that one process copies or verifies concurrently, per shard.
+pub(crate) const FILE_CONCURRENCY: usize = 8;

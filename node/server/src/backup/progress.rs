@@ -25,8 +25,12 @@ impl Progress {
         };
     }
 
-    pub(super) fn add(&self, bytes: usize) {
-        self.0.lock().bytes += bytes as u64;
+    pub(crate) fn add(&self, bytes: u64) {
+        self.0.lock().bytes += bytes;
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.lock().bytes
     }
 }
 

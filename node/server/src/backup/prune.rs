@@ -9,18 +9,23 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_proto::storage::BackupManifest;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_cluster::blobs::{BlobId, PARTITIONS};
 
 use super::repository::{
-    BACKUPS, FILES, Repository, backup_of, file_object, manifest_object, unfinished_object,
+    BACKUPS, Repository, backup_of, file_object, finished_object, manifest_object,
+    partition_directory, shard_objects,
 };
 use super::verify::none_if_corrupt;
-use super::{Lock, Name, Verifier};
+use super::{Backup, FILE_CONCURRENCY, Lock, Name, Verifier};
 
 /// Time for which a cluster must have been backed up to count as the successor of a cluster that
 /// has had no backup meanwhile, in seconds. This prevents a restore rehearsal from being mistaken
 /// for the production cluster's successor.
 const SUCCESSOR_SPAN_S: u64 = 2 * 86_400;
+
+/// Number of objects that are deleted between two checks of the lock.
+const DELETE_BATCH_SIZE: usize = 1_000;
 
 /// The retention policy for one cluster's backups. A backup is kept if any rule selects it. The
 /// default policy keeps all backups.
@@ -42,8 +47,8 @@ pub struct Retention {
 pub enum Scope<'a> {
     /// Backups that the retention policy does not keep, for one cluster or for all clusters.
     Expired(Retention, Option<&'a str>),
-    /// Like `Expired`, but limited to the cluster of the given backup, which was already verified
-    /// when it was written.
+    /// Like `Expired`, but limited to the cluster of the given backup, which has just been
+    /// written and is intact.
     ReplacedBy(Retention, &'a Name),
     /// All backups of this cluster. Another cluster must have a newer, intact backup.
     Cluster {
@@ -79,11 +84,14 @@ pub struct Plan {
     /// Total size of the deleted objects, in bytes.
     pub bytes: u64,
     objects: Vec<String>,
+    /// The manifests and markers, which are deleted last so that the next prune finds any
+    /// leftovers.
+    markers: Vec<String>,
     temporary_files: Vec<PathBuf>,
 }
 
-/// The manifests of all complete backups, with `None` for a corrupt one.
-type Manifests = BTreeMap<Name, Option<BackupManifest>>;
+/// All complete backups, with `None` for one whose manifest is corrupt.
+type Manifests<'r> = BTreeMap<Name, Option<Backup<'r>>>;
 
 impl Plan {
     /// Decides what to delete, without modifying the repository.
@@ -93,61 +101,69 @@ impl Plan {
     /// [`Scope::Cluster`], also fails unless another cluster has a newer, intact backup and,
     /// without `force`, two days of newer backups.
     pub async fn new(repository: &Repository, scope: Scope<'_>) -> Result<Self> {
-        let mut manifests = Manifests::new();
-        for name in repository.list_backups().await? {
-            let manifest = none_if_corrupt(repository.read_manifest(&name).await)?;
-            manifests.insert(name, manifest);
-        }
-        let mut backups = decide(repository, &manifests, scope).await?;
-        let (mut plan, markers) = Self::for_backups(repository, &mut backups).await?;
+        let manifests = read_manifests(repository).await?;
+        let verdicts = decide(repository, &manifests, scope).await?;
+        let mut plan = Self::for_backups(repository, &manifests, verdicts).await?;
         // If a repository has neither backups nor failed runs, someone may have just started
         // copying another repository into it, so keep its files.
-        let files = unused_files(repository, &manifests, &backups).await?;
-        let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
-        plan.file_count = files.len();
-        plan.bytes += files.values().sum::<u64>();
-        plan.objects.extend(files.into_keys().chain(markers));
-        Ok(Self { backups, ..plan })
+        if !plan.backups.is_empty()
+            && let Some(files) = unused_files(repository, &manifests, &plan.backups).await?
+        {
+            plan.file_count = files.len();
+            plan.bytes += files.values().sum::<u64>();
+            plan.objects.extend(files.into_keys());
+        }
+        Ok(plan)
     }
 
-    /// Plans to delete only the shard snapshots left by failed runs. The user files from those runs
+    /// Plans to delete only the shard snapshots left by failed runs and attempts. Their user files
     /// are kept for reuse.
     pub(super) async fn for_failed_runs(repository: &Repository) -> Result<Self> {
-        let complete = repository.list_backups().await?.into_iter();
-        let mut backups = complete.map(|name| (name, Verdict::Keep)).collect();
-        Ok(Self::for_backups(repository, &mut backups).await?.0)
+        let manifests = read_manifests(repository).await?;
+        let verdicts = manifests.keys().map(|name| (name.clone(), Verdict::Keep));
+        Self::for_backups(repository, &manifests, verdicts.collect()).await
     }
 
-    /// Adds the failed runs to `backups`, and plans to delete the shard snapshots of all backups
-    /// that are not kept. Also returns the manifests and markers of those backups, which are
-    /// deleted last so that the next prune finds any leftovers.
+    /// Adds the failed runs to `backups`, and plans to delete everything under [`BACKUPS`] that no
+    /// remaining backup needs.
     async fn for_backups(
         repository: &Repository,
-        backups: &mut BTreeMap<Name, Verdict>,
-    ) -> Result<(Self, Vec<String>)> {
-        let (mut plan, mut markers) = (Self::default(), Vec::new());
+        manifests: &Manifests<'_>,
+        backups: BTreeMap<Name, Verdict>,
+    ) -> Result<Self> {
+        let mut plan = Self {
+            backups,
+            ..Self::default()
+        };
+        let listed = manifests.values().flatten().flat_map(|backup| {
+            let shards = (0..).zip(&backup.manifest.shards);
+            shards.flat_map(|(number, shard)| shard_objects(&backup.name, number, shard.attempt))
+        });
+        let listed: BTreeSet<String> = listed.collect();
         for (object, bytes) in repository.list(BACKUPS).await? {
             let Some(name) = backup_of(&object) else {
                 continue;
             };
-            let is_snapshot =
-                object != manifest_object(&name) && object != unfinished_object(&name);
-            let verdict = *backups.entry(name).or_insert(Verdict::DeleteIncomplete);
-            if matches!(verdict, Verdict::Delete | Verdict::DeleteIncomplete) {
+            let is_marker = object == manifest_object(&name) || object == finished_object(&name);
+            let has_manifest = matches!(manifests.get(&name), Some(Some(_)));
+            let is_failed_attempt = has_manifest && !is_marker && !listed.contains(&object);
+            let verdict = *plan
+                .backups
+                .entry(name)
+                .or_insert(Verdict::DeleteIncomplete);
+            if is_failed_attempt || matches!(verdict, Verdict::Delete | Verdict::DeleteIncomplete) {
                 plan.bytes += bytes;
-                let objects = if is_snapshot {
-                    &mut plan.objects
-                } else {
-                    &mut markers
-                };
-                objects.push(object);
+                match is_marker {
+                    true => plan.markers.push(object),
+                    false => plan.objects.push(object),
+                }
             }
         }
         for (path, bytes) in repository.temporary_files()? {
             plan.bytes += bytes;
             plan.temporary_files.push(path);
         }
-        Ok((plan, markers))
+        Ok(plan)
     }
 
     /// Executes a plan that was computed under the same lock.
@@ -162,12 +178,22 @@ impl Plan {
             // Fails harmlessly unless the directory is now empty.
             drop(path.parent().map(fs::remove_dir));
         }
-        for object in &self.objects {
+        let batches = self.objects.chunks(DELETE_BATCH_SIZE);
+        for batch in batches.chain(self.markers.rchunks(1)) {
             lock.ensure_held()?;
-            repository.delete(object).await?;
+            repository.delete_all(batch).await?;
         }
         Ok(())
     }
+}
+
+async fn read_manifests(repository: &Repository) -> Result<Manifests<'_>> {
+    let mut manifests = Manifests::new();
+    for name in repository.list_backups().await? {
+        let backup = none_if_corrupt(Backup::open(repository, name.clone()).await)?;
+        manifests.insert(name, backup);
+    }
+    Ok(manifests)
 }
 
 impl Retention {
@@ -209,10 +235,10 @@ impl Retention {
 
 async fn decide(
     repository: &Repository,
-    manifests: &Manifests,
+    manifests: &Manifests<'_>,
     scope: Scope<'_>,
 ) -> Result<BTreeMap<Name, Verdict>> {
-    let initial_verdict = |manifest: &Option<BackupManifest>| match manifest {
+    let initial_verdict = |manifest: &Option<Backup<'_>>| match manifest {
         Some(_) => Verdict::Keep,
         None => Verdict::KeepCorrupt,
     };
@@ -224,9 +250,7 @@ async fn decide(
     let (retention, cluster_filter) = match scope {
         Scope::Expired(retention, cluster) => (Some(retention), cluster),
         Scope::ReplacedBy(retention, name) => {
-            if let Some(Some(manifest)) = manifests.get(name) {
-                verifier.trust(name, manifest);
-            }
+            verifier = Verifier::after_backup(repository, name);
             (Some(retention), Some(&*name.cluster))
         }
         Scope::Cluster { id, .. } => (None, Some(id)),
@@ -292,25 +316,47 @@ fn has_successor(newest_first: &[&Name]) -> bool {
 }
 
 /// Returns the files that no remaining backup references, with their sizes. Returns `None` if a
-/// remaining backup's manifest is unreadable, because the manifest may still be recoverable from
+/// remaining backup's manifest or file list is unreadable, because it may still be recoverable from
 /// another copy of the repository.
 async fn unused_files(
     repository: &Repository,
-    manifests: &Manifests,
+    manifests: &Manifests<'_>,
     verdicts: &BTreeMap<Name, Verdict>,
 ) -> Result<Option<BTreeMap<String, u64>>> {
-    let mut files = repository.list(FILES).await?;
-    for (_, manifest) in manifests
+    let kept = manifests
         .iter()
-        .filter(|(name, _)| verdicts[*name] != Verdict::Delete)
-    {
-        let Some(manifest) = manifest else {
-            return Ok(None);
-        };
-        // Ignore the status: another run may have copied a file that this backup could not.
-        for file in &manifest.files {
-            files.remove(&file_object(file));
+        .filter(|(name, _)| verdicts[*name] != Verdict::Delete);
+    let Some(kept): Option<Vec<&Backup<'_>>> = kept.map(|(_, it)| it.as_ref()).collect() else {
+        return Ok(None);
+    };
+    // A file's partition and its shard agree in their low bits, so one slice of the repository is
+    // held in memory at a time.
+    let counts = kept.iter().map(|it| it.manifest.shards.len() as u32);
+    let slices = 1 << counts.fold(PARTITIONS, u32::min).max(1).ilog2();
+    let mut unused = BTreeMap::new();
+    for slice in 0..slices {
+        let listings = (slice..PARTITIONS).step_by(slices as usize);
+        let listings = listings.map(async |it| repository.list(&partition_directory(it)).await);
+        let listings = stream::iter(listings).buffer_unordered(FILE_CONCURRENCY);
+        let mut files: BTreeMap<String, u64> = listings.try_concat().await?;
+        for backup in &kept {
+            for shard in (slice as usize..backup.manifest.shards.len()).step_by(slices as usize) {
+                let Some(list) = none_if_corrupt(backup.shard(shard)?.read_file_list().await)?
+                else {
+                    return Ok(None);
+                };
+                // Ignore the status: another run may have copied a file that this backup could not.
+                for file in list {
+                    ensure!(
+                        BlobId::parse(&file.id).is_some_and(|id| id.partition() % slices == slice),
+                        "nothing was deleted, because {} lists a file in the wrong shard",
+                        backup.name
+                    );
+                    files.remove(&file_object(&file.id));
+                }
+            }
         }
+        unused.append(&mut files);
     }
-    Ok(Some(files))
+    Ok(Some(unused))
 }

@@ -1,16 +1,24 @@
-//! Selects and reads backups.
+//! Selects backups, and reads and writes the objects of their shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use futures::{Stream, stream};
 use object_store::buffered::BufReader;
-use roost_proto::storage::{BackupManifest, FileStatus, ManifestFile};
+use prost::Message as _;
+use roost_base::auth::ClusterSecret;
+use roost_proto::storage::{
+    BackupManifest, FileList, FileStatus, FileTotals, ManifestFile, ShardLocation,
+};
 
 use super::encryption::{Corruption, Decryptor};
-use super::repository::{Repository, file_object, shard_object};
-use super::{Damage, Name, Progress, Verifier};
+use super::repository::{Repository, file_object, shard_objects};
+use super::{Damage, Key, Name, Progress, Verifier};
+
+/// Number of files per frame of a file list.
+const FILES_PER_FRAME: usize = 4_096;
 
 /// A backup whose manifest is readable.
 pub struct Backup<'r> {
@@ -22,8 +30,17 @@ pub struct Backup<'r> {
     pub manifest: BackupManifest,
 }
 
+/// One shard's snapshot, file list and files.
+pub(crate) struct ShardObjects {
+    /// The repository, with the backup's key.
+    pub(super) repository: Repository,
+    /// The names of the snapshot and of the file list.
+    pub(super) names: [String; 2],
+    secret: ClusterSecret,
+}
+
 /// A sequential reader for one shard snapshot or file in a backup.
-pub struct Part {
+pub(crate) struct Part {
     object: String,
     frames: Decryptor<BufReader>,
     /// Number of bytes still expected according to the manifest.
@@ -31,27 +48,30 @@ pub struct Part {
     progress: Arc<Progress>,
 }
 
-/// Verifies an object by reading it to the end.
-pub(super) async fn verify_object(
-    repository: &Repository,
-    object: String,
-    bytes: u64,
-) -> Result<()> {
-    let mut part = Part::open(repository, object, bytes).await?;
-    while part.next().await?.is_some() {}
-    Ok(())
+/// Returns the totals over all of a backup's files.
+#[must_use]
+pub fn file_totals(manifest: &BackupManifest) -> FileTotals {
+    let shards = manifest.shards.iter().filter_map(|shard| shard.files);
+    shards.fold(FileTotals::default(), |sum, files| FileTotals {
+        stored: sum.stored + files.stored,
+        stored_bytes: sum.stored_bytes + files.stored_bytes,
+        missing: sum.missing + files.missing,
+        lost: sum.lost + files.lost,
+    })
 }
 
-/// Returns a backup's objects, excluding its manifest, each with its size in bytes. Shard snapshots
-/// come first.
-pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
-    let shards = (0..).zip(&manifest.shard_bytes);
-    let shards = shards.map(move |(shard, bytes)| (shard_object(name, shard), *bytes));
-    let files = manifest
-        .files
-        .iter()
-        .filter(|file| file.status() == FileStatus::Stored);
-    shards.chain(files.map(|file| (file_object(file), file.size)))
+/// Returns `totals` plus one file.
+pub(crate) fn count_file(mut totals: FileTotals, file: &ManifestFile) -> FileTotals {
+    match file.status() {
+        FileStatus::Stored => {
+            totals.stored += 1;
+            totals.stored_bytes += file.size;
+        }
+        FileStatus::Missing => totals.missing += 1,
+        FileStatus::Lost => totals.lost += 1,
+        FileStatus::Deleted => {}
+    }
+    totals
 }
 
 impl Repository {
@@ -113,9 +133,8 @@ impl<'r> Backup<'r> {
     /// Returns the total size of all shard snapshots and stored files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        parts(&self.name, &self.manifest)
-            .map(|(_, bytes)| bytes)
-            .sum()
+        let states = self.manifest.shards.iter().map(|shard| shard.state_bytes);
+        states.sum::<u64>() + file_totals(&self.manifest).stored_bytes
     }
 
     /// Reads all parts; see [`Verifier::verify`].
@@ -123,28 +142,104 @@ impl<'r> Backup<'r> {
     /// # Errors
     /// Fails if the repository cannot be read.
     pub async fn verify(&mut self) -> Result<Damage> {
-        Verifier::new(self.repository)
-            .verify(&self.name, &mut self.manifest)
-            .await
+        Verifier::new(self.repository).verify(self).await
     }
 
-    /// Opens the snapshot of a user shard.
-    ///
-    /// # Errors
-    /// Fails if the object is missing or corrupt.
-    pub async fn open_shard(&self, shard: u32) -> Result<Part> {
-        let bytes = self.manifest.shard_bytes.get(shard as usize);
-        let bytes = *bytes.context("the backup does not contain this shard")?;
-        Part::open(self.repository, shard_object(&self.name, shard), bytes).await
+    /// Returns the location of a shard, which must be in the manifest.
+    pub(crate) fn location(&self, shard: usize) -> ShardLocation {
+        ShardLocation {
+            repository: self.repository.location.clone(),
+            backup: self.name.to_string(),
+            key: self.manifest.key.clone(),
+            shard: shard as u32,
+            attempt: self.manifest.shards[shard].attempt,
+        }
     }
 
-    /// Opens a file listed in the manifest.
-    ///
-    /// # Errors
-    /// Fails if the object is missing or corrupt.
-    pub async fn open_file(&self, file: &ManifestFile) -> Result<Part> {
-        Part::open(self.repository, file_object(file), file.size).await
+    pub(super) fn shard(&self, shard: usize) -> Result<ShardObjects> {
+        let secret = ClusterSecret::new(&self.manifest.secret);
+        ShardObjects::new(self.repository, &self.location(shard), secret)
     }
+}
+
+impl ShardObjects {
+    /// Connects to a repository without its key, with this process's credentials.
+    pub(crate) fn connect(
+        location: &ShardLocation,
+        secret: ClusterSecret,
+        progress: Arc<Progress>,
+    ) -> Result<Self> {
+        let mut repository = Repository::connect(&location.repository, parse_key(location)?)?;
+        repository.progress = progress;
+        Self::new(&repository, location, secret)
+    }
+
+    pub(super) fn new(
+        repository: &Repository,
+        location: &ShardLocation,
+        secret: ClusterSecret,
+    ) -> Result<Self> {
+        Ok(Self {
+            repository: repository.with_key(parse_key(location)?),
+            names: shard_objects(&location.backup, location.shard, location.attempt),
+            secret,
+        })
+    }
+
+    /// Opens the snapshot, whose size is `bytes`.
+    pub(crate) async fn open_state(&self, bytes: u64) -> Result<Part> {
+        Part::open(&self.repository, self.names[0].clone(), bytes).await
+    }
+
+    pub(crate) async fn open_file(&self, file: &ManifestFile) -> Result<Part> {
+        Part::open(&self.for_file(file), file_object(&file.id), file.size).await
+    }
+
+    pub(crate) async fn verify_file(&self, file: &ManifestFile) -> Result<()> {
+        self.open_file(file).await?.verify().await
+    }
+
+    pub(super) async fn write_file(
+        &self,
+        file: &ManifestFile,
+        blocks: impl Stream<Item = Result<Bytes>>,
+    ) -> Result<u64> {
+        let object = file_object(&file.id);
+        self.for_file(file).write(&object, blocks).await
+    }
+
+    pub(crate) async fn read_file_list(&self) -> Result<Vec<ManifestFile>> {
+        let read = async {
+            let (mut frames, mut files) = (self.repository.read(&self.names[1]).await?, Vec::new());
+            while let Some(frame) = frames.next().await? {
+                files.append(&mut FileList::decode(frame)?.files);
+            }
+            anyhow::Ok(files)
+        };
+        read.await.with_context(|| self.names[1].clone())
+    }
+
+    /// Writes the file list, reads it back, and returns its totals.
+    pub(super) async fn write_file_list(&self, files: &[ManifestFile]) -> Result<FileTotals> {
+        let frames = files.chunks(FILES_PER_FRAME).map(|files| {
+            let files = files.to_vec();
+            Ok(FileList { files }.encode_to_vec().into())
+        });
+        let frames = stream::iter(frames);
+        self.repository.write(&self.names[1], frames).await?;
+        let files = self.read_file_list().await?;
+        Ok(files.iter().fold(FileTotals::default(), count_file))
+    }
+
+    fn for_file(&self, file: &ManifestFile) -> Repository {
+        let key = self.secret.backup_file_key(&file.id, &file.digest);
+        self.repository.with_key(Key(key))
+    }
+}
+
+fn parse_key(location: &ShardLocation) -> Result<Key> {
+    let key = location.key[..].try_into();
+    Ok(Key(key.context("the backup's key is malformed")?))
 }
 
 impl Part {
@@ -164,10 +259,11 @@ impl Part {
     ///
     /// # Errors
     /// Fails if the object is corrupt.
-    pub async fn next(&mut self) -> Result<Option<Bytes>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         let object = &self.object;
         let chunk = self.frames.next().await.with_context(|| object.clone())?;
-        self.progress.add(chunk.as_ref().map_or(0, Bytes::len));
+        self.progress
+            .add(chunk.as_ref().map_or(0, Bytes::len) as u64);
         let remaining = match &chunk {
             Some(chunk) => self.remaining_bytes.checked_sub(chunk.len() as u64),
             None => (self.remaining_bytes == 0).then_some(0),
@@ -176,5 +272,11 @@ impl Part {
             .ok_or(Corruption::Length)
             .with_context(|| object.clone())?;
         Ok(chunk)
+    }
+
+    /// Verifies the rest of the part by reading it.
+    pub(crate) async fn verify(mut self) -> Result<()> {
+        while self.next().await?.is_some() {}
+        Ok(())
     }
 }

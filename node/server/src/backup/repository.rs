@@ -1,6 +1,7 @@
 //! The backup repository and its object layout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use object_store::buffered::{BufReader, BufWriter};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -17,7 +18,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message as _;
 use roost_cluster::blobs::BlobId;
 use roost_messaging::media::open_s3;
-use roost_proto::storage::{BackupManifest, ManifestFile};
+use roost_proto::storage::BackupManifest;
 use tokio::io::AsyncWriteExt as _;
 
 use super::encryption::{Corruption, Decryptor, Encryptor, Key};
@@ -32,14 +33,17 @@ const FRAME_BYTES: usize = 1 << 20;
 pub(super) const BACKUPS: &str = "backups";
 pub(super) const FILES: &str = "files";
 const MANIFEST: &str = "contents";
-const UNFINISHED: &str = "unfinished";
+const FINISHED: &str = "finished";
 const CONFIG: &str = "config";
 
 const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the location and that its disk \
      is mounted, or create a new repository with `roost backup init`";
 
 /// A directory or S3 bucket path that stores backups, together with their encryption key.
+#[derive(Clone)]
 pub struct Repository {
+    /// The directory or URL.
+    pub(super) location: String,
     pub(super) store: Arc<dyn ObjectStore>,
     /// `None` for a bucket.
     pub(super) directory: Option<PathBuf>,
@@ -48,27 +52,28 @@ pub struct Repository {
     pub progress: Arc<Progress>,
 }
 
-pub(super) fn shard_object(backup: &Name, shard: u32) -> String {
-    format!("{BACKUPS}/{backup}/shard-{shard}")
+/// Returns the names of a shard's snapshot and of its file list.
+pub(super) fn shard_objects(backup: &impl Display, shard: u32, attempt: u64) -> [String; 2] {
+    ["shard", "files"].map(|kind| format!("{BACKUPS}/{backup}/{kind}-{shard}-{attempt:016x}"))
 }
 
 pub(super) fn manifest_object(backup: &Name) -> String {
     format!("{BACKUPS}/{backup}/{MANIFEST}")
 }
 
-pub(super) fn unfinished_object(backup: &Name) -> String {
-    format!("{BACKUPS}/{backup}/{UNFINISHED}")
+pub(super) fn finished_object(backup: &Name) -> String {
+    format!("{BACKUPS}/{backup}/{FINISHED}")
 }
 
 /// Returns the name of a file's object. It depends only on the id, because a split changes the
 /// file's shard.
-pub(super) fn file_object(file: &ManifestFile) -> String {
-    format!("{FILES}/{}/{}", id_prefix(&file.id), file.id)
+pub(super) fn file_object(id: &str) -> String {
+    let partition = BlobId::parse(id).map_or(0, BlobId::partition);
+    format!("{}/{id}", partition_directory(partition))
 }
 
-/// Returns the first two hex digits of a file id, which spread the files across directories.
-fn id_prefix(id: &str) -> &str {
-    id.get(..2).unwrap_or(id)
+pub(super) fn partition_directory(partition: u32) -> String {
+    format!("{FILES}/{partition:02x}")
 }
 
 /// Returns the backup that an object under [`BACKUPS`] belongs to.
@@ -79,14 +84,18 @@ pub(super) fn backup_of(object: &str) -> Option<Name> {
 /// Returns whether this object could have been written by a backup. Other objects are never
 /// deleted.
 fn is_backup_object(object: &str) -> bool {
-    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    let is_shard_object = |part: &str| match part.split('-').collect::<Vec<_>>()[..] {
+        ["shard" | "files", shard, attempt] => {
+            shard.parse::<u32>().is_ok() && u64::from_str_radix(attempt, 16).is_ok()
+        }
+        _ => false,
+    };
     match object.split('/').collect::<Vec<_>>()[..] {
         [BACKUPS, name, part] => {
-            let is_part = [MANIFEST, UNFINISHED].contains(&part)
-                || part.strip_prefix("shard-").is_some_and(is_number);
-            is_part && Name::parse(name).is_some()
+            ([MANIFEST, FINISHED].contains(&part) || is_shard_object(part))
+                && Name::parse(name).is_some()
         }
-        [FILES, prefix, id] => prefix == id_prefix(id) && BlobId::parse(id).is_some(),
+        [FILES, _, id] => BlobId::parse(id).is_some() && object == file_object(id),
         _ => false,
     }
 }
@@ -116,10 +125,7 @@ impl Repository {
             result.with_context(|| format!("failed to create directory {location}"))?;
         }
         let repository = Self::connect(location, key)?;
-        let has_config = match repository.store.head(&CONFIG.into()).await {
-            Err(object_store::Error::NotFound { .. }) => false,
-            head_result => head_result.map(|_| true)?,
-        };
+        let has_config = repository.exists(CONFIG).await?;
         ensure!(
             !has_config && repository.list(BACKUPS).await?.is_empty(),
             "{location} is already a repository"
@@ -156,25 +162,44 @@ impl Repository {
         bail!("{location} cannot be opened with this key; a new key requires a new repository")
     }
 
-    fn connect(location: &str, key: Key) -> Result<Self> {
-        if is_bucket(location)? {
+    pub(super) fn connect(location: &str, key: Key) -> Result<Self> {
+        let (store, directory): (Arc<dyn ObjectStore>, _) = if is_bucket(location)? {
             let (store, prefix) = open_s3(location)?;
-            return Ok(Self::new(Arc::new(PrefixStore::new(store, prefix)), key));
-        }
-        let directory = LocalFileSystem::new_with_prefix(location)?;
-        let directory = directory.with_fsync(true).with_automatic_cleanup(true);
+            (Arc::new(PrefixStore::new(store, prefix)), None)
+        } else {
+            let directory = LocalFileSystem::new_with_prefix(location)?;
+            let directory = directory.with_fsync(true).with_automatic_cleanup(true);
+            (Arc::new(directory), Some(std::path::absolute(location)?))
+        };
         Ok(Self {
-            directory: Some(location.into()),
-            ..Self::new(Arc::new(directory), key)
+            location: (directory.as_ref()).map_or(location.into(), |it| it.display().to_string()),
+            directory,
+            ..Self::new(store, key)
         })
     }
 
     pub(super) fn new(store: Arc<dyn ObjectStore>, key: Key) -> Self {
         Self {
+            location: String::new(),
             store,
             key,
             directory: None,
             progress: Arc::default(),
+        }
+    }
+
+    /// Returns a handle that reads and writes with another key.
+    pub(super) fn with_key(&self, key: Key) -> Self {
+        Self {
+            key,
+            ..self.clone()
+        }
+    }
+
+    pub(super) async fn exists(&self, object: &str) -> Result<bool> {
+        match self.store.head(&object.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            result => Ok(result.map(|_| true)?),
         }
     }
 
@@ -191,7 +216,7 @@ impl Repository {
             .collect();
         names.retain(|name| {
             objects.contains_key(&manifest_object(name))
-                || !objects.contains_key(&unfinished_object(name))
+                || objects.contains_key(&finished_object(name))
         });
         Ok(names.into_iter().collect())
     }
@@ -210,6 +235,7 @@ impl Repository {
         read.await.with_context(|| object.clone())
     }
 
+    /// Completes a backup.
     pub(super) async fn write_manifest(
         &self,
         backup: &Name,
@@ -221,17 +247,10 @@ impl Repository {
             .map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
         self.write(&manifest_object(backup), stream::iter(frames))
             .await?;
-        Ok(())
-    }
-
-    /// Marks a backup as unfinished. The marker is written before any of the backup's other
-    /// objects.
-    pub(super) async fn mark_unfinished(&self, backup: &Name) -> Result<()> {
-        let object = unfinished_object(backup);
-        let result = self
-            .store
-            .put(&object.as_str().into(), Bytes::new().into())
-            .await;
+        self.read_manifest(backup).await?;
+        let object = finished_object(backup);
+        let marker = object.as_str().into();
+        let result = self.store.put(&marker, Bytes::new().into()).await;
         result
             .map(drop)
             .with_context(|| format!("failed to write {object}"))
@@ -275,7 +294,7 @@ impl Repository {
             while let Some(frame) = frames.try_next().await? {
                 ensure!(!frame.is_empty(), "unexpected empty chunk");
                 bytes += frame.len() as u64;
-                self.progress.add(frame.len());
+                self.progress.add(frame.len() as u64);
                 writer
                     .put(encryptor.encrypt(&frame)?)
                     .await
@@ -334,6 +353,18 @@ impl Repository {
             .filter(|file| is_temporary(&file.path()))
             .map(|file| Ok((file.path(), file.metadata()?.len())))
             .collect()
+    }
+
+    /// Deletes objects in any order, with as few requests as the store allows.
+    pub(super) async fn delete_all(&self, objects: &[String]) -> Result<()> {
+        let paths: Vec<_> = objects.iter().map(|it| Ok(it.as_str().into())).collect();
+        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                result.context("failed to delete an object")?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn delete(&self, object: &str) -> Result<()> {

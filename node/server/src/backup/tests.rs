@@ -8,14 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{Stream, stream};
 use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
 use roost_base::config::Token;
-use roost_proto::storage::{BackupManifest, ManifestFile};
+use roost_proto::storage::{BackupManifest, ManifestFile, ShardManifest};
 use tokio::time::{sleep, timeout};
 
-use super::repository::{BACKUPS, FILES, file_object, manifest_object, shard_object};
+use super::repository::{
+    BACKUPS, FILES, file_object, finished_object, manifest_object, shard_objects,
+};
 use super::*;
 
 pub(super) const DAY_MS: u64 = 86_400_000;
@@ -43,9 +45,12 @@ fn retention_scope(last: usize, daily: usize, weekly: usize) -> Scope<'static> {
     )
 }
 
-async fn put(repository: &Repository, object: &str) -> u64 {
-    let frames = stream::iter([Ok(Bytes::from_static(b"bytes"))]);
-    repository.write(object, frames).await.unwrap()
+fn frames() -> impl Stream<Item = anyhow::Result<Bytes>> {
+    stream::iter([Ok(Bytes::from_static(b"bytes"))])
+}
+
+fn shard_object(name: &Name, shard: u32) -> String {
+    shard_objects(name, shard, 0)[0].clone()
 }
 
 pub(super) async fn corrupt(repository: &Repository, object: &str) {
@@ -70,15 +75,30 @@ async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &
         .pop()
         .map_or(1, |last| last.sequence + 1);
     let name = Name::new(sequence, day * DAY_MS, cluster);
-    let manifest = BackupManifest {
-        shard_bytes: vec![put(repository, &shard_object(&name, 0)).await],
-        files: files.iter().map(|id| file(id)).collect(),
-        ..BackupManifest::default()
+    let mut backup = Backup {
+        repository,
+        name: name.clone(),
+        manifest: BackupManifest {
+            key: vec![1; 32].into(),
+            shards: vec![ShardManifest::default()],
+            ..BackupManifest::default()
+        },
     };
-    for file in &manifest.files {
-        put(repository, &file_object(file)).await;
+    let (objects, shard) = (backup.shard(0).unwrap(), &mut backup.manifest.shards[0]);
+    let files: Vec<_> = files.iter().map(|id| file(id)).collect();
+    for file in &files {
+        objects.write_file(file, frames()).await.unwrap();
     }
-    repository.write_manifest(&name, &manifest).await.unwrap();
+    shard.state_bytes = objects
+        .repository
+        .write(&objects.names[0], frames())
+        .await
+        .unwrap();
+    shard.files = Some(objects.write_file_list(&files).await.unwrap());
+    repository
+        .write_manifest(&name, &backup.manifest)
+        .await
+        .unwrap();
     name
 }
 
@@ -109,7 +129,7 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
     write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;
     write_backup(&repository, ORIGINAL_CLUSTER, 3, &["d"]).await;
     let failed = write_backup(&repository, ORIGINAL_CLUSTER, 4, &["c"]).await;
-    repository.mark_unfinished(&failed).await.unwrap();
+    repository.delete(&finished_object(&failed)).await.unwrap();
     repository.delete(&manifest_object(&failed)).await.unwrap();
 
     let plan = Plan::new(&repository, retention_scope(2, 0, 0))
@@ -129,7 +149,7 @@ async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
         [1, 2, 3]
     );
     assert_eq!(prune(&repository, retention_scope(2, 0, 0)).await, [2, 3]);
-    assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 4);
+    assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 8);
     assert_eq!(list_files(&repository).await, ["b", "d"]);
 }
 
@@ -158,7 +178,7 @@ async fn misdated_backup_neither_hides_nor_outlives_later_ones() {
 
 #[tokio::test]
 async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
-    for part in 0..3 {
+    for part in 0..4 {
         let repository = repository();
         write_backup(&repository, ORIGINAL_CLUSTER, 1, &[]).await;
         write_backup(&repository, ORIGINAL_CLUSTER, 2, &["a"]).await;
@@ -166,7 +186,8 @@ async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
         let objects = [
             manifest_object(&name),
             shard_object(&name, 0),
-            file_object(&file("b")),
+            shard_objects(&name, 0, 0)[1].clone(),
+            file_object(&file("b").id),
         ];
         corrupt(&repository, &objects[part]).await;
         assert_eq!(prune(&repository, retention_scope(1, 0, 0)).await, [2, 3]);
@@ -182,7 +203,7 @@ async fn corrupt_shared_file_does_not_expire_backups_early() {
     for day in 1..=2 {
         write_backup(&repository, ORIGINAL_CLUSTER, day, &["a"]).await;
     }
-    corrupt(&repository, &file_object(&file("a"))).await;
+    corrupt(&repository, &file_object(&file("a").id)).await;
     write_backup(&repository, ORIGINAL_CLUSTER, 3, &[]).await;
     assert_eq!(
         prune(&repository, retention_scope(0, 3, 0)).await,
@@ -198,7 +219,7 @@ async fn read_error_is_not_mistaken_for_damage() {
     Repository::init(location, key.clone()).await.unwrap();
     let repository = Repository::open(location, key).await.unwrap();
     let name = write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
-    let path = directory.path().join(file_object(&file("a")));
+    let path = directory.path().join(file_object(&file("a").id));
     std::fs::remove_file(&path).unwrap();
     // Unlike missing permissions, a symlink loop also causes an error for root.
     std::os::unix::fs::symlink(&path, &path).unwrap();
@@ -222,7 +243,10 @@ async fn prune_deletes_nothing_without_intact_backup() {
 #[tokio::test]
 async fn partially_copied_repository_keeps_and_lists_all_backups() {
     let repository = repository();
-    put(&repository, &file_object(&file("c"))).await;
+    repository
+        .write(&file_object(&file("c").id), frames())
+        .await
+        .unwrap();
     prune(&repository, retention_scope(1, 0, 0)).await;
     write_backup(&repository, ORIGINAL_CLUSTER, 1, &["a"]).await;
     let newest = write_backup(&repository, ORIGINAL_CLUSTER, 2, &["b"]).await;

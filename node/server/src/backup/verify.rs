@@ -1,6 +1,6 @@
 //! The definition of an intact backup, which all commands share.
 //!
-//! A backup is *intact* if its manifest, its shard snapshots and the files that they reference can
+//! A backup is *intact* if its manifest, its shard snapshots, their file lists and those files can
 //! all be read from the repository. Only files that the cluster itself no longer had may be absent:
 //! those that are [`FileStatus::Deleted`] or [`FileStatus::Lost`].
 
@@ -8,24 +8,30 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_proto::storage::{BackupManifest, FileStatus};
+use rand::seq::SliceRandom as _;
+use roost_proto::storage::{FileStatus, FileTotals};
 
 use super::encryption::Corruption;
-use super::read::{parts, verify_object};
+use super::read::count_file;
 use super::repository::{BACKUPS, FILES, Repository, file_object};
-use super::{Name, PART_CONCURRENCY};
+use super::{Backup, FILE_CONCURRENCY, Name};
 
 /// Verifies backups. An intact file is read only once, even if several backups share it.
 pub struct Verifier<'r> {
     repository: &'r Repository,
     /// The objects that do not have to be read.
     trusted_objects: BTreeSet<String>,
+    /// A backup that does not have to be read at all.
+    trusted_backup: Option<Name>,
+    /// Number of bytes per backup after which the remaining shards are assumed to be as intact as
+    /// they were when they were written.
+    sample_bytes: u64,
 }
 
 /// The missing and corrupt parts of a backup.
 #[derive(Debug, Default)]
 pub struct Damage {
-    /// Errors in shard snapshots. Any of these prevents a restore.
+    /// Errors in shard snapshots and file lists. Any of these prevents a restore.
     pub snapshots: Vec<anyhow::Error>,
     /// Errors in files. Everything else can still be restored.
     pub files: Vec<anyhow::Error>,
@@ -46,6 +52,8 @@ impl<'r> Verifier<'r> {
         Self {
             repository,
             trusted_objects: BTreeSet::new(),
+            trusted_backup: None,
+            sample_bytes: u64::MAX,
         }
     }
 
@@ -57,49 +65,88 @@ impl<'r> Verifier<'r> {
         let mut objects = repository.list(BACKUPS).await?;
         objects.append(&mut repository.list(FILES).await?);
         Ok(Self {
-            repository,
             trusted_objects: objects.into_keys().collect(),
+            ..Self::new(repository)
         })
     }
 
-    /// Skips the stored parts of a backup that this command has just written and read back.
-    pub(super) fn trust(&mut self, name: &Name, manifest: &BackupManifest) {
-        let objects = parts(name, manifest).map(|(object, _)| object);
-        self.trusted_objects.extend(objects);
+    /// Creates a verifier for use after `intact` was written and read back. No older backup can be
+    /// the last intact one, so it reads only random shards of each, up to a fixed size.
+    pub(super) fn after_backup(repository: &'r Repository, intact: &Name) -> Self {
+        Self {
+            trusted_backup: Some(intact.clone()),
+            sample_bytes: 1 << 30,
+            ..Self::new(repository)
+        }
     }
 
-    /// Verifies a backup, and updates the status of its files to match the repository. A file that
-    /// this backup could not copy counts as stored if a later backup has copied it.
+    /// Verifies a backup, and updates its file totals to match the repository. A file that this
+    /// backup could not copy counts as stored if a later backup has copied it.
     ///
     /// # Errors
     /// Fails if the repository cannot be read. Such an error may be transient, so it is not damage.
-    pub async fn verify(&mut self, name: &Name, manifest: &mut BackupManifest) -> Result<Damage> {
-        let unread = parts(name, manifest).filter(|(it, _)| !self.trusted_objects.contains(it));
-        let bytes = unread.map(|(_, bytes)| bytes).sum();
-        self.repository.progress.start("verifying", Some(bytes));
-        let snapshots = parts(name, manifest).take(manifest.shard_bytes.len());
-        let mut damage = Damage::default();
-        let errors = self.check(snapshots).await?;
-        damage.snapshots.extend(errors.into_iter().flatten());
+    pub async fn verify(&mut self, backup: &mut Backup<'_>) -> Result<Damage> {
+        let (progress, mut damage) = (&self.repository.progress, Damage::default());
+        progress.start("verifying", Some(backup.bytes().min(self.sample_bytes)));
+        let mut shards: Vec<usize> = (0..backup.manifest.shards.len()).collect();
+        shards.shuffle(&mut rand::rng());
+        for shard in shards {
+            let files = backup.manifest.shards[shard].files.unwrap_or_default();
+            if progress.bytes() < self.sample_bytes || files.missing > 0 {
+                self.verify_shard(backup, shard, &mut damage).await?;
+            }
+        }
+        Ok(damage)
+    }
 
-        let mut files: Vec<_> = manifest.files.iter_mut().collect();
+    async fn verify_shard(
+        &mut self,
+        backup: &mut Backup<'_>,
+        shard: usize,
+        damage: &mut Damage,
+    ) -> Result<()> {
+        let (objects, manifest) = (backup.shard(shard)?, &mut backup.manifest.shards[shard]);
+        if !self.trusted_objects.contains(&objects.names[0]) {
+            let read = async {
+                objects
+                    .open_state(manifest.state_bytes)
+                    .await?
+                    .verify()
+                    .await
+            };
+            damage.snapshots.extend(corruption(read.await)?.err());
+        }
+        let mut files = match corruption(objects.read_file_list().await)? {
+            Ok(files) => files,
+            Err(error) => {
+                damage.snapshots.push(error);
+                return Ok(());
+            }
+        };
         files.retain(|file| file.status() != FileStatus::Deleted);
-        let objects = files.iter().map(|file| (file_object(file), file.size));
-        let errors = self.check(objects).await?;
-        for (file, error) in files.into_iter().zip(errors) {
-            match error {
-                None => {
+        let checks = files.iter().map(async |file| {
+            match self.trusted_objects.contains(&file_object(&file.id)) {
+                true => Ok(Ok(())),
+                false => corruption(objects.verify_file(file).await),
+            }
+        });
+        let checks = stream::iter(checks).buffered(FILE_CONCURRENCY);
+        let results: Vec<Result<()>> = checks.try_collect().await?;
+        for (file, result) in files.iter_mut().zip(results) {
+            match result {
+                Ok(()) => {
                     file.set_status(FileStatus::Stored);
-                    self.trusted_objects.insert(file_object(file));
+                    self.trusted_objects.insert(file_object(&file.id));
                 }
-                Some(_) if file.status() == FileStatus::Lost => {}
-                Some(error) => {
+                Err(_) if file.status() == FileStatus::Lost => {}
+                Err(error) => {
                     file.set_status(FileStatus::Missing);
                     damage.files.push(error);
                 }
             }
         }
-        Ok(damage)
+        manifest.files = Some(files.iter().fold(FileTotals::default(), count_file));
+        Ok(())
     }
 
     /// Returns the first of these backups that is intact.
@@ -116,39 +163,28 @@ impl<'r> Verifier<'r> {
     }
 
     pub(super) async fn is_intact(&mut self, name: &Name) -> Result<bool> {
-        match none_if_corrupt(self.repository.read_manifest(name).await)? {
-            Some(mut manifest) => Ok(self.verify(name, &mut manifest).await?.is_empty()),
+        match none_if_corrupt(Backup::open(self.repository, name.clone()).await)? {
+            Some(_) if self.trusted_backup.as_ref() == Some(name) => Ok(true),
+            Some(mut backup) => Ok(self.verify(&mut backup).await?.is_empty()),
             None => Ok(false),
         }
     }
+}
 
-    /// Returns each object's corruption, if any.
-    async fn check(
-        &self,
-        objects: impl Iterator<Item = (String, u64)>,
-    ) -> Result<Vec<Option<anyhow::Error>>> {
-        let checks = objects.map(async |(object, bytes)| {
-            if self.trusted_objects.contains(&object) {
-                return Ok(None);
-            }
-            match verify_object(self.repository, object, bytes).await {
-                Err(error) if !error.is::<Corruption>() => Err(error.context(
-                    "failed to read the repository; try again, or move the object out of the \
-                     repository if it is permanently unreadable",
-                )),
-                result => Ok(result.err()),
-            }
-        });
-        stream::iter(checks)
-            .buffered(PART_CONCURRENCY)
-            .try_collect()
-            .await
+/// Separates permanent corruption, which is the inner error, from other errors.
+fn corruption<T>(result: Result<T>) -> Result<Result<T>> {
+    match result {
+        Err(error) if !error.is::<Corruption>() => Err(error.context(
+            "failed to read the repository; try again, or move the object out of the repository \
+             if it is permanently unreadable",
+        )),
+        result => Ok(result),
     }
 }
 
 /// Maps permanent corruption to `None`. Other errors are propagated, because they may be transient
 /// and must not influence what is deleted.
-pub(super) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
+pub(crate) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is::<Corruption>() => Ok(None),
         result => result.map(Some),

@@ -1,395 +1,451 @@
-//! Copies a running cluster into a repository: first the shard snapshots, then the files, and
-//! finally the manifest. Every part is read back from the repository before the manifest lists it.
+//! Coordinates a backup: takes a snapshot of the cluster, assigns each shard to a node that has it,
+//! and finally writes the manifest. If a node fails, its shard is assigned to another one.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use prost::Message as _;
-use ring::digest::{Context, SHA256};
-use roost_admin_client::{Admin, AdminError, BackupChunks};
+use futures::future::try_join_all;
+use futures::{Stream, stream};
+use roost_admin_client::{Admin, AdminError};
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::ReplicaId;
-use roost_client::Code;
-use roost_cluster::raft::ExportedRows;
+use roost_client::{Code, ServerError};
 use roost_proto::admin::read_backup_request::Part;
-use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
-use roost_proto::storage::{BackupManifest, FileStatus, ManifestFile, Media};
-use roost_state::storage::keys::{Key, StatePrefix};
-use roost_state::storage::{Column, keys};
-use tokio::time::{Instant, sleep};
+use roost_proto::admin::{
+    BackupSnapshot, ShardSnapshot, SnapshotHolder, UploadShardRequest, upload_shard_response,
+};
+use roost_proto::storage::{BackupManifest, FileStatus, ShardLocation, ShardManifest};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
-use super::read::{parts, verify_object};
-use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
-use super::verify::none_if_corrupt;
-use super::{Lock, Name, PART_CONCURRENCY, Plan, Verifier};
+use super::copy::{ATTEMPTS_MAX, Retries, rejection_code};
+use super::repository::{BACKUPS, Repository};
+use super::{Backup, Lock, Name, Plan, ShardObjects, Source, copy_shard, none_if_corrupt};
 
-/// Maximum number of attempts to copy the shards (each attempt takes a new backup snapshot), and to
-/// copy each file.
-const ATTEMPTS_MAX: u32 = 5;
+/// Interval between checks whether an upload has finished or a shard needs another node.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum time to keep retrying while the cluster is unavailable, for example because the node
-/// that serves the command is restarting.
-const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// Interval between requests to keep the snapshot.
+const KEEP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Delay after a failed attempt, so that shards can elect leaders.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of concurrent polls. Each needs a connection to the admin port.
+const POLLS_MAX: usize = 16;
 
-/// Number of unreadable files after which each remaining file gets only one attempt.
-const MISSING_MAX: usize = 16;
-
-/// Total time spent on unreadable files in the cluster's bucket after which the bucket is assumed
-/// to be down, and its remaining files are skipped.
-const BUCKET_FAILURE_TIME_MAX: Duration = Duration::from_secs(600);
-
-/// A backup whose manifest has been written.
-pub struct CompletedBackup {
-    /// The backup's name in the repository.
-    pub name: Name,
-    /// The backup's manifest.
-    pub manifest: BackupManifest,
-    /// Total size of the files that were missing or corrupt in the repository, in bytes.
-    pub new_file_bytes: u64,
-    /// Whether the backup is intact. If not, the cluster could not read some files.
-    pub is_intact: bool,
-}
-
-/// A part's stream ended early or contained the wrong bytes.
-#[derive(Debug, thiserror::Error)]
-#[error("the cluster sent incomplete data")]
-struct Incomplete;
+/// Maximum number of shards that the command itself copies concurrently.
+const LOCAL_COPIES_MAX: usize = 3;
 
 /// The cluster to back up. Tests substitute a fake.
-pub(super) trait Source {
+pub(super) trait Cluster {
     async fn take_snapshot(&self) -> Result<BackupSnapshot>;
 
-    /// Streams a shard's snapshot, and appends the files that it references to `files`.
-    async fn read_shard(
+    /// Keeps the snapshot for a while, or deletes it. If this fails, the snapshot expires.
+    async fn keep_snapshot(&self, id: u64, is_needed: bool);
+
+    /// Copies a shard from one node. Fails with an [`AdminError`] if another node may succeed.
+    async fn copy(
         &self,
         snapshot: ShardSnapshot,
-        files: &RefCell<Vec<ManifestFile>>,
-    ) -> Result<impl Stream<Item = Result<Bytes>>>;
+        location: &ShardLocation,
+        objects: &ShardObjects,
+    ) -> Result<ShardManifest>;
 
-    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>>;
+    /// Reports an error that is retried.
+    fn warn(&self, error: &anyhow::Error);
+}
+
+/// A cluster that is reached through its admin API.
+struct Remote<'a> {
+    admin: &'a Admin,
+    warn: &'a dyn Fn(&anyhow::Error),
+    permits: Semaphore,
 }
 
 /// The state of one call to [`write()`].
-pub(super) struct Writer<'a, S> {
-    pub(super) source: &'a S,
+pub(super) struct Writer<'a, C> {
+    pub(super) cluster: &'a C,
     pub(super) repository: &'a Repository,
-    pub(super) warn: &'a dyn Fn(&anyhow::Error),
+    pub(super) lock: &'a Lock,
 }
 
-/// Creates a backup. The first backup in a repository reads the cluster secret from `secret_file`.
-/// `warn` is called with each error that is retried.
+/// The shards of one snapshot.
+struct Schedule {
+    /// The shards that no node has copied or is copying.
+    waiting: BTreeSet<u32>,
+    copied: Vec<Option<ShardManifest>>,
+    /// For each shard, the number of nodes that may still copy it.
+    holders: Vec<usize>,
+}
+
+/// Creates a backup, which is intact unless it has [missing](FileStatus::Missing) files. The first
+/// backup in a repository reads the cluster secret from `secret_file`. `warn` is called with each
+/// error that is retried.
 ///
 /// # Errors
 /// Fails if the repository contains backups of an unrelated cluster or is not writable, or if the
 /// cluster remains unavailable ([`AdminError`]).
-pub async fn write(
+pub async fn write<'r>(
     admin: &Admin,
-    repository: &Repository,
+    repository: &'r Repository,
     lock: &Lock,
     secret_file: &Path,
     warn: &dyn Fn(&anyhow::Error),
-) -> Result<CompletedBackup> {
+) -> Result<Backup<'r>> {
     let cluster_id = admin.status().await?.cluster_id;
-    Plan::for_failed_runs(repository)
-        .await?
-        .execute(repository, lock)
-        .await?;
-    repository.repair_config().await?;
-    let writer = Writer {
-        source: admin,
-        repository,
-        warn,
+    let clean_up = async || {
+        let plan = Plan::for_failed_runs(repository).await?;
+        plan.execute(repository, lock).await
     };
-    let result = writer.write(&cluster_id, secret_file).await;
-    if result.is_err() {
-        // Clean up to free space in a full repository. If this also fails, the next command cleans
-        // up.
-        let cleanup = async {
-            Plan::for_failed_runs(repository)
-                .await?
-                .execute(repository, lock)
-                .await
-        };
-        drop(cleanup.await);
+    clean_up().await?;
+    repository.repair_config().await?;
+    let permits = match repository.directory {
+        Some(_) => LOCAL_COPIES_MAX,
+        None => POLLS_MAX,
+    };
+    let cluster = &Remote {
+        admin,
+        warn,
+        permits: Semaphore::new(permits),
+    };
+    let writer = Writer {
+        cluster,
+        repository,
+        lock,
+    };
+    match writer.write(&cluster_id, secret_file).await {
+        Ok(Backup { name, manifest, .. }) => Ok(Backup {
+            repository,
+            name,
+            manifest,
+        }),
+        Err(error) => {
+            // Free space in a full repository. If this also fails, the next command cleans up.
+            drop(clean_up().await);
+            Err(error)
+        }
     }
-    result
 }
 
-impl Source for Admin {
-    async fn take_snapshot(&self) -> Result<BackupSnapshot> {
-        Ok(self.begin_backup().await?)
-    }
-
-    async fn read_shard(
-        &self,
-        snapshot: ShardSnapshot,
-        files: &RefCell<Vec<ManifestFile>>,
-    ) -> Result<impl Stream<Item = Result<Bytes>>> {
-        let (shard, mut is_complete) = (snapshot.shard, false);
-        let chunks = into_stream(self.read_backup(Part::Shard(snapshot)).await?);
-        Ok(inspect_chunks(chunks, move |chunk| {
-            let Some(chunk) = chunk else {
-                return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
-            };
-            let chunk = ExportedRows::decode(chunk.clone())?;
-            is_complete = chunk.is_last;
-            list_files(shard, chunk, &mut files.borrow_mut())
+impl Source for Remote<'_> {
+    async fn read(&self, part: Part) -> Result<impl Stream<Item = Result<Bytes>>> {
+        let chunks = self.admin.read_backup(part).await?;
+        Ok(stream::try_unfold(chunks, async |mut chunks| {
+            Ok(chunks.next().await?.map(|chunk| (chunk, chunks)))
         }))
     }
 
-    async fn read_file(&self, file: OwnedFile) -> Result<impl Stream<Item = Result<Bytes>>> {
-        Ok(into_stream(self.read_backup(Part::File(file)).await?))
+    fn warn(&self, error: &anyhow::Error) {
+        (self.warn)(error);
     }
 }
 
-impl<S: Source> Writer<'_, S> {
-    pub(super) async fn write(
+impl Cluster for Remote<'_> {
+    async fn take_snapshot(&self) -> Result<BackupSnapshot> {
+        Ok(self.admin.begin_backup().await?)
+    }
+
+    async fn keep_snapshot(&self, id: u64, is_needed: bool) {
+        drop(self.admin.keep_backup(id, is_needed).await);
+    }
+
+    async fn copy(
         &self,
-        cluster_id: &str,
-        secret_file: &Path,
-    ) -> Result<CompletedBackup> {
-        let repository = self.repository;
-        let previous_backups = repository.list_backups().await?;
-        let sequence = previous_backups
-            .last()
-            .map_or(1, |last_backup| last_backup.sequence.saturating_add(1));
-        let (last_manifest, mismatch_message) = match latest_manifest(
-            repository,
-            previous_backups,
-            cluster_id,
-        )
-        .await?
-        {
-            Some(last_manifest) => (
-                last_manifest,
+        snapshot: ShardSnapshot,
+        location: &ShardLocation,
+        objects: &ShardObjects,
+    ) -> Result<ShardManifest> {
+        if objects.repository.directory.is_some() {
+            let _permit = self.permits.acquire().await?;
+            return copy_shard(self, snapshot, objects).await;
+        }
+        let request = UploadShardRequest {
+            snapshot: Some(snapshot),
+            location: Some(location.clone()),
+        };
+        let mut bytes = 0;
+        loop {
+            let permit = self.permits.acquire().await?;
+            let response = self.admin.upload_shard(request.clone()).await?;
+            drop(permit);
+            (objects.repository.progress).add(response.bytes.saturating_sub(bytes));
+            bytes = response.bytes;
+            match response.result {
+                Some(upload_shard_response::Result::Shard(shard)) => return Ok(shard),
+                Some(upload_shard_response::Result::Error(error)) => {
+                    return Err(AdminError::from(ServerError::from(error)).into());
+                }
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    fn warn(&self, error: &anyhow::Error) {
+        (self.warn)(error);
+    }
+}
+
+impl<'a, C: Cluster> Writer<'a, C> {
+    pub(super) async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<Backup<'a>> {
+        let previous_names = self.repository.list_backups().await?;
+        let sequence = (previous_names.last()).map_or(1, |last| last.sequence.saturating_add(1));
+        let previous = latest_backup(self.repository, previous_names, cluster_id).await?;
+        let (secret, mismatch_message) = match &previous {
+            Some(backup) => (
+                backup.manifest.secret.clone(),
                 "this repository contains backups of an unrelated cluster; restore one of them, \
                  or create another repository",
             ),
             None => (
-                initial_manifest(secret_file)?,
+                read_secret(secret_file)?,
                 "the file next to the admin token contains the secret of another cluster",
             ),
         };
-        let copy_snapshot = async || {
-            repository.progress.start("copying shards", None);
-            let snapshot = self.source.take_snapshot().await?;
-            ensure!(
-                snapshot.secret_fingerprint
-                    == ClusterSecret::new(&last_manifest.secret).fingerprint(),
-                mismatch_message
-            );
-            let name = Name::new(sequence, snapshot.time_ms, &snapshot.cluster_id);
-            repository.mark_unfinished(&name).await?;
-            Ok((self.copy_shards(&name, snapshot).await?, name))
+        let attempt = async || {
+            self.repository.progress.start("taking a snapshot", None);
+            let snapshot = self.cluster.take_snapshot().await?;
+            let copy = async {
+                let fingerprint = ClusterSecret::new(&secret).fingerprint();
+                ensure!(snapshot.secret_fingerprint == fingerprint, mismatch_message);
+                self.copy_snapshot(sequence, &snapshot, &secret).await
+            };
+            let result = tokio::select! {
+                result = copy => result,
+                never = self.keep(snapshot.id) => match never {},
+            };
+            self.cluster.keep_snapshot(snapshot.id, false).await;
+            result
         };
-        let (mut manifest, name) = self.with_retries(ATTEMPTS_MAX, copy_snapshot).await?;
-        manifest.secret = last_manifest.secret.clone();
-        self.verify_shards(&name, &manifest).await?;
-        let new_file_bytes = self.copy_files(&mut manifest.files, &last_manifest).await?;
-        ensure_parts_exist(repository, &name, &manifest).await?;
-        repository.write_manifest(&name, &manifest).await?;
-        repository.read_manifest(&name).await?;
-        repository.delete(&unfinished_object(&name)).await?;
-        let mut verifier = Verifier::new(repository);
-        verifier.trust(&name, &manifest);
-        Ok(CompletedBackup {
-            is_intact: verifier.is_intact(&name).await?,
-            name,
-            manifest,
-            new_file_bytes,
-        })
+        let mut retries = Retries::default();
+        let mut backup = loop {
+            match attempt().await {
+                Ok(backup) => break backup,
+                Err(error) if needs_new_snapshot(&error) && retries.allow(&error, ATTEMPTS_MAX) => {
+                    self.cluster.warn(&error.context("starting over"));
+                    Retries::wait().await;
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        if let Some(previous) = &previous {
+            excuse_lost_files(&mut backup, previous).await?;
+        }
+        self.ensure_shards_exist(&backup).await?;
+        self.lock.ensure_held()?;
+        (self
+            .repository
+            .write_manifest(&backup.name, &backup.manifest))
+        .await?;
+        Ok(backup)
     }
 
-    /// Runs `work` with retries: up to `attempts` times if a part is unreadable, and for up to
-    /// [`OUTAGE_MAX`] if the cluster is unavailable.
-    async fn with_retries<T>(&self, attempts: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (mut unreadable_count, mut unavailable_count, mut outage_start) = (0, 0, None);
+    async fn keep(&self, snapshot_id: u64) -> Infallible {
         loop {
-            let error = match work().await {
-                Ok(value) => return Ok(value),
-                Err(error) => error,
+            sleep(KEEP_INTERVAL).await;
+            self.cluster.keep_snapshot(snapshot_id, true).await;
+        }
+    }
+
+    async fn copy_snapshot(
+        &self,
+        sequence: u64,
+        snapshot: &BackupSnapshot,
+        secret: &Bytes,
+    ) -> Result<Backup<'a>> {
+        let mut backup = Backup {
+            repository: self.repository,
+            name: Name::new(sequence, snapshot.time_ms, &snapshot.cluster_id),
+            manifest: BackupManifest {
+                time_ms: snapshot.time_ms,
+                cluster_id: snapshot.cluster_id.clone(),
+                active_level: snapshot.active_level,
+                restores: snapshot.restores.clone(),
+                replication_factor: snapshot.replication_factor,
+                secret: secret.clone(),
+                key: rand::random::<[u8; 32]>().to_vec().into(),
+                shards: vec![ShardManifest::default(); snapshot.shards as usize],
+            },
+        };
+        let holders = |shard| {
+            snapshot
+                .holders
+                .iter()
+                .filter(move |it| it.shards.contains(&shard))
+        };
+        let schedule = RefCell::new(Schedule {
+            waiting: (0..snapshot.shards).collect(),
+            copied: vec![None; snapshot.shards as usize],
+            holders: (0..snapshot.shards).map(|it| holders(it).count()).collect(),
+        });
+        self.repository
+            .progress
+            .start("copying and verifying", None);
+        let nodes = snapshot.holders.iter();
+        try_join_all(nodes.map(|node| self.copy_from(&backup, snapshot.id, node, &schedule)))
+            .await?;
+        let shards: Option<_> = schedule.into_inner().copied.into_iter().collect();
+        backup.manifest.shards = shards.context("no node has a snapshot of one of the shards")?;
+        Ok(backup)
+    }
+
+    /// Copies one waiting shard at a time from a node, until all of the node's shards are copied.
+    /// Fails if the node keeps failing and was the last one to have a shard.
+    async fn copy_from(
+        &self,
+        backup: &Backup<'_>,
+        snapshot_id: u64,
+        node: &SnapshotHolder,
+        schedule: &RefCell<Schedule>,
+    ) -> Result<()> {
+        let mut retries = Retries::default();
+        while schedule.borrow().needs(node) {
+            let Some(shard) = schedule.borrow_mut().take(node) else {
+                sleep(POLL_INTERVAL).await;
+                continue;
             };
-            let may_retry = if matches!(error.downcast_ref(), Some(AdminError::Unavailable(_))) {
-                unavailable_count += 1;
-                let start = outage_start.get_or_insert_with(Instant::now);
-                unavailable_count < ATTEMPTS_MAX || start.elapsed() < OUTAGE_MAX
-            } else {
-                unreadable_count += 1;
-                is_unreadable(&error) && unreadable_count < attempts
+            let error = match self.copy_once(backup, snapshot_id, node, shard).await {
+                Ok(manifest) => {
+                    schedule.borrow_mut().copied[shard as usize] = Some(manifest);
+                    retries = Retries::default();
+                    continue;
+                }
+                Err(error) if error.is::<AdminError>() => error,
+                Err(error) => return Err(error),
             };
-            if !may_retry {
+            let error = error.context(format!("{} failed to copy shard {shard}", node.name));
+            schedule.borrow_mut().waiting.insert(shard);
+            let is_gone = rejection_code(&error) == Some(Code::NotFound);
+            let is_dropped = is_gone || !retries.allow(&error, ATTEMPTS_MAX);
+            if is_dropped && !schedule.borrow_mut().drop_node(node) {
                 return Err(error);
             }
-            (self.warn)(&error);
-            sleep(RETRY_DELAY).await;
+            self.cluster.warn(&error);
+            if is_dropped {
+                break;
+            }
+            Retries::wait().await;
         }
+        Ok(())
     }
 
-    /// Copies every shard of a backup snapshot. The returned manifest lists the files that the
-    /// shards reference.
-    async fn copy_shards(&self, name: &Name, snapshot: BackupSnapshot) -> Result<BackupManifest> {
-        let (files, shards) = (RefCell::new(Vec::new()), 0..snapshot.nodes.len() as u32);
-        let copies = shards
-            .clone()
-            .map(|shard| self.copy_shard(name, &snapshot, shard, &files));
-        let shard_bytes = stream::iter(copies)
-            .buffered(PART_CONCURRENCY)
-            .try_collect()
-            .await;
-        if shard_bytes.is_err() {
-            for shard in shards {
-                self.repository.delete(&shard_object(name, shard)).await?;
-            }
-            self.repository.delete(&unfinished_object(name)).await?;
-        }
-        Ok(BackupManifest {
-            shard_bytes: shard_bytes?,
-            files: files.into_inner(),
-            time_ms: snapshot.time_ms,
-            cluster_id: snapshot.cluster_id,
-            secret: Bytes::new(),
-            active_level: snapshot.active_level,
-            restores: snapshot.restores,
-            replication_factor: snapshot.replication_factor,
+    async fn copy_once(
+        &self,
+        backup: &Backup<'_>,
+        snapshot_id: u64,
+        node: &SnapshotHolder,
+        shard: u32,
+    ) -> Result<ShardManifest> {
+        self.lock.ensure_held()?;
+        let snapshot = ShardSnapshot {
+            snapshot_id,
+            shard,
+            node: node.node.clone(),
+        };
+        // An abandoned attempt may still be writing, so each attempt has its own objects.
+        let location = ShardLocation {
+            attempt: rand::random(),
+            ..backup.location(shard as usize)
+        };
+        let secret = ClusterSecret::new(&backup.manifest.secret);
+        let objects = ShardObjects::new(self.repository, &location, secret)?;
+        Ok(ShardManifest {
+            attempt: location.attempt,
+            ..self.cluster.copy(snapshot, &location, &objects).await?
         })
     }
 
-    async fn copy_shard(
-        &self,
-        name: &Name,
-        snapshot: &BackupSnapshot,
-        shard: u32,
-        files: &RefCell<Vec<ManifestFile>>,
-    ) -> Result<u64> {
-        let snapshot = ShardSnapshot {
-            snapshot_id: snapshot.id,
-            shard,
-            node: snapshot.nodes[shard as usize].clone(),
-        };
-        let chunks = self.source.read_shard(snapshot, files).await?;
-        self.repository
-            .write(&shard_object(name, shard), chunks)
-            .await
-    }
-
-    async fn verify_shards(&self, name: &Name, manifest: &BackupManifest) -> Result<()> {
-        let bytes = manifest.shard_bytes.iter().sum();
-        self.repository
-            .progress
-            .start("verifying shards", Some(bytes));
-        let shard_parts = parts(name, manifest).take(manifest.shard_bytes.len());
-        let checks =
-            shard_parts.map(|(object, bytes)| verify_object(self.repository, object, bytes));
-        stream::iter(checks)
-            .buffered(PART_CONCURRENCY)
-            .try_collect()
-            .await
-    }
-
-    /// Copies the files that are missing or corrupt in the repository, and returns their total size
-    /// in bytes. Marks the files that cannot be copied.
-    async fn copy_files(
-        &self,
-        files: &mut [ManifestFile],
-        last_manifest: &BackupManifest,
-    ) -> Result<u64> {
-        let repository = self.repository;
-        let (existing_files, absent_files) =
-            (repository.list(FILES).await?, absent_files(last_manifest));
-        // A new file counts twice, because it is written and then read back.
-        let pass_count =
-            |file: &ManifestFile| 2 - u64::from(existing_files.contains_key(&file_object(file)));
-        let total = files.iter().map(|file| file.size * pass_count(file)).sum();
-        repository
-            .progress
-            .start("copying and verifying files", Some(total));
-        // Missing and then lost files go last, so that they cannot cause others to be skipped.
-        files.sort_by_cached_key(|file| absent_files.get(file.id.as_str()).copied());
-        let (bytes, missing_count) = (Cell::new(0), Cell::new(0));
-        let bucket_failure_time = Cell::new(Duration::ZERO);
-        let copies = files.iter_mut().map(async |file| {
-            let object = file_object(file);
-            if existing_files.contains_key(&object)
-                && none_if_corrupt(verify_object(repository, object.clone(), file.size).await)?
-                    .is_some()
-            {
-                return Ok(());
-            }
-            let last_status = absent_files.get(file.id.as_str()).copied();
-            if file.is_in_bucket && bucket_failure_time.get() >= BUCKET_FAILURE_TIME_MAX {
-                file.set_status(FileStatus::Missing);
-                return Ok(());
-            }
-            let is_likely_lost = last_status.is_some() || missing_count.get() >= MISSING_MAX;
-            let attempts = if is_likely_lost { 1 } else { ATTEMPTS_MAX };
-            let started_at = Instant::now();
-            let result = self.with_retries(attempts, || self.copy_file(file)).await;
-            let status = match classify(result)? {
-                FileStatus::Missing if file.is_lost && last_status.is_some() => FileStatus::Lost,
-                status => status,
-            };
-            match status {
-                FileStatus::Stored => bytes.update(|bytes| bytes + file.size),
-                FileStatus::Missing | FileStatus::Lost => {
-                    missing_count.update(|files| files + 1);
-                    if file.is_in_bucket {
-                        bucket_failure_time.update(|time| time + started_at.elapsed());
-                    }
-                }
-                FileStatus::Deleted => {}
-            }
-            file.set_status(status);
-            anyhow::Ok(())
-        });
-        let () = stream::iter(copies)
-            .buffer_unordered(PART_CONCURRENCY)
-            .try_collect()
-            .await?;
-        Ok(bytes.get())
-    }
-
-    async fn copy_file(&self, file: &ManifestFile) -> Result<()> {
-        let blocks = self.source.read_file(OwnedFile {
-            owner: file.owner.clone(),
-            id: file.id.clone(),
-        });
-        let mut digest = Context::new(&SHA256);
-        let blocks = inspect_chunks(blocks.await?, |block| {
-            match block {
-                Some(block) => digest.update(block),
-                None => ensure!(digest.clone().finish().as_ref() == file.digest, Incomplete),
-            }
-            Ok(())
-        });
-        self.repository.write(&file_object(file), blocks).await?;
-        verify_object(self.repository, file_object(file), file.size).await
+    /// Checks that the nodes have written to this repository, and that nothing has been deleted.
+    async fn ensure_shards_exist(&self, backup: &Backup<'_>) -> Result<()> {
+        let objects = self.repository.list(BACKUPS).await?;
+        for shard in 0..backup.manifest.shards.len() {
+            ensure!(
+                (backup.shard(shard)?.names.iter()).all(|name| objects.contains_key(name)),
+                "shard {shard} is missing from the repository: it was deleted during the backup, \
+                 or a node's AWS variables point to another server"
+            );
+        }
+        Ok(())
     }
 }
 
-/// Returns the newest readable manifest, preferring those of this cluster.
-async fn latest_manifest(
-    repository: &Repository,
-    mut backups: Vec<Name>,
+impl Schedule {
+    /// Whether one of the node's shards has not been copied yet.
+    fn needs(&self, node: &SnapshotHolder) -> bool {
+        let mut shards = node.shards.iter();
+        shards.any(|shard| self.copied[*shard as usize].is_none())
+    }
+
+    fn take(&mut self, node: &SnapshotHolder) -> Option<u32> {
+        let mut shards = node.shards.iter().copied();
+        shards.find(|shard| self.waiting.remove(shard))
+    }
+
+    /// Gives up on a node. Returns false if no other node can copy one of its remaining shards.
+    fn drop_node(&mut self, node: &SnapshotHolder) -> bool {
+        let mut shards = node.shards.iter().map(|shard| *shard as usize);
+        shards.all(|shard| {
+            self.holders[shard] -= 1;
+            self.holders[shard] > 0 || self.copied[shard].is_some()
+        })
+    }
+}
+
+/// Whether the cluster is unavailable, or all snapshots of a shard are gone.
+fn needs_new_snapshot(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(AdminError::Unavailable(_)))
+        || rejection_code(error) == Some(Code::NotFound)
+}
+
+/// Marks missing files as lost if the cluster has confirmed their loss and `previous` lacks them
+/// too.
+async fn excuse_lost_files(backup: &mut Backup<'_>, previous: &Backup<'_>) -> Result<()> {
+    let mut absent = BTreeSet::new();
+    for (number, shard) in previous.manifest.shards.iter().enumerate() {
+        if shard.files.is_some_and(|it| it.missing + it.lost > 0) {
+            let files = none_if_corrupt(previous.shard(number)?.read_file_list().await)?;
+            let files = files.into_iter().flatten();
+            let files =
+                files.filter(|it| matches!(it.status(), FileStatus::Missing | FileStatus::Lost));
+            absent.extend(files.map(|file| file.id));
+        }
+    }
+    for number in 0..backup.manifest.shards.len() {
+        if backup.manifest.shards[number]
+            .files
+            .is_none_or(|it| it.missing == 0)
+        {
+            continue;
+        }
+        let objects = backup.shard(number)?;
+        let mut files = objects.read_file_list().await?;
+        for file in &mut files {
+            if file.status() == FileStatus::Missing && file.is_lost && absent.contains(&file.id) {
+                file.set_status(FileStatus::Lost);
+            }
+        }
+        backup.manifest.shards[number].files = Some(objects.write_file_list(&files).await?);
+    }
+    Ok(())
+}
+
+/// Returns the newest backup with a readable manifest, preferring those of this cluster.
+async fn latest_backup<'r>(
+    repository: &'r Repository,
+    mut names: Vec<Name>,
     cluster_id: &str,
-) -> Result<Option<BackupManifest>> {
-    backups.sort_by_key(|name| name.belongs_to(cluster_id));
-    for name in backups.iter().rev() {
-        if let Some(manifest) = none_if_corrupt(repository.read_manifest(name).await)? {
-            return Ok(Some(manifest));
+) -> Result<Option<Backup<'r>>> {
+    names.sort_by_key(|name| name.belongs_to(cluster_id));
+    for name in names.into_iter().rev() {
+        if let Some(backup) = none_if_corrupt(Backup::open(repository, name).await)? {
+            return Ok(Some(backup));
         }
     }
     Ok(None)
 }
 
-fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
+fn read_secret(secret_file: &Path) -> Result<Bytes> {
     let secret = std::fs::read(secret_file).with_context(|| {
         let file = secret_file.display();
         format!(
@@ -397,112 +453,5 @@ fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
              data directory"
         )
     })?;
-    Ok(BackupManifest {
-        secret: secret.into(),
-        ..BackupManifest::default()
-    })
-}
-
-/// Returns the status of the files that the cluster could not read for this backup, by id.
-fn absent_files(manifest: &BackupManifest) -> BTreeMap<&str, FileStatus> {
-    let files = manifest.files.iter();
-    files
-        .map(|file| (file.id.as_str(), file.status()))
-        .filter(|(_, status)| matches!(status, FileStatus::Missing | FileStatus::Lost))
-        .collect()
-}
-
-/// Returns whether a node responded but could not deliver the part.
-fn is_unreadable(error: &anyhow::Error) -> bool {
-    error.is::<Incomplete>() || rejection_code(error) == Some(Code::NotDelivered)
-}
-
-fn rejection_code(error: &anyhow::Error) -> Option<Code> {
-    match error.downcast_ref() {
-        Some(AdminError::Rejected(rejection)) => Some(rejection.code),
-        _ => None,
-    }
-}
-
-/// Returns a file's state in the backup after the final attempt. If the cluster is unavailable, the
-/// file's state is unknown, so the backup fails.
-fn classify(result: Result<()>) -> Result<FileStatus> {
-    match result {
-        Ok(()) => Ok(FileStatus::Stored),
-        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileStatus::Deleted),
-        Err(error) if is_unreadable(&error) => Ok(FileStatus::Missing),
-        Err(error) => Err(error),
-    }
-}
-
-fn into_stream(chunks: BackupChunks) -> impl Stream<Item = Result<Bytes>> {
-    stream::try_unfold(chunks, async |mut chunks| {
-        Ok(chunks.next().await?.map(|chunk| (chunk, chunks)))
-    })
-}
-
-/// Calls `inspect` with each chunk, and with `None` at the end.
-fn inspect_chunks(
-    chunks: impl Stream<Item = Result<Bytes>>,
-    inspect: impl FnMut(Option<&Bytes>) -> Result<()>,
-) -> impl Stream<Item = Result<Bytes>> {
-    let chunks = Box::pin(chunks);
-    stream::try_unfold((chunks, inspect), async |(mut chunks, mut inspect)| {
-        let chunk = chunks.try_next().await?;
-        inspect(chunk.as_ref())?;
-        Ok(chunk.map(|chunk| (chunk, (chunks, inspect))))
-    })
-}
-
-/// Appends the fully uploaded files in these rows to `files`. Incomplete uploads restart after a
-/// restore.
-fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ManifestFile>) -> Result<()> {
-    /// An arbitrary value, needed only to form complete keys.
-    const STATE_PREFIX: StatePrefix = StatePrefix {
-        replica: ReplicaId(0),
-        generation: 0,
-    };
-    let (prefix, first) = (
-        keys::generation_range(STATE_PREFIX).start,
-        keys::media(STATE_PREFIX, None).start,
-    );
-    let rows = chunk.rows.into_iter();
-    for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
-        let (key, row) = (
-            [&prefix[..], &key].concat(),
-            Media::decode(payload.unwrap_or_default())?,
-        );
-        if let (Key::Media(_, owner, id), true) =
-            (Key::decode(Column::State, &key)?, row.is_complete)
-        {
-            files.push(ManifestFile {
-                shard,
-                owner: owner.to_owned(),
-                id: id.to_owned(),
-                size: row.size,
-                // Copy the digest, because the row shares its buffer with the entire chunk.
-                digest: Bytes::copy_from_slice(&row.digest),
-                is_in_bucket: row.is_in_bucket,
-                is_lost: row.is_lost,
-                status: FileStatus::Stored.into(),
-            });
-        }
-    }
-    Ok(())
-}
-
-/// Checks that no part has been deleted in the meantime, manually or by a command that took over
-/// the lease.
-async fn ensure_parts_exist(
-    repository: &Repository,
-    name: &Name,
-    manifest: &BackupManifest,
-) -> Result<()> {
-    let mut objects = repository.list(BACKUPS).await?;
-    objects.append(&mut repository.list(FILES).await?);
-    ensure!(
-        parts(name, manifest).all(|(object, _)| objects.contains_key(&object)),
-        "parts of this backup were deleted while it was being written; run the command again"
-    );
-    Ok(())
+    Ok(secret.into())
 }

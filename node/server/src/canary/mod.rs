@@ -1,5 +1,5 @@
 //! The canary sends a test message through every shard every few seconds, and measures loss and
-//! latency.
+//! latency. The nodes divide the shards among themselves.
 //!
 //! The canary is an ordinary client of the node's own client port, so its messages take the same
 //! path as users' messages. It uses one service account per shard as the recipient. Messages in a
@@ -8,6 +8,7 @@
 
 mod in_flight;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use in_flight::InFlightTracker;
 use roost_admin_client::{Admin, AdminError};
-use roost_base::ids::{CANARY_PREFIX, ShardId};
+use roost_base::ids::{CANARY_PREFIX, NodeId, ShardId};
 use roost_base::metrics;
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
@@ -31,6 +32,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 const DEVICE: &str = "canary";
+/// Number of nodes that test each shard, so that it is still tested while some of them are down.
+const NODES_PER_SHARD: usize = 3;
 /// Maximum time to live of a canary message, because a stopped node may never return to receive it.
 const TIME_TO_LIVE_MAX: Duration = Duration::from_secs(3600);
 /// Delay before the canary restarts after an error. The error is logged.
@@ -48,8 +51,38 @@ pub(crate) struct Canary {
     data_dir: PathBuf,
     /// Prefix of the canary's account names.
     account_prefix: String,
-    shards: u32,
+    node: NodeId,
+    share: Share,
     placements: watch::Receiver<Arc<Placement>>,
+}
+
+/// The shards that one node tests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Share {
+    shard_count: u32,
+    shards: BTreeSet<ShardId>,
+}
+
+impl Share {
+    fn of(node: NodeId, placement: &Placement) -> Self {
+        let others = placement.nodes().keys();
+        let others = others.filter(|id| **id != node && !placement.has_left(**id));
+        let rank = others.clone().filter(|id| **id < node).count();
+        Self::at(rank, others.count() + 1, placement.shards)
+    }
+
+    /// Deals out the shards in turn, repeating them until each node has one.
+    fn at(rank: usize, node_count: usize, shard_count: u32) -> Self {
+        let turns = (0..shard_count).cycle().enumerate();
+        let turns = turns.take(node_count.max(shard_count as usize));
+        let is_mine =
+            |turn: usize| (turn..turn + NODES_PER_SHARD).any(|it| it % node_count == rank);
+        let shards = turns.filter_map(|(turn, shard)| is_mine(turn).then_some(ShardId(shard)));
+        Self {
+            shard_count,
+            shards: shards.collect(),
+        }
+    }
 }
 
 impl Canary {
@@ -74,7 +107,8 @@ impl Canary {
             trust,
             data_dir: config.data_dir.clone(),
             account_prefix: format!("{CANARY_PREFIX}{}", &context.node_id.to_string()[..8]),
-            shards: context.placement().shards,
+            node: context.node_id,
+            share: Share::of(context.node_id, &context.placement()),
             placements: context.placements.subscribe(),
         })
     }
@@ -84,12 +118,17 @@ impl Canary {
         let mut placements = self.placements.clone();
         loop {
             // The canary needs other accounts after splits, but waits for the last of them.
-            let has_grown =
-                |it: &Arc<Placement>| it.shards != self.shards && it.shards >= it.target_shards;
-            self.shards = tokio::select! {
-                never = self.run_with_restarts() => match never {},
-                Ok(placement) = placements.wait_for(has_grown) => placement.shards,
+            let has_changed = |it: &Arc<Placement>| {
+                it.shards >= it.target_shards && Share::of(self.node, it) != self.share
             };
+            let share = tokio::select! {
+                never = self.run_with_restarts() => match never {},
+                Ok(current) = placements.wait_for(has_changed) => Share::of(self.node, &current),
+            };
+            for shard in self.share.shards.difference(&share.shards) {
+                metrics::CANARY_WAIT.of(*shard).set(0.0);
+            }
+            self.share = share;
         }
     }
 
@@ -105,9 +144,9 @@ impl Canary {
             }
             // Nothing arrives until an attempt succeeds. Keep increasing the wait metric in the
             // meantime, so that its alert fires.
-            for shard in 0..self.shards {
+            for shard in &self.share.shards {
                 let wait_secs = last_arrival.elapsed().as_secs_f64();
-                metrics::CANARY_WAIT.of(ShardId(shard)).set(wait_secs);
+                metrics::CANARY_WAIT.of(*shard).set(wait_secs);
             }
             sleep(RESTART_DELAY).await;
         }
@@ -122,8 +161,8 @@ impl Canary {
         let admin = Admin::new(vec![self.admin_url.clone()], token.trim())?;
         let sender = self.register_device(&admin, &self.account_prefix).await?;
         let sender = Client::connect(sender)?;
-        let shards =
-            (0..self.shards).map(|shard| self.probe(&admin, &sender, ShardId(shard), has_arrived));
+        let shards = self.share.shards.iter();
+        let shards = shards.map(|shard| self.probe(&admin, &sender, *shard, has_arrived));
         try_join_all(shards).await.map(drop)
     }
 
@@ -188,7 +227,8 @@ impl Canary {
     /// Returns an account name that maps to this shard.
     fn user_for_shard(&self, shard: ShardId) -> String {
         let mut names = (0_u64..).map(|number| format!("{}-{number}", self.account_prefix));
-        let account_name = names.find(|name| ShardId::of_str(name, self.shards) == shard);
+        let account_name =
+            names.find(|name| ShardId::of_str(name, self.share.shard_count) == shard);
         account_name.expect("every shard has a name that hashes to it")
     }
 
@@ -227,5 +267,24 @@ fn count_lost(shard: ShardId, lost: u64) {
     if lost > 0 {
         tracing::error!(%shard, lost, "accepted canary messages were lost");
         metrics::CANARY_LOST.handle().increment(lost);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_shard_is_tested_and_shares_do_not_grow_with_the_cluster() {
+        for (nodes, shards) in (1..40).flat_map(|nodes| [1, 4, 7, 64].map(|it| (nodes, it))) {
+            let shares =
+                Vec::from_iter((0..nodes).map(|rank| Share::at(rank, nodes, shards).shards));
+            let size_max = NODES_PER_SHARD * (shards as usize).div_ceil(nodes);
+            assert!(shares.iter().all(|it| (1..=size_max).contains(&it.len())));
+            for shard in (0..shards).map(ShardId) {
+                let testers = shares.iter().filter(|it| it.contains(&shard)).count();
+                assert!(testers >= NODES_PER_SHARD.min(nodes), "{nodes} {shards}");
+            }
+        }
     }
 }

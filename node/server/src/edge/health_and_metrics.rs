@@ -25,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
+use super::web_port::HEAD_BYTES_MAX;
+
 /// A handle to the bound port and its thread.
 pub(crate) struct HealthPort {
     start_tx: oneshot::Sender<(Router, CancellationToken)>,
@@ -142,7 +144,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
 /// dropped.
 async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) {
     let mut http1 = Builder::new();
-    http1.timer(TokioTimer::new());
+    http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
     let (routes, connections) = (Routes::from(routes), TaskTracker::new());
     let stopped = stopping.clone();
     let serve = move |stream, permit| {

@@ -63,7 +63,7 @@ const XMPP_PATH: &str = "/xmpp-websocket";
 const SOCKET_BUFFER_BYTES: usize = 2 * 1024;
 
 /// Maximum size of a request head.
-const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The handlers' shared state.
 #[derive(Clone)]

@@ -22,7 +22,7 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
 }
 
 /// Rewrites the files whenever they differ from the cluster state.
-pub(super) async fn keep_updated(context: Arc<NodeContext>) {
+pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
     let mut placements = context.placements.subscribe();
     loop {
         let placement = Arc::clone(&placements.borrow_and_update());
@@ -52,4 +52,15 @@ fn write(data_dir: &Path, placement: &Placement) -> anyhow::Result<()> {
         options.open(file)?.write_all(secret)?;
     }
     Ok(())
+}
+
+/// Generates the admin token for a new cluster. After a crash between writing the token and writing
+/// the plan, the file holds a token that no cluster uses yet, so that token is reused.
+pub(crate) fn load_or_generate(data_dir: &Path) -> anyhow::Result<AdminToken> {
+    let path = path(data_dir);
+    if path.exists() {
+        Ok(AdminToken::read(&path)?)
+    } else {
+        Ok(AdminToken::from_random(rand::random()))
+    }
 }

@@ -61,8 +61,10 @@ impl Core {
         let sessions_handle = Arc::clone(&sessions);
         context.watch_settings(move |config| {
             sessions_handle.set_rates(&config.session);
-            let throttle = sessions_handle.router.replicas.snapshot_throttle();
-            throttle.set_rate(config.raft.snapshot_bytes_per_second);
+            let replicas = &sessions_handle.router.replicas;
+            for throttle in [replicas.snapshot_throttle(), &replicas.checkpoints.throttle] {
+                throttle.set_rate(config.raft.snapshot_bytes_per_second);
+            }
         });
         Ok(Self {
             replicas,

@@ -229,6 +229,7 @@ impl Listeners {
         self.peers.serve(Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
         self.services.initialize(Arc::clone(&core.sessions), media);
+        crate::edge::admin::backup_upload::install(&self.services, &core.replicas.checkpoints);
         self.services.context.health.set_joined();
     }
 

@@ -54,7 +54,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::core::Core;
 pub use self::preflight::preflight;
 pub use self::reload::ConfigLoader;
-pub use self::restore::{RestoreSummary, restore};
+pub use self::restore::{RestoreOptions, RestoreSummary, restore};
 use crate::canary::Canary;
 
 /// Name of the file, next to the admin token, that lists the admin addresses of the nodes on this

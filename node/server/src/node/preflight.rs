@@ -11,8 +11,6 @@ use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::media::Bucket;
 use roost_messaging::{push, sms};
 
-use super::restore;
-
 /// The certificate, keys and external services that the config refers to.
 pub struct Resources {
     pub certificate: Option<Arc<Certificate>>,
@@ -26,7 +24,6 @@ pub struct Resources {
 /// # Errors
 /// Returns the first problem that prevents a node from starting with this config.
 pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
-    restore::check_no_incomplete_restore(&config.data_dir)?;
     Ok(Resources {
         certificate: load_certificate(config).await?,
         sms_provider: sms::Provider::load(&config.sms)?,

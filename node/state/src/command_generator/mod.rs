@@ -524,6 +524,10 @@ impl Generator<'_> {
             Kind::CheckConsistency(CheckConsistency {}) => {
                 Kind::CheckConsistency(CheckConsistency {})
             }
+            Kind::PauseTrimming(_) => Kind::PauseTrimming(PauseTrimming {
+                snapshot_id: self.choose(&[1, 2]),
+                duration_ms: self.choose(&[0, 1, 60_000]),
+            }),
             Kind::SetShardTarget(_) => Kind::SetShardTarget(SetShardTarget {
                 shards: self.choose(&[0, 4, u32::MAX]),
             }),

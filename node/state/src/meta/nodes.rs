@@ -2,13 +2,13 @@
 
 use roost_base::ids::NodeId;
 use roost_proto::storage::{
-    ClusterState, JoinNode, Member, NodeRecord, NodeState, Outcome, RetireNode, SetNodeState,
-    UpdateNode,
+    ClusterState, JoinNode, Member, NodeRecord, NodeState, Outcome, RetireNode, RetiredNode,
+    SetNodeState, UpdateNode,
 };
 use roost_proto::v1::Code;
 
 use super::feature_levels;
-use super::queries::{is_lost, member_mut, shard_losing_majority};
+use super::queries::{is_lost, is_retired, member_mut, shard_losing_majority};
 use crate::shard::{done, rejected};
 
 /// Error message for any command that would reuse a lost disk.
@@ -22,7 +22,7 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     if NodeId::parse(&node.id).is_err() {
         return rejected(Code::Invalid, "invalid node id");
     }
-    if cluster.retired_nodes.contains(&node.id) {
+    if is_retired(cluster, &node.id) {
         return rejected(
             Code::Forbidden,
             "this node has left the cluster, and its id cannot be reused",
@@ -127,7 +127,7 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
 /// Permanently removes a leaving or lost node once all its replicas have moved away.
 pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome {
     let id = &retire.node;
-    if cluster.retired_nodes.contains(id) {
+    if is_retired(cluster, id) {
         return done(false);
     }
     match member_mut(cluster, id).map(|item| item.state()) {
@@ -142,10 +142,12 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     if cluster.moves.iter().any(|item| item.node == *id) {
         return rejected(Code::Unavailable, "a replica is still moving to the node");
     }
-    cluster
-        .nodes
-        .retain(|member| member.record.as_ref().is_none_or(|node| node.id != *id));
-    cluster.retired_nodes.push(id.clone());
+    let record = member_mut(cluster, id).and_then(|member| member.record.take());
+    cluster.nodes.retain(|member| member.record.is_some());
+    cluster.retired_nodes.push(RetiredNode {
+        id: id.clone(),
+        name: record.unwrap_or_default().name,
+    });
     cluster.epoch += 1;
     done(false)
 }

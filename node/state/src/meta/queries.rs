@@ -69,3 +69,8 @@ pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Optio
     });
     affected_shard.map(|shard| ShardId(shard.shard))
 }
+
+/// Whether a node has left the cluster.
+pub(super) fn is_retired(cluster: &ClusterState, node: &str) -> bool {
+    cluster.retired_nodes.iter().any(|it| it.id == node)
+}

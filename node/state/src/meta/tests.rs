@@ -322,7 +322,10 @@ fn empty_node_is_retired_permanently() {
     meta.apply_expect_change(finish_move(from, to, true));
     let cluster = meta.apply_expect_change(retire(4));
     assert_eq!(
-        (cluster.nodes.len(), cluster.retired_nodes),
+        (
+            cluster.nodes.len(),
+            Vec::from_iter(cluster.retired_nodes.into_iter().map(|it| it.id))
+        ),
         (3, vec![node_id(4)])
     );
     assert_eq!(meta.apply_expect_no_change(retire(4)), None);
@@ -647,7 +650,8 @@ proptest! {
             let is_lost = |id: &String| queries::is_lost(&current, id);
             for node in before.nodes.iter().filter_map(|member| member.record.as_ref()) {
                 let was_lost = queries::is_lost(&before, &node.id);
-                prop_assert!(!was_lost || is_lost(&node.id) || current.retired_nodes.contains(&node.id));
+                let is_retired = super::queries::is_retired(&current, &node.id);
+                prop_assert!(!was_lost || is_lost(&node.id) || is_retired);
             }
             for shard in &current.placement {
                 prop_assert!(
@@ -661,7 +665,7 @@ proptest! {
                     shard.replicas.iter().all(|existing| existing.replica < current.next_replica)
                 );
                 for node in nodes {
-                    prop_assert!(!current.retired_nodes.contains(node));
+                    prop_assert!(!super::queries::is_retired(&current, node));
                 }
             }
             before = current;

@@ -63,6 +63,7 @@ pub fn plan(
     Ok(BootstrapPlan {
         active_level: levels.min().unwrap_or_default(),
         restores: Vec::new(),
+        restore_digest: Bytes::new(),
         cluster_id,
         shards,
         replication_factor,

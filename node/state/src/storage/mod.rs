@@ -193,6 +193,16 @@ pub trait Store: Read + 'static {
     /// only for a bounded time.
     fn snapshot(&self) -> Arc<dyn Read>;
 
+    /// Like [`Store::snapshot`], but on disk, so that it does not delay purges. It keeps the
+    /// store's current files until it is dropped or the store is opened again. Creating and
+    /// dropping it both block.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the disk or the engine fails. The store remains usable.
+    fn checkpoint(&self) -> Result<Arc<dyn Read>, Error> {
+        Ok(self.snapshot())
+    }
+
     /// Purges deleted messages (deleted queue entries and deleted ranges of any kind of row) from
     /// every file, including the write-ahead log (contract C5). If a snapshot may still read them,
     /// the purge is deferred, and the next call continues it without adding newer deletions. Each

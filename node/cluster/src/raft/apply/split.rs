@@ -108,12 +108,7 @@ impl ChildGroup {
 
     /// Adds the rows that create the local replica to `batch`.
     fn create(self, prefix: StatePrefix, batch: &mut Batch) -> LocalReplica {
-        let progress = Progress {
-            applied: Some(self.last_log_id),
-            membership: StoredMembership::new(Some(self.last_log_id), self.membership),
-        };
-        batch.0.push(progress_row(prefix, &progress));
-        log::put_empty_log(batch, prefix.replica, self.last_log_id);
+        put_initial_state(batch, prefix, self.membership, self.last_log_id);
         let row = LocalReplica {
             replica: prefix.replica.0,
             shard: self.shard.0,
@@ -291,7 +286,22 @@ fn delete_if_unrecorded(store: &dyn Store, replica: ReplicaId) -> Result<(), Err
     Ok(())
 }
 
+/// Adds the Raft state of a new group's replica to `batch`. All members must have the same state.
+pub(crate) fn put_initial_state(
+    batch: &mut Batch,
+    prefix: StatePrefix,
+    membership: Membership,
+    last_log_id: LogId,
+) {
+    let progress = Progress {
+        applied: Some(last_log_id),
+        membership: StoredMembership::new(Some(last_log_id), membership),
+    };
+    batch.0.push(progress_row(prefix, &progress));
+    log::put_empty_log(batch, prefix.replica, last_log_id);
+}
+
 /// Returns the id of the entry that a new group's log starts after. No leader wrote it.
-fn initial_log_id(term: u64, index: u64) -> LogId {
+pub(crate) fn initial_log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, 0), index)
 }

@@ -1,14 +1,15 @@
 //! Snapshots for higher layers, used for backups and consistency checks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use roost_base::ids::ReplicaId;
 use roost_proto::peer::Checksum;
-use roost_state::storage::Error;
 use roost_state::storage::keys::StatePrefix;
+use roost_state::storage::{Error, Read};
 use tokio::time::Instant;
 
+use super::super::apply::read_progress;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{LogId, StateSnapshot, Vote};
 use super::transfer::{Chunk, ChunkReader};
@@ -33,6 +34,19 @@ impl Export {
         }
     }
 
+    /// Reads the state at `prefix` from a checkpoint, whose owner limits its lifetime.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint cannot be read.
+    pub fn of_checkpoint(view: Arc<dyn Read>, prefix: StatePrefix) -> Result<Self, Error> {
+        let snapshot = StateSnapshot {
+            progress: read_progress(view.as_ref(), prefix)?,
+            view,
+            prefix,
+        };
+        Ok(Self::new(snapshot, Duration::ZERO))
+    }
+
     /// Returns the time at which the snapshot expires
     /// ([`Timing::snapshot_lifetime`](crate::raft::Timing::snapshot_lifetime)).
     #[must_use]
@@ -46,11 +60,10 @@ impl Export {
         self.prefix
     }
 
-    /// Returns the term and leader of the last applied entry.
+    /// Returns the index of the last applied entry.
     #[must_use]
-    pub fn leader(&self) -> Option<(u64, ReplicaId)> {
-        let leader = self.last?.leader_id;
-        Some((leader.term, ReplicaId(leader.node_id)))
+    pub fn last_index(&self) -> Option<u64> {
+        self.last.map(|last| last.index)
     }
 
     /// Returns the next chunk of about 256 KiB for an [`Import`](crate::raft::Import), or `None`
@@ -95,6 +108,10 @@ pub struct ExportedRows {
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     /// Whether this is the last chunk of the state.
     pub is_last: bool,
+    /// The term of the last log entry that the state includes.
+    pub term: u64,
+    /// The index of that entry.
+    pub index: u64,
 }
 
 impl ExportedRows {
@@ -104,7 +121,10 @@ impl ExportedRows {
     /// Fails if the chunk is corrupt or has a newer format.
     pub fn decode(chunk: Bytes) -> Result<Self, Error> {
         let chunk: Chunk = decode_message("snapshot chunk", chunk)?;
+        let last = chunk.progress.applied.unwrap_or_default();
         Ok(Self {
+            term: last.leader_id.term,
+            index: last.index,
             rows: chunk.rows,
             is_last: chunk.total.is_some(),
         })

@@ -55,6 +55,20 @@ impl PeerHealth {
         first_probed.entry(node).or_insert_with(Instant::now);
     }
 
+    /// Forgets all nodes except `watched`, so that the others do not count as silent.
+    pub fn retain(&self, watched: &BTreeSet<NodeId>) {
+        self.reports.lock().retain(|id, _| watched.contains(id));
+        self.first_probed
+            .lock()
+            .retain(|id, _| watched.contains(id));
+    }
+
+    /// Whether this node probes a peer. In a large cluster, it knows nothing about the others.
+    #[must_use]
+    pub fn is_watched(&self, node: NodeId) -> bool {
+        self.first_probed.lock().contains_key(&node)
+    }
+
     /// Records a peer's reading, taken when the local wall clock was `local_wall_ms`.
     pub fn record(&self, node: NodeId, reading: HealthReading, local_wall_ms: u64) {
         let report = Report {

@@ -5,6 +5,7 @@ mod audit_writer;
 mod auditor;
 mod authorization;
 mod backup;
+pub(crate) mod backup_upload;
 mod nodes;
 mod recovery;
 mod status;
@@ -24,17 +25,17 @@ use roost_cluster::router::{Router, client_errors};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::webhooks::validate_url;
 use roost_proto::admin::admin_server::Admin;
-use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{
     Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
     FinishBackupRequest, FinishBackupResponse, FinishUpgradeRequest, FinishUpgradeResponse,
-    ListAccountsRequest, PauseMovesRequest, PauseMovesResponse, ReadBackupRequest,
-    RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse,
-    RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest, RotateTokenResponse,
-    SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest, SetShardTargetResponse,
-    StatusRequest, StatusResponse, SuspendAccountRequest, SuspendAccountResponse,
-    UnlockAccountRequest, UnlockAccountResponse,
+    KeepBackupRequest, KeepBackupResponse, ListAccountsRequest, PauseMovesRequest,
+    PauseMovesResponse, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
+    RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse,
+    RotateTokenRequest, RotateTokenResponse, SetNodeStateRequest, SetNodeStateResponse,
+    SetShardTargetRequest, SetShardTargetResponse, StatusRequest, StatusResponse,
+    SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
+    UploadShardRequest, UploadShardResponse,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
@@ -441,14 +442,38 @@ impl Admin for AdminService {
         Ok(Response::new(RotateTokenResponse {}))
     }
 
+    type BeginBackupStream = ResponseStream<BackupSnapshot>;
+
     async fn begin_backup(
         &self,
         request: Request<BeginBackupRequest>,
-    ) -> Result<Response<BackupSnapshot>, Status> {
-        self.authorize(request).await?;
+    ) -> Result<Response<Self::BeginBackupStream>, Status> {
+        let (_, permit) = self.authorize_stream(request).await?;
         self.audit(Action::Backup, None, "").await?;
-        let snapshot = backup::take_snapshot(self.router()?).await;
-        Ok(Response::new(snapshot.map_err(|error| to_status(&error))?))
+        // The task ends the pause of outbox trimming even if the caller disconnects.
+        let task = tokio::spawn(backup::take_snapshot(Arc::clone(self.router()?)));
+        Ok(permit.guard(futures::stream::once(async {
+            let snapshot = task.await.map_err(|_| unexpected_response())?;
+            snapshot.map_err(|error| to_status(&error))
+        })))
+    }
+
+    async fn keep_backup(
+        &self,
+        request: Request<KeepBackupRequest>,
+    ) -> Result<Response<KeepBackupResponse>, Status> {
+        let request = self.authorize(request).await?;
+        backup::keep(self.router()?, request).await;
+        Ok(Response::new(KeepBackupResponse {}))
+    }
+
+    async fn upload_shard(
+        &self,
+        request: Request<UploadShardRequest>,
+    ) -> Result<Response<UploadShardResponse>, Status> {
+        let request = self.authorize(request).await?;
+        let response = backup::upload(self.router()?, request).await;
+        Ok(Response::new(response.map_err(|error| to_status(&error))?))
     }
 
     type ReadBackupStream = ResponseStream<BackupChunk>;
@@ -458,19 +483,10 @@ impl Admin for AdminService {
         request: Request<ReadBackupRequest>,
     ) -> Result<Response<Self::ReadBackupStream>, Status> {
         let (request, permit) = self.authorize_stream(request).await?;
-        let router = Arc::clone(self.router()?);
-        let chunks = match (request.part, self.services.media()) {
-            (Some(Part::Shard(shard)), _) => backup::stream_shard(router, &shard),
-            (Some(Part::File(file)), Some(media)) => {
-                backup::stream_file(router, Arc::clone(media), &file).await
-            }
-            _ => {
-                return Err(invalid_argument(
-                    "the request does not specify which part of the backup to read",
-                ));
-            }
-        };
-        let chunks = chunks
+        let part = request.part;
+        let part = part.ok_or_else(|| invalid_argument("the request does not name a part"))?;
+        let chunks = backup::stream_part(&self.services, part)
+            .await
             .map_err(|error| to_status(&error))?
             .map(|chunk| match chunk {
                 Ok(bytes) => Ok(BackupChunk { bytes }),

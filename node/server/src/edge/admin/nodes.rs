@@ -33,7 +33,20 @@ pub(super) async fn set_node_state(
     }
     let placement = router.refresh_placement(REQUEST_TIMEOUT).await;
     let placement = placement.map_err(|error| to_status(&client_errors::from_router(&error)))?;
-    let node = resolve_node(&placement, &request.node)?;
+    let node = match request.state() {
+        NodeState::Lost => resolve_lost_node(&placement, &request.node)?,
+        NodeState::Leaving => resolve_node(&placement, &request.node)
+            .or_else(|_| resolve_lost_node(&placement, &request.node))?,
+        _ => resolve_node(&placement, &request.node)?,
+    };
+    let response = SetNodeStateResponse {
+        node: node.to_string(),
+        losses: Vec::new(),
+    };
+    if placement.node_state(node).is_none() {
+        // An earlier request has removed it.
+        return Ok(response);
+    }
     let reject = |reason: &str| {
         Err(to_status(&client_errors::permanent(
             Code::Forbidden,
@@ -67,10 +80,7 @@ pub(super) async fn set_node_state(
     )
     .await;
     result.map_err(|error| to_status(&error))?;
-    Ok(SetNodeStateResponse {
-        node: node.to_string(),
-        losses: Vec::new(),
-    })
+    Ok(response)
 }
 
 /// Reports the data that would be lost if the node's disk were lost.
@@ -180,18 +190,37 @@ pub(super) async fn ensure_all_nodes_up(
 }
 
 async fn is_reachable(router: &Router, node: NodeId) -> bool {
+    let health = &router.replicas.peer_health;
     node == router.context.node_id
-        || router.replicas.peer_health.time_since_report(node) < REPORT_AGE_MAX
+        || health.is_watched(node) && health.time_since_report(node) < REPORT_AGE_MAX
         || router.replicas.is_reachable(node).await
 }
 
-/// Returns the node with this name or id.
+/// Like [`resolve_node`], but prefers a lost node to its replacement, and also finds nodes that
+/// have left. This makes removals repeatable.
+pub(super) fn resolve_lost_node(placement: &Placement, name: &str) -> Result<NodeId, Status> {
+    let mut members = members_named(placement, name).peekable();
+    if members.peek().is_none()
+        && let Some(node) = placement.retired_node(name)
+    {
+        return Ok(node);
+    }
+    let lost = members.find(|id| placement.has_left(*id));
+    lost.map_or_else(|| resolve_node(placement, name), Ok)
+}
+
+fn members_named(placement: &Placement, name: &str) -> impl Iterator<Item = NodeId> {
+    let nodes = placement.nodes().iter();
+    let nodes = nodes.filter(move |(id, node)| node.name == name || id.to_string() == name);
+    nodes.map(|(id, _)| *id)
+}
+
+/// Returns the member with this name or id. Prefers a replacement to the lost node.
 pub(super) fn resolve_node(placement: &Placement, name: &str) -> Result<NodeId, Status> {
-    let nodes = placement.nodes();
-    let candidates = nodes
-        .iter()
-        .filter(|(id, node)| node.name == name || id.to_string() == name);
-    let candidates: Vec<NodeId> = candidates.map(|(id, _)| *id).collect();
+    let mut candidates: Vec<NodeId> = members_named(placement, name).collect();
+    if candidates.iter().any(|id| !placement.has_left(*id)) {
+        candidates.retain(|id| !placement.has_left(*id));
+    }
     match candidates.as_slice() {
         [node] => Ok(*node),
         [] => {

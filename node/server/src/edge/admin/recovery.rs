@@ -15,7 +15,7 @@ use roost_proto::storage::{NodeState, SetNodeState, command};
 use roost_proto::v1::Code;
 use tonic::Status;
 
-use super::nodes::resolve_node;
+use super::nodes::{resolve_lost_node, resolve_node};
 use super::{REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::edge::to_status;
 
@@ -43,7 +43,7 @@ pub(super) async fn recover(
         .iter()
         .map(|name| match NodeId::parse(name) {
             Ok(id) => Ok(id),
-            Err(_) => resolve_node(&placement, name),
+            Err(_) => resolve_lost_node(&placement, name),
         });
     let lost_nodes: Vec<NodeId> = lost_nodes.collect::<Result<_, _>>()?;
     let recover_request = RecoverRequest {

@@ -46,7 +46,10 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         Some(Problem::MissingFiles(count)) => count,
         _ => 0,
     });
+    let listed: BTreeSet<ShardId> = placement.all_shards().collect();
+    let mut replicas = responses.values().flatten().flat_map(|it| &it.replicas);
     StatusResponse {
+        has_unlisted_shard: replicas.any(|replica| !listed.contains(&ShardId(replica.shard))),
         missing_file_copies: missing_files.sum(),
         lost_files: health::lost_files(&placement, &responses),
         moves: unfinished_moves(&placement, &responses),

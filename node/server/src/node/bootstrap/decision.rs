@@ -15,6 +15,10 @@ pub(super) enum Decision {
     Join(Box<JoinInfo>),
     /// Create the cluster: all nodes are empty, their settings match, and this node is the first.
     Create(Vec<NodeRecord>),
+    /// Create the cluster that a restore has written to all of its nodes.
+    CreateRestored(Box<BootstrapPlan>),
+    /// Wait to be admitted to an existing cluster, for the given reason.
+    WaitToJoin(String),
     /// Wait, for the given reason.
     Wait(String),
 }
@@ -126,10 +130,10 @@ fn decide_join(
             cluster: cluster.clone(),
             plan,
         }))),
-        None => wait(format!(
+        None => Ok(Decision::WaitToJoin(format!(
             "joining cluster {peer_cluster_id}: {}",
             response.join_blocked_reason
-        )),
+        ))),
     }
 }
 

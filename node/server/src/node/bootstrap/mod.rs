@@ -15,7 +15,8 @@
 //! A node that is unknown to the cluster joins as a new member. This happens if its address is not
 //! in `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction
 //! requests admission from the meta shard (`controller/join_requests.rs`). A node that lost only
-//! its store (see `rebuild`) rejoins its old cluster and never creates a new one.
+//! its store (see `rebuild`) rejoins its old cluster and never creates a new one. Neither does a
+//! node that waits for a [restore](super::restore), except from that restore's plan.
 
 mod decision;
 mod foreign_nodes;
@@ -30,6 +31,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use decision::{Decision, JoinInfo};
 use foreign_nodes::ForeignNodes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use roost_base::auth::{AdminToken, SECRET_BYTES};
 use roost_base::ids::{NodeId, ReplicaId};
@@ -40,7 +42,7 @@ use roost_cluster::peer::grpc::ConnectError;
 use roost_cluster::peer::server::AdmissionPolicy;
 use roost_cluster::rocks::disk_step_hooks;
 use roost_cluster::tls::peer_mtls::ClusterTls;
-use roost_proto::peer::Introduction;
+use roost_proto::peer::{Introduction, RestoreRequest, RestoreResponse};
 use roost_proto::storage::{BootstrapPlan, ClusterState, IdentityFile, NodeRecord, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, value};
@@ -48,6 +50,7 @@ use roost_state::{placement, storage};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::restore::{Target, with_token};
 use super::{admin_secret_files, identity, replica_records};
 
 /// Interval between rounds of introductions.
@@ -60,6 +63,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(5);
 /// Number of rounds between log lines while waiting.
 const ROUNDS_PER_LOG_LINE: u32 = 25;
+
+const RESTORE_REASON: &str = "waiting for `roost restore` to finish. To create an empty cluster \
+     instead, empty the data directories and unset cluster.restore";
 
 /// This node's on-disk cluster metadata and its side of the introduction protocol.
 pub(crate) struct Bootstrap {
@@ -77,6 +83,7 @@ pub(crate) struct Bootstrap {
     /// It is set even if this node does not belong to a cluster yet.
     newer_peer: Mutex<Option<String>>,
     foreign_nodes: Mutex<ForeignNodes>,
+    restore_target: Arc<Target>,
 }
 
 impl Bootstrap {
@@ -124,6 +131,11 @@ impl Bootstrap {
             }
             None => identity_file,
         };
+        if identity_file.is_some() {
+            Target::stop_waiting_in(data_dir)?;
+        } else if context.config.cluster.restore {
+            Target::wait_in(data_dir)?;
+        }
         // Record the sync count that each node had at its last start, as most recently reported by
         // the meta shard.
         for (id, node) in context.placement().nodes() {
@@ -133,6 +145,12 @@ impl Bootstrap {
         }
         Ok(Arc::new(Self {
             trust: ClusterTls::issue(&context.config.cluster.tokens, context.node_id)?,
+            restore_target: Arc::new(Target::new(
+                &context.config,
+                context.record.clone(),
+                Arc::clone(&context.store),
+                Arc::clone(&context.blobs),
+            )),
             context,
             identity_file,
             plan: watch::Sender::new(plan),
@@ -224,6 +242,13 @@ impl Bootstrap {
                 .send_introductions(peer_addresses, RESPONSE_TIMEOUT)
                 .await;
             let decision = match decision::decide(&self.introduction(), responses)? {
+                decision @ (Decision::Join(_) | Decision::WaitToJoin(_)) => decision,
+                _ if Target::is_waiting_in(&self.context.config.data_dir) => {
+                    match self.restore_target.finished_plan()? {
+                        Some(plan) => Decision::CreateRestored(Box::new(plan)),
+                        None => Decision::Wait(RESTORE_REASON.to_owned()),
+                    }
+                }
                 Decision::Create(nodes) => {
                     match self.reason_to_defer_creation(started_at.elapsed()) {
                         Some(reason) => Decision::Wait(reason),
@@ -240,10 +265,19 @@ impl Bootstrap {
                         token,
                     } = *join_info;
                     tracing::info!(cluster = plan.cluster_id, "joining the cluster");
+                    let _guard = self.restore_target.lock().await;
                     self.adopt(plan, Some(cluster), token)?;
                 }
+                Decision::CreateRestored(plan) => {
+                    let token =
+                        admin_secret_files::load_or_generate(&self.context.config.data_dir)?;
+                    tracing::info!(cluster = plan.cluster_id, "creating the restored cluster");
+                    let _guard = self.restore_target.lock().await;
+                    self.adopt(with_token(*plan, &token), None, token)?;
+                }
                 Decision::Create(nodes) => {
-                    let token = self.load_or_generate_admin_token()?;
+                    let token =
+                        admin_secret_files::load_or_generate(&self.context.config.data_dir)?;
                     let plan = self.new_plan(nodes, &token)?;
                     tracing::info!(
                         cluster = plan.cluster_id,
@@ -252,7 +286,7 @@ impl Bootstrap {
                     );
                     self.adopt(plan, None, token)?;
                 }
-                Decision::Wait(reason) => {
+                Decision::Wait(reason) | Decision::WaitToJoin(reason) => {
                     if rounds.is_multiple_of(ROUNDS_PER_LOG_LINE) {
                         tracing::info!(reason, "the node is waiting for its cluster");
                     }
@@ -316,17 +350,6 @@ impl Bootstrap {
         futures::future::join_all(requests).await
     }
 
-    /// Generates the admin token for a new cluster. After a crash between writing the token and
-    /// writing the plan, the file holds a token that no cluster uses yet, so that token is reused.
-    fn load_or_generate_admin_token(&self) -> anyhow::Result<AdminToken> {
-        let path = admin_secret_files::path(&self.context.config.data_dir);
-        if path.exists() {
-            Ok(AdminToken::read(&path)?)
-        } else {
-            Ok(AdminToken::from_random(rand::random()))
-        }
-    }
-
     fn new_plan(
         &self,
         nodes: Vec<NodeRecord>,
@@ -365,23 +388,11 @@ impl Bootstrap {
                 path.display()
             );
         }
-        let mut batch = Batch::default();
-        let local_id = self.context.node_id.to_string();
-        let initial_shards: &[_] = match self.identity_file {
-            None => &plan.placement,
-            Some(_) => &[],
-        };
-        for shard in initial_shards {
-            for replica in shard
-                .replicas
-                .iter()
-                .filter(|replica| replica.node == local_id)
-            {
-                let row = replica_records::active(shard.shard, replica.replica);
-                batch.put_row(&Key::Replica(ReplicaId(replica.replica)), &row);
-            }
+        let is_new_node = self.identity_file.is_none();
+        if is_new_node {
+            self.restore_target.prepare_to_join(&plan)?;
         }
-        batch.put_row(&Key::Plan, &plan);
+        let mut batch = plan_batch(&plan, &self.context.record.id, is_new_node);
         if let Some(cluster) = cluster.filter(|cluster| cluster.epoch > 0) {
             batch.put_row(&Key::ClusterCache, &cluster);
         }
@@ -398,10 +409,24 @@ impl Bootstrap {
                 None,
             )?;
         }
+        Target::stop_waiting_in(data_dir)?;
         *self.admin_token.lock() = Some(token);
         self.plan.send_replace(Some(plan));
         Ok(())
     }
+}
+
+/// Returns the rows that record a node's cluster and, for a new node, its initial replicas.
+pub(super) fn plan_batch(plan: &BootstrapPlan, node: &str, is_new_node: bool) -> Batch {
+    let mut batch = Batch::default();
+    for shard in plan.placement.iter().filter(|_| is_new_node) {
+        for replica in shard.replicas.iter().filter(|it| it.node == node) {
+            let row = replica_records::active(shard.shard, replica.replica);
+            batch.put_row(&Key::Replica(ReplicaId(replica.replica)), &row);
+        }
+    }
+    batch.put_row(&Key::Plan, plan);
+    batch
 }
 
 /// Publishes the latest cluster state on disk, provided that this binary and its settings are
@@ -462,6 +487,13 @@ impl AdmissionPolicy for Bootstrap {
             .map_err(|error| error.to_string())?;
         sync_counts.record(node, peer_count_at_open);
         Ok(())
+    }
+
+    fn restore(&self, request: RestoreRequest) -> BoxFuture<'_, Result<RestoreResponse, String>> {
+        Box::pin(async {
+            let result = self.restore_target.run(request.step).await;
+            result.map_err(|error| format!("{error:#}"))
+        })
     }
 
     /// Responds to an introduction. Only cluster members receive the admin token.

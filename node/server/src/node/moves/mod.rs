@@ -261,7 +261,7 @@ async fn advance_membership(router: &Router, replica: &Replica) -> bool {
             .report_replicas(shard, &current_members(&placement, replica))
             .await;
         if placement.is_new(shard) {
-            splits::notify_next_parent(router).await;
+            splits::notify_next_parents(router).await;
         }
         return false;
     }

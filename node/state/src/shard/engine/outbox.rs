@@ -24,7 +24,7 @@ use roost_base::ids::{ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
-    Outcome, Recipient, SubscriptionChange, User,
+    Outcome, PauseTrimming, Recipient, SubscriptionChange, TrimPause, User,
 };
 use roost_proto::v1::{Code, Envelope, Receipt, Status, Subscription};
 
@@ -292,8 +292,31 @@ pub(crate) fn is_watermark(receipt: &Receipt) -> bool {
     matches!(receipt.status(), Status::Delivered | Status::Read) && receipt.ranges.is_empty()
 }
 
-/// Deletes a bounded number of rows that the destination has committed.
+/// Starts or ends a backup's pause. It replaces the pause of any other backup, which then retries.
+pub(crate) fn pause_trimming(ctx: &mut ApplyContext<'_, '_>, pause: &PauseTrimming) -> Outcome {
+    let is_own = active_pause(ctx).is_some_and(|it| it.snapshot_id == pause.snapshot_id);
+    match (is_own, pause.duration_ms) {
+        (true, 0) => ctx.applied.trim_pause = None,
+        (true, _) | (false, 0) => {}
+        (false, duration_ms) => {
+            ctx.applied.trim_pause = Some(TrimPause {
+                snapshot_id: pause.snapshot_id,
+                until_ms: ctx.now().saturating_add(duration_ms),
+            });
+        }
+    }
+    done(false)
+}
+
+fn active_pause(ctx: &ApplyContext<'_, '_>) -> Option<TrimPause> {
+    (ctx.applied.trim_pause).filter(|pause| ctx.now() < pause.until_ms)
+}
+
+/// Deletes a bounded number of rows that the destination has committed, unless trimming is paused.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<Outcome, Error> {
+    if active_pause(ctx).is_some() {
+        return Ok(done(false));
+    }
     let destination = ShardId(trim.destination);
     let mut head = load_head(ctx, destination)?;
     let number = trim.number.min(head.next_number - 1);

@@ -142,6 +142,7 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::Trim(trim) => lifecycle::trim(ctx, trim),
         Kind::Inbound(inbound) => outbox_inbound::apply(ctx, inbound),
         Kind::OutboxTrim(trim) => outbox::trim(ctx, trim),
+        Kind::PauseTrimming(pause) => Ok(outbox::pause_trimming(ctx, pause)),
         Kind::SweepDedupEntries(_) => dedup_sweep::sweep(ctx),
         Kind::RequestPin(request) => sign_up::request_pin(ctx, request),
         Kind::ReserveSms(reserve) => Ok(sms_budget::reserve_sms(ctx, reserve)),

@@ -89,6 +89,7 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
         .saturating_add(leap.device_distance());
     applied.next_job += distance;
     applied.resumed_ms = applied.time_ms;
+    applied.trim_pause = None;
     reconcile::start_after_leap(txn, &mut applied, leap);
     let shards = if applied.shards > 0 {
         applied.shards
