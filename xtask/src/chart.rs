@@ -93,9 +93,10 @@ fn check_settings(workspace: &Workspace, manifests: &str) -> Result<()> {
     );
     node.args([
         "node",
-        "--check-config",
+        "--dump-config",
         "--set=advertise.peer=roost-0.roost-peers:7500",
         "--config",
     ]);
+    // The chart's Secrets do not exist here, so only the settings themselves can be checked.
     output(node.arg(file)).map(drop)
 }

@@ -91,10 +91,9 @@ async fn add_group(cluster: &TestCluster) -> Result<GroupMembers> {
 
 /// Adds two users who exchange files.
 async fn add_media_users(cluster: &TestCluster, seed: u64) -> Result<MediaWorkload> {
-    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let add_user = async |user| {
         let device = cluster.add_device(user, "phone").await?;
-        let account = accounts.login(&device)?;
+        let account = cluster.servers().account(&device)?;
         anyhow::Ok(MediaUser { device, account })
     };
     Ok(MediaWorkload {

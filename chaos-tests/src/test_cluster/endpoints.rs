@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, bail};
-use roost_client::{Credentials, Options, Trust};
+use roost_client::{AccountClient, Accounts, Credentials, Options, Trust};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 /// The client endpoints of a cluster's nodes.
@@ -51,6 +51,15 @@ impl Servers {
             trust: self.trust.clone(),
             ..Options::new(self.urls.clone(), credentials.clone())
         }
+    }
+
+    /// Returns an account client that may connect to any of these nodes.
+    ///
+    /// # Errors
+    /// Fails if the credentials are malformed.
+    pub fn account(&self, credentials: &Credentials) -> Result<AccountClient> {
+        let accounts = Accounts::new(self.urls.clone())?.trust(self.trust.clone());
+        Ok(accounts.login(credentials)?)
     }
 
     /// Returns raw gRPC endpoints, for calls that bypass the client library.

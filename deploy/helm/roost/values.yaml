@@ -6,7 +6,7 @@ image:
   pullPolicy: IfNotPresent
 # Names of Secrets with registry credentials.
 imagePullSecrets: []
-# An image with a shell and kubectl. Used for backups, and to look up zones before
+# An image with a shell and kubectl. Used for rollouts and backups, and to look up zones before
 # Kubernetes 1.35.
 kubectlImage: docker.io/alpine/kubectl:1.34.1
 
@@ -15,8 +15,13 @@ replicas: 3
 # The failure that the cluster must tolerate: `zone` needs three zones, `host` needs three hosts,
 # and `none` lets all pods share a host.
 spread: host
-# Allows an upgrade while a node is down. If it restarts the pods, shards become unavailable.
-allowUnreadyNodes: false
+
+rollout:
+  # How long to wait for a pod to become ready, or to be safe to restart.
+  timeoutSeconds: 600
+  # Restarts pods even if shards lose their majority. That interrupts the service, but loses
+  # nothing.
+  allowDowntime: false
 
 resources:
   requests:
@@ -106,7 +111,7 @@ backup:
   args: [--keep-daily=7]
 
 restore:
-  # Restores backup.repository to the first node's volume instead of running the nodes.
+  # Makes new nodes wait for backup.repository to be restored, instead of creating a cluster.
   enabled: false
   # Options for `roost restore`. Provide files for --replay with secretMounts.
   args: []

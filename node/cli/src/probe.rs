@@ -16,8 +16,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for all nodes to learn that a node has left the cluster.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time allowed for a node that has just become ready to check its files.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Check {
@@ -39,10 +37,6 @@ pub(crate) enum Check {
         /// Name of a node that will keep running. May be repeated.
         #[arg(long, value_name = "NAME")]
         keep: Vec<String>,
-        /// Also check that restarting those nodes, last one first, does not stop one while another
-        /// is down or has yet to copy files. Each node must be reachable as NAME.HOST:PORT.
-        #[arg(long)]
-        restart: bool,
     },
 }
 
@@ -69,30 +63,9 @@ pub(crate) async fn run(check: Check) -> Result<Exit, Failure> {
                 writeln!(out, "{node} delivers messages")?;
             }
         }
-        Check::Scale {
-            service,
-            keep,
-            restart,
-        } => {
+        Check::Scale { service, keep } => {
             let responses = wait_for_agreement(async || member_lists(&service).await).await?;
             writeln!(out, "{}", check_scale(&responses, &keep)?)?;
-            if restart {
-                let members = members(&responses);
-                let names = keep.iter().filter(|name| members.contains(name.as_str()));
-                let states = names.map(async |name| {
-                    (
-                        name.as_str(),
-                        get(&format!("{name}.{service}"), "/readyz").await.is_ok(),
-                    )
-                });
-                let states = join_all(states).await;
-                check_restart(&states)?;
-                if has_majority(&states) {
-                    for (name, _) in states.iter().filter(|(_, is_ready)| *is_ready) {
-                        wait_until_caught_up(&format!("{name}.{service}")).await?;
-                    }
-                }
-            }
         }
     }
     Ok(Exit::Done)
@@ -221,56 +194,9 @@ fn members(responses: &[Option<String>]) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Checks a rolling restart, given each member's name and readiness in ordinal order.
-///
-/// A StatefulSet with parallel pod management restarts pods from the highest ordinal down, and
-/// ignores unready pods that it has not reached yet.
-fn check_restart(members: &[(&str, bool)]) -> Result<(), Failure> {
-    for pair in members.windows(2) {
-        if let [(down, false), (up, true)] = pair
-            && has_majority(members)
-        {
-            let reason = format!(
-                "refusing to restart {up} while {down} is not ready, because shards would lose \
-                 their majority"
-            );
-            return Err(Failure::new(Exit::Rejected, reason));
-        }
-    }
-    Ok(())
-}
-
-fn has_majority(members: &[(&str, bool)]) -> bool {
-    2 * members.iter().filter(|(_, is_ready)| *is_ready).count() > members.len()
-}
-
-/// Waits for up to [`CATCH_UP_TIMEOUT`] until a node has all of its replicas and their files.
-async fn wait_until_caught_up(node: &str) -> Result<(), Failure> {
-    let start = Instant::now();
-    loop {
-        match get(node, "/caughtup").await {
-            Err(_) if start.elapsed() < CATCH_UP_TIMEOUT => sleep(POLL_INTERVAL).await,
-            result => return result.map(drop),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn restart_never_stops_a_second_node() {
-        let allows =
-            |ready: [bool; 3]| check_restart(&ready.map(|is_ready| ("node", is_ready))).is_ok();
-        assert!(allows([true, true, true]));
-        assert!(
-            allows([true, true, false]),
-            "the broken node restarts first"
-        );
-        assert!(allows([false, false, true]), "the cluster is already down");
-        assert!(!allows([false, true, true]) && !allows([true, false, true]));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn scaling_waits_for_a_stale_member_list_but_never_ignores_it() {

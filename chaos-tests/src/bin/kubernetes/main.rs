@@ -21,14 +21,18 @@ use futures::StreamExt as _;
 use roost_chaos_tests::checker;
 use roost_chaos_tests::history::{Event, History};
 use roost_chaos_tests::test_cluster::{Certificate, Servers, device, poll_until, with_timeout};
-use roost_chaos_tests::workload::{Workload, WorkloadConfig};
+use roost_chaos_tests::workload::{MediaUser, MediaWorkload, Workload, WorkloadConfig};
 use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, Trust};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use self::faults::{KILL_HOST, KILL_POD, LOSE_VOLUME, LOSE_ZONE, PROLOGUE, UNSAFE_CHANGES};
+use self::faults::{
+    BROKEN_REVISION, FAILED_RESTORE, KILL_HOST, KILL_POD, KUBECTL_SCALE, LOSE_VOLUME, LOSE_ZONE,
+    POD_DOWN, PROLOGUE, UNSAFE_CHANGES,
+};
 use self::readme::Step;
 
 const CHART: &str = concat!("roost-", env!("CARGO_PKG_VERSION"), ".tgz");
@@ -99,13 +103,17 @@ const BEFORE_RESTORE: &[(&str, Procedure)] = &[
 ];
 const AFTER_RESTORE: &[(&str, Procedure)] = &[
     ("from 5 to 3 pods", Documented("Scale down")),
+    ("broken revision", Fault(BROKEN_REVISION)),
+    ("upgrade with a pod down", Fault(POD_DOWN)),
+    ("kubectl scale", Fault(KUBECTL_SCALE)),
     ("killed pod", Fault(KILL_POD)),
     ("lost volume", Fault(LOSE_VOLUME)),
 ];
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    if let Err(error) = test_in_new_namespace(Args::parse()).await {
+    let test = test_in_new_namespace(Args::parse());
+    if let Err(error) = tokio::task::LocalSet::new().run_until(test).await {
         eprintln!("{error:#}");
         return ExitCode::FAILURE;
     }
@@ -177,6 +185,9 @@ impl Operator {
         self.run_under_load(0..USERS, BEFORE_RESTORE).await?;
 
         self.follow_without_load("Uninstall").await?;
+        let script = format!("{PROLOGUE}{FAILED_RESTORE}");
+        self.run_script(&script).await.context("failed restore")?;
+        println!("no node served after a failed restore");
         self.follow_without_load("Restore").await?;
         let mut procedures = AFTER_RESTORE.to_vec();
         // A killed host never comes back, so this runs last.
@@ -263,6 +274,20 @@ impl Operator {
                 .path()
                 .join(format!("history-{}.jsonl", users.start)),
         )?;
+        let media_user = async |role: &str| {
+            let device = add_account(&format!("{role}-{}", users.start)).await?;
+            let account = servers.account(&device)?;
+            anyhow::Ok(MediaUser { device, account })
+        };
+        let media = MediaWorkload {
+            sender: media_user("uploader").await?,
+            receiver: media_user("downloader").await?,
+            seed: 1,
+        };
+        let (stop_tx, stop_rx) = watch::channel(false);
+        let media_servers = servers.clone();
+        let files =
+            tokio::task::spawn_local(async move { media.run(&media_servers, stop_rx).await });
         let mut devices = Vec::new();
         for number in users {
             let credentials = add_account(&format!("+1555{number:04}")).await?;
@@ -303,6 +328,9 @@ impl Operator {
             let elapsed = start.elapsed();
             sleep(QUIET_PERIOD).await;
             ensure!(!load.has_failed(), "{name}: a client failed");
+            if files.is_finished() {
+                return files.await?.map(drop).context((*name).to_owned());
+            }
             let accepted = load.progress().accepted() - accepted_before;
             ensure!(accepted > 0, "{name}: no messages were accepted");
             println!(
@@ -310,6 +338,8 @@ impl Operator {
                 elapsed.as_secs_f64()
             );
         }
+        stop_tx.send_replace(true);
+        println!("all {} files arrived intact", files.await??);
         let totals = load.finish(DRAIN_TIMEOUT).await?;
         let violations = checker::check(&history.records()?);
         for violation in &violations {

@@ -26,8 +26,14 @@ metadata:
   labels: {{- include "roost.labels" $root | nindent 4 }}
 {{- end }}
 
-{{- define "roost.replicas" -}}
-{{ ternary 0 (int .Values.replicas) .Values.restore.enabled }}
+{{/* Differs between rollouts, because a job cannot be changed. */}}
+{{- define "roost.rolloutId" -}}
+{{ list .Values .Chart.Version .Release.Revision | toJson | sha256sum | trunc 8 }}
+{{- end }}
+
+{{/* A partition above every ordinal. */}}
+{{- define "roost.holdPartition" -}}
+100000
 {{- end }}
 
 {{/* Non-empty if a proxy terminates TLS. */}}
@@ -80,6 +86,19 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{ include "roost.securityContext" . }}
 {{- end }}
 
+{{/* Fields of a container that runs a script. Takes the root context and the file name. */}}
+{{- define "roost.script" -}}
+{{- $root := first . -}}
+image: {{ quote $root.Values.kubectlImage }}
+terminationMessagePolicy: FallbackToLogsOnError
+command:
+- sh
+- -c
+- | {{- $root.Files.Get (print "scripts/" (last .)) | trim | nindent 2 }}
+{{ include "roost.securityContext" $root }}
+{{ include "roost.helperResources" $root }}
+{{- end }}
+
 {{/* The environment of a node and of a restore. Ends with `env`, so callers can add more. */}}
 {{- define "roost.environment" -}}
 {{- with .Values.bucketSecret -}}
@@ -98,16 +117,6 @@ env:
 {{- with .Values.extraEnv }}
 {{ toYaml . }}
 {{- end }}
-{{- end }}
-
-{{- define "roost.volumeClaimSpec" -}}
-accessModes: [ReadWriteOnce]
-{{- with .Values.persistence.storageClass }}
-storageClassName: {{ quote . }}
-{{- end }}
-resources:
-  requests:
-    storage: {{ .Values.persistence.size }}
 {{- end }}
 
 {{/* Settings derived from values other than `config`, in YAML. */}}
@@ -142,6 +151,9 @@ proxy:
 xmpp:
   domain: {{ .Values.hostname | default "localhost" }}
 cluster:
+  {{- if .Values.restore.enabled }}
+  restore: true
+  {{- end }}
   initial_nodes:
   {{- range until (min 3 .Values.replicas | int) }}
   - {{ $name }}-{{ . }}.{{ $name }}-peers:7500
@@ -182,12 +194,20 @@ roost.toml: | {{- include "roost.config" . | trim | nindent 2 }}
 {{- end }}
 
 {{- define "roost.secretMounts" }}
+{{- if not (include "roost.isProxied" .) }}
+- {name: tls, mountPath: /etc/roost-tls, readOnly: true}
+{{- end }}
 {{- range $index, $secret := .Values.secretMounts }}
 - {name: secret-{{ $index }}, mountPath: /etc/roost-secrets/{{ $secret }}, readOnly: true}
 {{- end }}
 {{- end }}
 
 {{- define "roost.secretVolumes" }}
+{{- if not (include "roost.isProxied" .) }}
+- name: tls
+  secret:
+    secretName: {{ quote .Values.tls.secretName }}
+{{- end }}
 {{- range $index, $secret := .Values.secretMounts }}
 - name: secret-{{ $index }}
   secret:

@@ -23,7 +23,10 @@ spec:
   - ports: [{port: peer}]
     from:
     - podSelector:
-        matchLabels: {{- include "roost.selector" . | nindent 10 }}
+        matchLabels:
+          app.kubernetes.io/instance: {{ quote .Release.Name }}
+        matchExpressions:
+        - {key: app.kubernetes.io/component, operator: In, values: [node, restore]}
   - ports: [{port: http}]
     from:
     - namespaceSelector: {}

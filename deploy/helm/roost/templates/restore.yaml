@@ -1,51 +1,41 @@
 {{- if .Values.restore.enabled }}
-{{- $name := include "roost.name" . -}}
-# The StatefulSet adopts this claim by its name.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: data-{{ $name }}-0
-  namespace: {{ quote .Release.Namespace }}
-  labels: {{- include "roost.selector" . | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false
-spec: {{- include "roost.volumeClaimSpec" . | nindent 2 }}
----
+{{- $name := include "roost.name" . }}
+{{- $args := list "restore" .Values.backup.repository "--key-file=/backup/key" }}
+{{- range until (int .Values.replicas) }}
+{{- $args = append $args (printf "--node=%s-%d.%s-peers:7500" $name . $name) }}
+{{- end -}}
+# Coordinates the nodes, which serve nobody until all of them have restored their shards.
 apiVersion: batch/v1
 kind: Job
-{{ include "roost.metadata" (list . "-restore") }}
+{{ include "roost.metadata" (list . (print "-restore-" (include "roost.rolloutId" .))) }}
+  annotations:
+    argocd.argoproj.io/hook: Sync
 spec:
   backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
   template:
     metadata:
+      labels:
+        app.kubernetes.io/instance: {{ quote .Release.Name }}
+        app.kubernetes.io/component: restore
       annotations: {{- include "roost.configAnnotation" . | nindent 8 }}
     spec:
       {{- include "roost.pod" . | nindent 6 }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
       automountServiceAccountToken: false
       restartPolicy: Never
       containers:
       - name: restore
         {{- include "roost.container" . | nindent 8 }}
-        args: {{ concat (list "restore" .Values.backup.repository "--key-file=/backup/key") .Values.restore.args | toJson }}
+        args: {{ concat $args .Values.restore.args | toJson }}
         {{- include "roost.environment" . | nindent 8 }}
-        - name: ROOST__NAME
-          value: {{ $name }}-0
         - name: ROOST_ADVERTISE__PEER
           value: {{ $name }}-0.{{ $name }}-peers:7500
-        resources: {{- toYaml .Values.resources | nindent 10 }}
+        {{- include "roost.helperResources" . | nindent 8 }}
         volumeMounts:
-        - {name: data, mountPath: /var/lib/roost}
         - {name: config, mountPath: /etc/roost, readOnly: true}
         - {name: backup, mountPath: /backup, readOnly: true}
         {{- include "roost.secretMounts" . | indent 8 }}
       volumes:
-      - name: data
-        persistentVolumeClaim:
-          claimName: data-{{ $name }}-0
       {{- include "roost.configVolume" . | nindent 6 }}
       {{- include "roost.secretVolumes" . | indent 6 }}
       - name: backup

@@ -1,12 +1,18 @@
 {{- $name := include "roost.name" . }}
-{{- $hasTls := not (include "roost.isProxied" .) }}
 {{- $needsZoneLookup := include "roost.needsZoneLookup" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "roost.metadata" (list . "") }}
+  annotations:
+    roost-rollout: {{ include "roost.rolloutId" . | quote }}
 spec:
   serviceName: {{ $name }}-peers
-  replicas: {{ include "roost.replicas" . }}
+  # No pod gets a new revision until the rollout job lowers the partition. That job also sets
+  # `replicas`, so that neither an upgrade nor a rollback can stop a member of the cluster.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      partition: {{ include "roost.holdPartition" . }}
   # Bootstrap requires all initial nodes to reach each other, so they must start in parallel.
   podManagementPolicy: Parallel
   selector:
@@ -137,9 +143,6 @@ spec:
         - {name: data, mountPath: /var/lib/roost}
         - {name: {{ if $needsZoneLookup }}zone-{{ end }}config, mountPath: /etc/roost, readOnly: true}
         - {name: tmp, mountPath: /tmp}
-        {{- if $hasTls }}
-        - {name: tls, mountPath: /etc/roost-tls, readOnly: true}
-        {{- end }}
         {{- include "roost.secretMounts" . | indent 8 }}
       {{- with .Values.extraContainers }}
       {{- toYaml . | nindent 6 }}
@@ -148,11 +151,6 @@ spec:
       {{- include "roost.configVolume" . | nindent 6 }}
       - name: tmp
         emptyDir: {sizeLimit: 16Mi}
-      {{- if $hasTls }}
-      - name: tls
-        secret:
-          secretName: {{ quote .Values.tls.secretName }}
-      {{- end }}
       {{- include "roost.secretVolumes" . | indent 6 }}
       {{- if $needsZoneLookup }}
       - name: zone-config
@@ -167,4 +165,11 @@ spec:
   volumeClaimTemplates:
   - metadata:
       name: data
-    spec: {{- include "roost.volumeClaimSpec" . | nindent 6 }}
+    spec:
+      accessModes: [ReadWriteOnce]
+      {{- with .Values.persistence.storageClass }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+      resources:
+        requests:
+          storage: {{ .Values.persistence.size }}

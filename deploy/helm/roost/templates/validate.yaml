@@ -1,6 +1,5 @@
 {{- /* Rules that values.schema.json cannot express with a helpful message. */}}
 {{- $_ := required "image.repository is required; there is no public image yet" .Values.image.repository }}
-{{- $name := include "roost.name" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) }}
 {{- fail "the release name must start with a letter, and have at most 39 letters, digits and hyphens" }}
 {{- end }}
@@ -34,19 +33,6 @@
 {{- if or .Values.backup.enabled .Values.restore.enabled }}
 {{- $_ := required "backup.repository is required to back up or restore" .Values.backup.repository }}
 {{- end }}
-{{- range $key, $_ := merge (pick .Values.config "data_dir" "name" "listen" "tls") (pick (.Values.config.cluster | default dict) "initial_nodes" "tokens" "zone") }}
+{{- range $key, $_ := merge (pick .Values.config "data_dir" "name" "listen" "tls") (pick (.Values.config.cluster | default dict) "initial_nodes" "restore" "tokens" "zone") }}
 {{- fail (printf "remove %s from config; the chart manages this setting" $key) }}
-{{- end }}
-{{- if .Values.restore.enabled }}
-{{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
-{{- if regexMatch (printf "^data-%s-[1-9][0-9]*$" $name) .metadata.name }}
-{{- fail (printf "cannot restore while the volume %s exists, because the old cluster would resume next to the new one" .metadata.name) }}
-{{- end }}
-{{- end }}
-{{- else }}
-{{- with lookup "batch/v1" "Job" .Release.Namespace (print $name "-restore") }}
-{{- if not .status.succeeded }}
-{{- fail (printf "job/%s-restore has not succeeded, so the nodes would create an empty cluster" $name) }}
-{{- end }}
-{{- end }}
 {{- end }}
