@@ -182,9 +182,14 @@ impl MediaConnection {
         if status.is_success() {
             return Ok((channel, response));
         }
+        let is_bodiless = match status {
+            StatusCode::NOT_FOUND => is_head,
+            StatusCode::RANGE_NOT_SATISFIABLE => response.headers().contains_key("content-range"),
+            _ => false,
+        };
         // An incomplete body is handled like any other that is not JSON.
         drop(self.read_body(response, ERROR_BYTES_MAX, &mut body).await);
-        Err(parse_error(status, &body, is_head))
+        Err(parse_error(status, &body, is_bodiless))
     }
 
     async fn connect(&mut self) -> Result<Channel, Error> {
@@ -228,7 +233,8 @@ fn parse_offset(response: &Response<Body>) -> Result<u64, Error> {
     offset.ok_or_else(|| retryable("missing or invalid Upload-Offset header in the response"))
 }
 
-fn parse_error(status: StatusCode, body: &[u8], is_head: bool) -> Error {
+/// `is_bodiless` is set for the errors that a node reports without a body.
+fn parse_error(status: StatusCode, body: &[u8], is_bodiless: bool) -> Error {
     let code = match status {
         StatusCode::NOT_FOUND => Some(Code::NotFound),
         StatusCode::PAYLOAD_TOO_LARGE => Some(Code::TooLarge),
@@ -241,10 +247,11 @@ fn parse_error(status: StatusCode, body: &[u8], is_head: bool) -> Error {
     let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let reason = json["message"].as_str().unwrap_or_default();
     // A proxy that cannot reach a node may return any status, but not a node's JSON body.
-    // Without a body, a refusal could be the gateway's.
-    let is_refusal = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
-    let has_no_body = is_head && !is_refusal || status == StatusCode::RANGE_NOT_SATISFIABLE;
-    match code.filter(|_| has_no_body || json["code"].is_string()) {
+    let has_code = json["code"]
+        .as_str()
+        .and_then(Code::from_str_name)
+        .is_some();
+    match code.filter(|_| is_bodiless || has_code && json["message"].is_string()) {
         Some(code) => RpcError::Rejected(ServerError::new(code, reason)).into(),
         None => Error::Unreachable(format!("the server returned {status}: {reason}")),
     }

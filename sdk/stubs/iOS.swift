@@ -6,6 +6,7 @@ import Foundation
 // The app's own code.
 func loadStorageKey() -> Data { fatalError() }
 let storePath = ""
+func postLocalNotifications<T>(_ notifications: [T]) {}
 
 // UIKit
 struct UIBackgroundTaskIdentifier {}

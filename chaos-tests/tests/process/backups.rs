@@ -164,7 +164,10 @@ async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
 
     send(&cluster, &ann, BOB, "later").await?;
     let mut cursors = vec![receive(&cluster, &bob, &[], "later").await?.1];
-    cluster.admin()?.remove_device(ANN, "laptop").await?;
+    // The replay must not go by the name, which the thief can change.
+    let thief = account_client(&cluster, &stolen_device)?;
+    thief.rename_device("laptop", "tablet").await?;
+    cluster.admin()?.remove_device(ANN, "tablet").await?;
     let log = fs::read_to_string(cluster.local.node(1).data_dir().join("admin.log"))?;
     ensure!(
         !log.contains(ANN),

@@ -67,6 +67,9 @@ pub struct AuditRecord {
     /// of rejected calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
+    /// The number of the removed device. Unlike its name, the device cannot change it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device: Option<u32>,
     /// Outcome of the command. Absent in the record that is written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,

@@ -207,9 +207,11 @@ impl Roost {
         self.write(move |tx| tx.resend(&message)).await
     }
 
-    /// Returns the number of outgoing messages that the server has not accepted yet.
+    /// Returns the number of outgoing messages and chat settings that the server has not accepted
+    /// yet.
     pub async fn pending_count(&self) -> Result<u32> {
-        self.read(|tx| tx.pending_count()).await
+        self.read(|tx| Ok(tx.pending_count()? + tx.unsynced_states()?.len() as u32))
+            .await
     }
 
     /// Marks all messages of a chat as read, on all of the user's devices.

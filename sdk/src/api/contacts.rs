@@ -273,8 +273,14 @@ impl Roost {
             user: user.clone(),
             action: action.into(),
         };
+        let id = user.clone();
+        let is_stranger = self.read(move |tx| tx.is_stranger(&id)).await?;
         self.with_login(async move |login| {
             call!(login.rpc, subscribe, request)?;
+            // An entry in the contact list would give a stranger the rights of a contact.
+            if is_stranger && !is_shared {
+                return Ok(());
+            }
             update_contact(&login, &user, |contact| {
                 contact.groups.retain(|group| group != PRESENCE_HIDDEN);
                 contact

@@ -172,7 +172,11 @@ impl Transaction<'_> {
             self.infer_acceptance(&mut chat)?;
             chat.last_sent_ms = chat.last_sent_ms.max(message.sent_at_ms.unwrap_or(0));
             // The device that wrote the message reports how far the user had read.
-            (chat.unread, chat.has_sent_message) = (0, true);
+            // If it was offline, that excludes the messages that arrived meanwhile.
+            if chat.timestamp_ms <= message.sent_at_ms.unwrap_or(i64::MAX) {
+                chat.unread = 0;
+            }
+            chat.has_sent_message = true;
         } else {
             let is_first = chat.last_incoming.is_none() && !chat.has_sent_message;
             if is_first && !is_group(&chat.id) && self.is_stranger(&chat.id)? {

@@ -85,6 +85,7 @@ impl Store {
             // This returns the space of deleted files to the system.
             connection.execute_batch("PRAGMA auto_vacuum = FULL")?;
         }
+        replace_malformed_json(&connection)?;
         let mut store = Self {
             connection,
             key,
@@ -255,7 +256,11 @@ impl Transaction<'_> {
         ] {
             let sql = format!("SELECT chat, sort_key, CAST(data AS BLOB) FROM {table}");
             for (chat, sort_key, data) in self.rows::<(String, i64, Vec<u8>)>(&sql, [])? {
-                if is_valid(&data) {
+                let row = serde_json::from_slice::<outbox::OutboxRow>(&data);
+                let has_no_text = row
+                    .is_ok_and(|it| matches!(it.payload, outbox::Payload::Message))
+                    && (self.message(&chat, sort_key)?).is_some_and(|it| it.status.is_none());
+                if is_valid(&data) && !has_no_text {
                     continue;
                 }
                 self.delete_outbox_row(&chat, sort_key)?;
@@ -274,6 +279,34 @@ impl Transaction<'_> {
         }
         Ok(())
     }
+}
+
+/// Replaces malformed JSON with `null` in the tables whose indexes look into it. SQLite could
+/// neither change nor delete such a row while those indexes exist.
+fn replace_malformed_json(connection: &Connection) -> Result<()> {
+    const INDEXES: &str =
+        "SELECT name, sql FROM sqlite_schema WHERE tbl_name = ? AND sql LIKE 'CREATE INDEX%->%'";
+    for table in ["chats", "outbox"] {
+        let mut query = connection.prepare(INDEXES)?;
+        let indexes = query.query_map([table], |row| <(String, String)>::try_from(row))?;
+        let indexes: Vec<_> = indexes.collect::<Result<_, _>>()?;
+        let find = format!("SELECT 1 FROM {table} NOT INDEXED WHERE NOT json_valid(data)");
+        if indexes.is_empty() || !connection.prepare(&find)?.exists([])? {
+            continue;
+        }
+        let tx = connection.unchecked_transaction()?;
+        for (name, _) in &indexes {
+            tx.execute_batch(&format!("DROP INDEX {name}"))?;
+        }
+        tx.execute_batch(&format!(
+            "UPDATE {table} SET data = 'null' WHERE NOT json_valid(data)"
+        ))?;
+        indexes
+            .iter()
+            .try_for_each(|(_, sql)| tx.execute_batch(sql))?;
+        tx.commit()?;
+    }
+    Ok(())
 }
 
 fn is_json_of<T: DeserializeOwned>(json: &[u8]) -> bool {

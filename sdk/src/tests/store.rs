@@ -115,13 +115,16 @@ fn migration_keeps_everything_and_yields_the_current_schema() {
 fn undecodable_row_fails_no_list() {
     for table in ["chats", "profiles", "messages", "outbox", "accepted"] {
         for data in [r#"'{"id": 7}'"#, "'[]'", "'{'", "CAST(x'ff' AS TEXT)"] {
-            // The indexes of these tables reject malformed JSON.
-            if ["chats", "outbox"].contains(&table)
-                && ["'{'", "CAST"].iter().any(|it| data.starts_with(it))
-            {
-                continue;
-            }
-            let file = version_1(&format!("UPDATE {table} SET data = {data} WHERE rowid = 1"));
+            // Like damage on the disk, this bypasses the indexes.
+            let file = version_1(&format!(
+                "PRAGMA writable_schema = ON;
+                CREATE TEMP TABLE hidden AS SELECT * FROM sqlite_schema WHERE sql LIKE '%INDEX%->%';
+                DELETE FROM sqlite_schema WHERE name IN (SELECT name FROM hidden);
+                PRAGMA writable_schema = RESET;
+                UPDATE {table} SET data = {data} WHERE rowid = 1;
+                PRAGMA writable_schema = ON;
+                INSERT INTO sqlite_schema SELECT * FROM hidden"
+            ));
             let mut store = open(&file, 0);
             assert_eq!(store.messages(BOB).len(), 4, "{table} {data}");
             store.run(|tx| {

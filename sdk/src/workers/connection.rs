@@ -30,6 +30,11 @@ const TIMED_OUT: &str = "the server does not respond";
 const STABLE_SESSION: Duration = Duration::from_secs(3);
 /// Time that the server gets to push more entries before a [`Probe`].
 const PROBE_DELAY: Duration = Duration::from_secs(1);
+/// Entries of this total size, a quarter of the window, may be part of a backlog. Smaller amounts
+/// restart a [`Probe`] only this many times, so that steady traffic cannot delay a sync forever.
+const BACKLOG_BYTES_MIN: usize = 32 << 10;
+const BACKLOG_ENTRIES_MIN: usize = 16;
+const SMALL_FRAMES_MAX: u32 = 3;
 /// Maximum number of frames in one transaction.
 const BATCH_MAX: usize = 256;
 const PROFILE_TOPIC: &str = "roost:profile";
@@ -42,6 +47,8 @@ struct Driver<'a> {
     /// Whether the server has attached the session to the queue.
     is_attached: bool,
     probe: Probe,
+    /// Number and total size of the frames with entries since the last sign of a backlog.
+    small_frames: (u32, usize),
     received_at: Duration,
     ping_at: Duration,
     is_ping_pending: bool,
@@ -148,6 +155,7 @@ async fn connect(
         unsent: VecDeque::new(),
         is_attached: false,
         probe: Probe::Needed,
+        small_frames: (0, 0),
         received_at: now,
         // The server attaches the session when the first frame arrives.
         ping_at: now,
@@ -297,10 +305,17 @@ impl Driver<'_> {
     fn observe(&mut self, frame: &Frame) {
         use ephemeral_event::Event::{GroupTyping, Iq, Presence, Pubsub, Typing};
         self.is_attached |= matches!(frame, Frame::Watching(_));
-        if matches!(frame, Frame::Entries(_)) {
-            self.probe = Probe::Needed;
+        if let Frame::Entries(entries) = frame {
+            let (count, bytes) = &mut self.small_frames;
+            (*count, *bytes) = (*count + 1, *bytes + prost::Message::encoded_len(entries));
+            if *bytes >= BACKLOG_BYTES_MIN || entries.entries.len() >= BACKLOG_ENTRIES_MIN {
+                (*count, *bytes) = (0, 0);
+            }
+            if *count <= SMALL_FRAMES_MAX {
+                self.probe = Probe::Needed;
+            }
         } else if matches!(frame, Frame::Pong(pong) if self.probe == Probe::Sent(pong.nonce)) {
-            self.probe = Probe::Answered;
+            (self.probe, self.small_frames) = (Probe::Answered, (0, 0));
         }
         let Frame::Ephemeral(EphemeralEvent {
             from,

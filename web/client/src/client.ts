@@ -415,12 +415,15 @@ export class Roost {
    */
   async setPresenceShared(user: string, isShared: boolean): Promise<void> {
     if (!isShared) this.#sendPresence(false, user)
-    const { name = '', groups = [] } =
-      (await this.accounts.listContacts({})).contacts.find((contact) => contact.user === user) ?? {}
+    const { contacts } = await this.accounts.listContacts({})
+    const { name = '', groups = [], isListed } = contacts.find((it) => it.user === user) ?? {}
     await this.accounts.subscribe({
       user,
       action: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED,
     })
+    // An entry in the contact list would give a stranger the rights of a contact.
+    const chat = await this.#options.store.read((tx) => tx.get('chats', user))
+    if (!isShared && !isListed && !chat?.state?.accepted?.isSet) return
     const otherGroups = groups.filter((group) => group !== PRESENCE_HIDDEN)
     await this.accounts.setContact({
       user,

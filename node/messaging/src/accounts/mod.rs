@@ -49,6 +49,8 @@ pub struct Accounts {
     sms: Sms,
     limiter: Arc<Limiter>,
     app_keys: Arc<JwksCache>,
+    /// Hashes of the service tokens that were valid when this node last saw them.
+    valid_tokens: parking_lot::Mutex<std::collections::HashSet<Vec<u8>>>,
 }
 
 impl Accounts {
@@ -59,6 +61,7 @@ impl Accounts {
         Self {
             sms: router.context.config.sms.clone(),
             limiter,
+            valid_tokens: Default::default(),
             app_keys: JwksCache::new(&router.context.config.app.jwks),
             router,
         }

@@ -38,7 +38,11 @@ impl Accounts {
     ) -> Result<Identity, Error> {
         let (network, budget) = (self.client_network(connection), Budget::FailedLogins);
         let caller = Caller::Network(network);
-        if self.limiter.check(&caller, budget).is_err() {
+        let hash = Hash::of(token.as_bytes());
+        let cache_key = hash.as_bytes().to_vec();
+        // Others at the backend's address must not be able to lock it out.
+        let was_valid = self.valid_tokens.lock().contains(&cache_key);
+        if !was_valid && self.limiter.check(&caller, budget).is_err() {
             return Err(too_many_requests(
                 &caller,
                 budget,
@@ -46,6 +50,7 @@ impl Accounts {
             ));
         }
         let reject = async || {
+            self.valid_tokens.lock().remove(&cache_key);
             self.record_failed_login(network).await;
             let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` \
                  with a token from `roost account token`";
@@ -58,7 +63,7 @@ impl Accounts {
         };
         let identity = self.deviceless_identity(user);
         let account = self.load_account(identity.caller(), &identity.user).await?;
-        let hash = Some(Hash::of(token.as_bytes()));
+        let hash = Some(hash);
         let tokens = account
             .service
             .as_ref()
@@ -69,6 +74,7 @@ impl Accounts {
         else {
             return reject().await;
         };
+        self.valid_tokens.lock().insert(cache_key.clone());
         let has_scope = stored_token.scopes().any(|granted| granted == scope);
         connection.trust();
         if account.suspended {

@@ -90,8 +90,8 @@ impl Media {
     /// Verifies a signed URL. Returns its file, and an identity that acts for its holder.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the URL was not issued for this purpose, or its holder is suspended, erased
-    /// or may not read the file; `UNAVAILABLE` if a shard does not respond.
+    /// `NOT_FOUND` if the URL was not issued for this purpose, or its holder is suspended, erased,
+    /// signed out or may not read the file; `UNAVAILABLE` if a shard does not respond.
     pub async fn resolve_signed_url(
         &self,
         purpose: Purpose,
@@ -102,7 +102,8 @@ impl Media {
         // Anyone may have the URL, so its use must not drain the holder's rate limits.
         let caller = Caller::Trusted;
         let account = self.read_account(&caller, holder.user.as_str()).await?;
-        if !account.exists || account.suspended {
+        let has_device = account.devices.iter().any(|it| it.device == holder.device);
+        if !account.exists || account.suspended || holder.device != 0 && !has_device {
             return Err(invalid());
         }
         let file = self.find_as(&caller, &holder, &url.owner, &url.id).await?;

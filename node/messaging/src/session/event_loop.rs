@@ -203,7 +203,7 @@ impl<'a> Session<'a> {
     fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
         let (rates, identity) = (&self.context.limiter.rates, &self.context.identity);
         if self.rate.is_none() {
-            self.rate = rates.for_device(&identity.user, identity.device);
+            self.rate = rates.for_device(self.context.payer(), identity.device);
         }
         let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
         let rate = self.rate.as_ref();

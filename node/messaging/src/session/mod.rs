@@ -123,6 +123,8 @@ struct SessionContext {
     settings: Arc<SessionSettings>,
     limiter: Arc<Limiter>,
     identity: Identity,
+    /// The chat to which this session sends a webhook's replies, if that is its purpose.
+    reply_chat: Option<UserId>,
     /// Whether the user has other devices, which get copies of the messages that this device sends.
     /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
@@ -135,6 +137,12 @@ struct SessionContext {
 }
 
 impl SessionContext {
+    /// Returns whose rate limits the session's messages count against. Replies count against their
+    /// chat, so that a user cannot spend the service account's rate.
+    fn payer(&self) -> &UserId {
+        self.reply_chat.as_ref().unwrap_or(&self.identity.user)
+    }
+
     /// Returns the timeout for a request to the cluster.
     fn timeout(&self) -> Duration {
         self.settings.request_timeout
@@ -231,14 +239,29 @@ impl Sessions {
     /// Runs one session in its own task. The session ends when the client disconnects, the returned
     /// frames are dropped, or the node drains. `connection` is notified when the client has logged
     /// in.
-    pub fn spawn<S>(self: &Arc<Self>, mut incoming: S, connection: Connection) -> Frames
+    pub fn spawn<S>(self: &Arc<Self>, incoming: S, connection: Connection) -> Frames
+    where
+        S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
+    {
+        self.spawn_for(incoming, connection, None)
+    }
+
+    /// Like [`Sessions::spawn`], optionally for a webhook's replies to one chat.
+    pub(crate) fn spawn_for<S>(
+        self: &Arc<Self>,
+        mut incoming: S,
+        connection: Connection,
+        reply_chat: Option<UserId>,
+    ) -> Frames
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
     {
         let (outgoing, frames) = outgoing::channel(OUTGOING_FRAMES_MAX);
         let sessions = Arc::clone(self);
         self.tasks.spawn(async move {
-            let reason = sessions.run(&mut incoming, &outgoing, connection).await;
+            let reason = sessions
+                .run(&mut incoming, &outgoing, connection, reply_chat)
+                .await;
             metrics::SESSIONS_ENDED.of(reason).increment(1);
         });
         frames
@@ -270,6 +293,7 @@ impl Sessions {
         incoming: &mut S,
         outgoing: &Outgoing,
         connection: Connection,
+        reply_chat: Option<UserId>,
     ) -> CloseReason
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
@@ -277,7 +301,7 @@ impl Sessions {
         let can_rebalance = AtomicBool::new(false);
         let is_browser = connection.is_browser;
         let redirect_reason = {
-            let session = self.serve(incoming, outgoing, connection, &can_rebalance);
+            let session = self.serve(incoming, outgoing, connection, reply_chat, &can_rebalance);
             tokio::select! {
                 reason = session => return reason,
                 redirect_reason = self.wait_for_redirect(&can_rebalance) => redirect_reason,
@@ -313,6 +337,7 @@ impl Sessions {
         incoming: &mut S,
         outgoing: &Outgoing,
         connection: Connection,
+        reply_chat: Option<UserId>,
         can_rebalance: &AtomicBool,
     ) -> CloseReason
     where
@@ -344,7 +369,7 @@ impl Sessions {
                         connection.address.is_none() && UserId::is_service(user.as_str());
                 }
                 outgoing.hold_guards(permit, connection.pin_session());
-                self.start_session(login, outgoing)
+                self.start_session(login, reply_chat, outgoing)
             }
             Ok(None) => return "closed",
             Err(error) => {
@@ -359,7 +384,12 @@ impl Sessions {
         session.run(incoming).await
     }
 
-    fn start_session<'a>(&self, login: Login, outgoing: &'a Outgoing) -> Session<'a> {
+    fn start_session<'a>(
+        &self,
+        login: Login,
+        reply_chat: Option<UserId>,
+        outgoing: &'a Outgoing,
+    ) -> Session<'a> {
         let owner_since_ms = login.welcome.owner_since_ms;
         outgoing.send(Out::Welcome(login.welcome));
         let context = Arc::new(SessionContext {
@@ -367,6 +397,7 @@ impl Sessions {
             settings: Arc::clone(&self.settings),
             limiter: Arc::clone(&self.limiter),
             identity: login.identity,
+            reply_chat,
             owner_since_ms,
             has_other_devices: AtomicBool::new(login.has_other_devices),
             is_lookup_budget_exhausted: AtomicBool::new(login.is_lookup_budget_exhausted),

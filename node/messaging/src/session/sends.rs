@@ -264,6 +264,7 @@ impl Sends {
             items,
             has_other_devices: self.context.has_other_devices.load(Ordering::Relaxed),
             hides_account_existence: false,
+            is_reply: self.context.reply_chat.is_some(),
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
         if conversation.cancel.is_cancelled() {
@@ -442,7 +443,12 @@ async fn propose(
     batch: storage::Send,
 ) -> Result<Vec<SendResponse>, Error> {
     let item_count = batch.items.len();
-    let from = (&context.identity.user, &context.is_lookup_budget_exhausted);
+    let payer = if UserId::is_group(to.as_str()) {
+        context.payer()
+    } else {
+        &context.identity.user
+    };
+    let from = (payer, &context.is_lookup_budget_exhausted);
     let limiter = &context.limiter;
     let outcome = limiter.send(from, (to, shard), batch, context.timeout());
     match outcome.await?.outcome {

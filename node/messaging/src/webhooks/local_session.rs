@@ -72,10 +72,24 @@ impl LocalSession {
         service: &UserId,
         attach: Option<Attach>,
     ) -> Result<Self, Error> {
+        Self::open_for(sessions, service, attach, None).await
+    }
+
+    /// Like [`LocalSession::open`], optionally for a webhook's replies to one chat.
+    pub(super) async fn open_for(
+        sessions: &Arc<Sessions>,
+        service: &UserId,
+        attach: Option<Attach>,
+        reply_chat: Option<UserId>,
+    ) -> Result<Self, Error> {
         let (tx, incoming) = mpsc::channel(1);
         let mut session = Self {
             tx,
-            rx: sessions.spawn(ReceiverStream::new(incoming), Connection::default()),
+            rx: sessions.spawn_for(
+                ReceiverStream::new(incoming),
+                Connection::default(),
+                reply_chat,
+            ),
             opened_ms: 0,
         };
         let credential = sessions.accounts.service_credential(service);

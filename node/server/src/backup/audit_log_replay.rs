@@ -94,10 +94,7 @@ impl Verdict {
                 "NOT replayed: the log does not contain keys, so add the device again"
             }
             Self::NoAccount => "NOT replayed: the account does not exist in the restored cluster",
-            Self::NoDevice => {
-                "NOT replayed: the account has no device with this name; it may have had a \
-                 different name"
-            }
+            Self::NoDevice => "NOT replayed: the account has no such device in the backup",
             Self::Rejected => "NOT replayed: the restored cluster rejected the change",
             Self::UnknownOutcome => {
                 "NOT replayed: the log does not record whether it succeeded; run the command \
@@ -227,19 +224,24 @@ pub(crate) fn run(
     let users = find_users(shard, secret, lines.iter().map(|line| &line.account))?;
     let run_line = |line: &mut AuditRecord| {
         let user = users.get(&line.account).map_or("", UserId::as_str);
+        let mut without_account = Verdict::NoAccount;
         if let Some(revocation) = token_revocation(line, user) {
             ensure!(apply(revocation)?, "a token revocation was rejected");
+            without_account = Verdict::Replayed;
         }
         let (command, verdict) = match replay_command(line, user, secret) {
             Some((Some(command), verdict)) if !user.is_empty() => (command, verdict),
             Some((None, verdict)) => return Ok(verdict),
-            _ => return Ok(Verdict::NoAccount),
+            _ => return Ok(without_account),
         };
         // An earlier line may have erased the account.
         let Some(row) = shard.user(user)?.filter(|row| !row.removed) else {
-            return Ok(Verdict::NoAccount);
+            return Ok(without_account);
         };
-        let has_device = row.devices.iter().any(|device| device.name == line.name);
+        let has_device = row.devices.iter().any(|it| match line.device {
+            Some(number) => it.device == number,
+            None => it.name == line.name,
+        });
         line.account = audit_log::audit_id(secret, user);
         Ok(match line.command {
             Action::RemoveDevice if !has_device => Verdict::NoDevice,
@@ -353,7 +355,8 @@ fn replay_command(
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),
         Action::RemoveDevice => {
-            Command::RemoveDevice(RemoveDevice { device: 0, user, name, by_device: 0 })
+            let device = line.device.unwrap_or(0);
+            Command::RemoveDevice(RemoveDevice { device, user, name, by_device: 0 })
         }
         Action::RemoveAllDevices => Command::RemoveAllDevices(RemoveAllDevices { user }),
         Action::RemoveAccount => Command::RemoveAccount(RemoveAccount {

@@ -21,6 +21,7 @@ impl Generator<'_> {
             to,
             has_other_devices: self.flag(),
             hides_account_existence: self.rarely(),
+            is_reply: false,
         }
     }
 

@@ -311,7 +311,9 @@ class EntryHandler {
     }
     if (this.#isOwn) {
       message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
-      Object.assign(chat, { unread: 0, isMessageRequest: false, hasSentMessage: true })
+      // A message that was written offline says nothing about those that arrived meanwhile.
+      if (chat.timestampMs <= dedupKey.sentAtMs) chat.unread = 0
+      Object.assign(chat, { isMessageRequest: false, hasSentMessage: true })
       chat.lastSentMs = Math.max(chat.lastSentMs ?? 0, dedupKey.sentAtMs)
       if (!isGroup(id)) await changeState(tx, chat, INFERRED_ACCEPTANCE)
     } else {

@@ -9,7 +9,9 @@ use roost_base::audit_log::{
 use roost_base::ids::UserId;
 use roost_cluster::router::client_errors;
 use roost_messaging::service_handle::ServiceHandle;
-use roost_proto::peer::{ReadAccount, ReadLogPosition, shard_request, shard_response};
+use roost_proto::peer::{
+    AccountState, ReadAccount, ReadLogPosition, shard_request, shard_response,
+};
 use roost_proto::v1::{Code, Error};
 
 use super::audit_writer::AuditWriter;
@@ -53,6 +55,11 @@ impl Auditor {
         name: &str,
         change: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
+        let mut device = None;
+        if command == Action::RemoveDevice {
+            let mut devices = self.account(user).await?.devices.into_iter();
+            device = devices.find(|it| it.name == name).map(|it| it.device);
+        }
         self.audit(command, Some(user), name).await?;
         let result = change.await;
         let (outcome, revoked_tokens) = match &result {
@@ -67,6 +74,7 @@ impl Auditor {
             Err(_) => return result,
         };
         let line = AuditRecord {
+            device,
             outcome: Some(outcome),
             revoked_tokens,
             ..self.record(command, Some(user), name)
@@ -105,6 +113,14 @@ impl Auditor {
         if !revokes || !UserId::is_app_user(user.as_str()) {
             return Ok(None);
         }
+        let tokens = self.account(user).await?.revoked_tokens;
+        Ok(tokens.map(|tokens| RevokedTokens {
+            issued_before_ms: tokens.issued_before_ms,
+            hashes: tokens.hashes,
+        }))
+    }
+
+    async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
         let router = &self.services.sessions()?.router;
         let read = shard_request::Request::ReadAccount(ReadAccount {
             user: user.to_string(),
@@ -113,12 +129,7 @@ impl Auditor {
             .request(router.shard_of(user), read, REQUEST_TIMEOUT)
             .await
         {
-            Ok(shard_response::Response::Account(account)) => {
-                Ok(account.revoked_tokens.map(|tokens| RevokedTokens {
-                    issued_before_ms: tokens.issued_before_ms,
-                    hashes: tokens.hashes,
-                }))
-            }
+            Ok(shard_response::Response::Account(account)) => Ok(account),
             Ok(_) => Err(outcome_error(None)),
             Err(error) => Err(client_errors::from_router(&error)),
         }
@@ -136,6 +147,7 @@ impl Auditor {
                 audit_log::audit_id(secret, user.as_str())
             }),
             name: name.to_owned(),
+            device: None,
             outcome: None,
             revoked_tokens: None,
             replayed_at: None,

@@ -6,7 +6,7 @@ use roost_proto::chat_state::BATCH_MAX;
 use roost_proto::storage::{MergeChatStates, Outcome};
 use roost_proto::v1::{ChatState, ChatStates, Code, Contact, Envelope, notice};
 
-use super::settings;
+use super::{push_eligibility, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::{notices, sent_copies};
@@ -44,6 +44,11 @@ pub(crate) fn merge(
         } else if state.merge(update) {
             account.chat_states += u32::from(is_new);
             ctx.txn.put_row(&key, &state);
+            if state.is_muted()
+                && push_eligibility::withdraw_alert(ctx, &mut user, &update.chat, u64::MAX)
+            {
+                ctx.txn.put_user(&merge.user, user.clone());
+            }
             state.chat.clone_from(&update.chat);
             changed.push(state);
         }

@@ -184,7 +184,12 @@ pub(crate) fn remove(
 /// Removes all devices, and revokes the app tokens with which they could log in again.
 pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<Outcome, Error> {
     let Some(mut user) = ctx.account(user_id)? else {
-        return Ok(rejected(Code::NotFound, "no such account"));
+        return Ok(
+            match super::token_revocation::revoke_after_erasure(ctx, user_id)? {
+                true => done(false),
+                false => rejected(Code::NotFound, "no such account"),
+            },
+        );
     };
     let devices = std::mem::take(&mut user.devices);
     finish_removal(ctx, user_id, user, &devices, None)?;

@@ -45,17 +45,15 @@ pub(crate) fn remove_account(
     remove: &RemoveAccount,
 ) -> Result<Outcome, Error> {
     let user = ctx.txn.user(&remove.user)?;
-    let Some(user) = user.filter(|user| !user.is_group) else {
-        return Ok(if erasure_tombstone::was_erased(ctx, &remove.user)? {
-            // The command was already applied.
-            done(false)
-        } else {
-            rejected(Code::NotFound, "no such account")
-        });
+    let Some(user) = user.filter(|user| !user.is_group && !user.removed) else {
+        // The user may have erased the account themselves, and kept a newer token.
+        return Ok(
+            match token_revocation::revoke_after_erasure(ctx, &remove.user)? {
+                true => done(false),
+                false => rejected(Code::NotFound, "no such account"),
+            },
+        );
     };
-    if user.removed {
-        return Ok(done(false));
-    }
     if let Err(rejection) = settings::check_can_manage(&user, remove.by_device) {
         return Ok(rejected_with(rejection));
     }

@@ -10,7 +10,7 @@ use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, PushKind, SendPush, User};
 use roost_proto::v1::{Envelope, Kind, Relation};
 
-use super::chat_states;
+use super::{chat_states, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
 use crate::shard::queue::entries;
@@ -19,6 +19,10 @@ use crate::storage::Error;
 /// Time during which an urgent message triggers pushes. A user who places a call rarely waits
 /// longer.
 const URGENT_TTL_MS: u64 = 2 * 60 * 1000;
+
+/// Minimum time to live of a stranger's message that causes an alert. A shorter one could expire
+/// before the app fetches it, which would leave the user without a chat to block.
+const STRANGER_TTL_MIN_MS: u64 = 60 * 60 * 1000;
 
 /// The effect of an entry on the recipient's chat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,17 +80,26 @@ pub(crate) fn on_append(
     if !user.devices.iter().any(|device| device.has_push) || !entries::has_sender(envelope) {
         return Ok(());
     }
-    let arrival = describe(ctx, user_id, envelope)?;
+    let arrival = describe(ctx, user_id, user, envelope, expires_ms)?;
+    let record_alert = |user: &mut User| {
+        let hash = chat_hash(ctx, chat_of(envelope));
+        if user.alert_chat_hash != hash {
+            (user.alert_chat_hash, user.earlier_alert_seq) = (hash, user.alert_seq);
+        }
+        user.alert_seq = seq;
+        user.alert_ref_seq = envelope.message_ref.map_or(seq, |it| it.seq);
+        user.alert_until_ms = user.alert_until_ms.max(expires_ms);
+    };
     match decide(arrival) {
         None => return Ok(()),
         Some(PushKind::Silent) => user.silent_seq = seq,
-        Some(PushKind::Alert) => user.alert_seq = seq,
+        Some(PushKind::Alert) => record_alert(user),
         Some(PushKind::Call) => {
             user.urgent_seq = seq;
             user.urgent_until_ms = expires_ms.min(ctx.now().saturating_add(URGENT_TTL_MS));
             // The message is still unread when the call is over.
             if arrival.effect == Effect::Shown {
-                user.alert_seq = seq;
+                record_alert(user);
             }
         }
     }
@@ -102,32 +115,65 @@ pub(crate) fn on_append(
     Ok(())
 }
 
+/// Withdraws the alert for a chat that the user has muted, or has read up to `ref_seq`. Returns
+/// whether `user` has changed.
+pub(crate) fn withdraw_alert(
+    ctx: &ApplyContext<'_, '_>,
+    user: &mut User,
+    chat: &str,
+    ref_seq: u64,
+) -> bool {
+    let is_covered = user.alert_chat_hash != 0
+        && ref_seq >= user.alert_ref_seq
+        && user.alert_chat_hash == chat_hash(ctx, chat);
+    if is_covered {
+        (user.alert_chat_hash, user.alert_seq) = (0, user.earlier_alert_seq);
+    }
+    is_covered
+}
+
+fn chat_of(envelope: &Envelope) -> &str {
+    match envelope.group.as_str() {
+        "" => &envelope.from,
+        group => group,
+    }
+}
+
+fn chat_hash(ctx: &ApplyContext<'_, '_>, chat: &str) -> u64 {
+    ctx.secret.hash_u64("alert", &[chat.as_bytes()])
+}
+
 fn describe(
     ctx: &ApplyContext<'_, '_>,
     user_id: &str,
+    user: &User,
     envelope: &Envelope,
+    expires_ms: u64,
 ) -> Result<Arrival, Error> {
-    let Envelope { from, group, .. } = envelope;
-    let relation = envelope.relates_to.as_ref().map(|it| it.relation());
-    let effect = match relation {
-        _ if envelope.kind() == Kind::Notice => Effect::Update,
-        Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => Effect::Update,
-        _ if envelope.is_hidden => Effect::Hidden,
-        Some(Relation::Reply | Relation::Unspecified) | None => Effect::Shown,
-    };
+    let from = &envelope.from;
     let sender = if from == user_id {
         Sender::Own
-    } else if UserId::is_service(from) || chat_states::has_accepted(ctx, user_id, from)? {
+    } else if (UserId::is_service(from) || chat_states::has_accepted(ctx, user_id, from)?)
+        // A blocked user's group messages are still delivered.
+        && !settings::has_blocked(ctx, user_id, user, from)?
+    {
         Sender::Accepted
     } else {
         Sender::Stranger
     };
-    let chat = if group.is_empty() { from } else { group };
+    let is_short_lived = expires_ms < ctx.now().saturating_add(STRANGER_TTL_MIN_MS);
+    let relation = envelope.relates_to.as_ref().map(|it| it.relation());
+    let effect = match relation {
+        _ if envelope.kind() == Kind::Notice => Effect::Update,
+        Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => Effect::Update,
+        _ if envelope.is_hidden || is_short_lived && sender == Sender::Stranger => Effect::Hidden,
+        Some(Relation::Reply | Relation::Unspecified) | None => Effect::Shown,
+    };
     Ok(Arrival {
         effect,
         sender,
         is_urgent: envelope.urgent,
-        is_muted: chat_states::load(ctx, user_id, chat)?.is_muted(),
+        is_muted: chat_states::load(ctx, user_id, chat_of(envelope))?.is_muted(),
     })
 }
 
@@ -143,7 +189,7 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
     }
     // An alert that is not due yet covers the later messages too.
     let is_newer = user.alert_seq > device.pushed_seq && now_ms >= device.last_alert_ms;
-    if has_pending_message(user, device) && (device.push_job.is_none() || is_newer) {
+    if has_pending_message(user, device, now_ms) && (device.push_job.is_none() || is_newer) {
         return Some(PushKind::Alert);
     }
     let has_new_data = user.silent_seq > seen_seq(user, device).max(device.pushed_seq);
@@ -151,8 +197,8 @@ pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKi
 }
 
 /// Whether a message that triggers an alert is pending for this device.
-pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
-    user.alert_seq > seen_seq(user, device)
+pub(crate) fn has_pending_message(user: &User, device: &Device, now_ms: u64) -> bool {
+    user.alert_seq > seen_seq(user, device) && now_ms < user.alert_until_ms
 }
 
 /// Clears the push state of a device that has reconnected, so that the next message can wake it

@@ -62,7 +62,8 @@ pub(crate) fn schedule(
             scheduled_ms: due_ms,
             expires_ms: match kind {
                 PushKind::Call => user.urgent_until_ms,
-                PushKind::Alert | PushKind::Silent => due_ms.saturating_add(PUSH_TTL_MS),
+                PushKind::Alert => user.alert_until_ms.min(due_ms.saturating_add(PUSH_TTL_MS)),
+                PushKind::Silent => due_ms.saturating_add(PUSH_TTL_MS),
             },
             resend_count: 0,
         };
@@ -150,16 +151,21 @@ pub(crate) fn schedule_repeat(
     let Some((user, index)) = ctx.device(&wake.user, target_device(wake))? else {
         return Ok(());
     };
-    if !has_pending_message(&user, &user.devices[index]) {
+    if !has_pending_message(&user, &user.devices[index], ctx.now()) {
         return abandon(ctx, id, wake);
     }
-    let delay_ms = DAY_MS << wake.resend_count.min(BACKOFF_DOUBLINGS_MAX);
-    let due_ms = ctx.now().saturating_add(delay_ms);
+    let (due_ms, resend_count) = if wake.kind() == PushKind::Call {
+        // A push service discards a call when it is over.
+        (wake.expires_ms.max(ctx.now()), wake.resend_count)
+    } else {
+        let delay_ms = DAY_MS << wake.resend_count.min(BACKOFF_DOUBLINGS_MAX);
+        (ctx.now().saturating_add(delay_ms), wake.resend_count + 1)
+    };
     let next_wake = SendPush {
         kind: PushKind::Alert.into(),
         scheduled_ms: due_ms,
         expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
-        resend_count: wake.resend_count + 1,
+        resend_count,
         ..wake.clone()
     };
     let job = Job {
@@ -198,6 +204,22 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPushTarget) -> Result
         service: set.service,
         token: set.token.clone(),
     });
+    let stored = settings::load(ctx, &set.user)?.push_targets;
+    if target
+        .as_ref()
+        .is_some_and(|target| stored.contains(target))
+    {
+        return Ok(done(false));
+    }
+    // An app that has signed in again is a new device with the old token.
+    let is_same = |it: &&PushTarget| (it.service, &it.token) == (set.service, &set.token);
+    for old in stored
+        .iter()
+        .filter(is_same)
+        .filter(|it| !it.token.is_empty())
+    {
+        set_target(ctx, &set.user, old.device, None)?;
+    }
     set_target(ctx, &set.user, set.by_device, target)?;
     Ok(done(false))
 }
@@ -224,6 +246,11 @@ fn set_target(
         let device = &mut user.devices[index];
         device.has_push = target.is_some();
         reset(ctx, device);
+        if required_push(&user, &user.devices[index], ctx.now()).is_some()
+            && let Ok(user_id) = UserId::parse(user_id)
+        {
+            (ctx.effects.push_candidates).push((user_id, DeviceId(device_number)));
+        }
         ctx.txn.put_user(user_id, user);
     }
     replace_target(ctx, user_id, device_number, target)

@@ -33,6 +33,29 @@ pub(crate) fn revoke_all(ctx: &ApplyContext<'_, '_>, user_id: &str, account: &mu
     merge(&mut account.revoked_tokens, &tokens);
 }
 
+/// Revokes the tokens that exist now for an account that is erased or being erased, which they
+/// could create again. Returns false if there has never been such an account.
+pub(crate) fn revoke_after_erasure(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: &str,
+) -> Result<bool, Error> {
+    let mut account = settings::load(ctx, user_id)?;
+    if ctx.txn.user(user_id)?.is_some_and(|user| user.removed) {
+        revoke_all(ctx, user_id, &mut account);
+        settings::put(ctx, user_id, &account);
+        return Ok(true);
+    }
+    let Some(mut tombstone) = erasure_tombstone::load_tombstone(ctx, user_id)? else {
+        return Ok(false);
+    };
+    account.revoked_tokens = tombstone.revoked_tokens;
+    revoke_all(ctx, user_id, &mut account);
+    tombstone.revoked_tokens = account.revoked_tokens;
+    let key = Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id));
+    ctx.txn.put_row(&key, &tombstone);
+    Ok(true)
+}
+
 /// Whether a token is revoked. Times are compared in seconds, the resolution of `iat`.
 pub(crate) fn is_revoked(
     ctx: &ApplyContext<'_, '_>,

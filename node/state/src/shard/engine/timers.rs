@@ -1,8 +1,9 @@
 //! Timers: `Job` rows, ordered by due time.
 
-use roost_proto::storage::{Job, JobId, User, job};
+use roost_proto::storage::{Job, JobId, PushKind, User, job};
 
 use super::apply_context::ApplyContext;
+use crate::shard::accounts::push_eligibility::has_pending_message;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -76,9 +77,11 @@ pub fn is_external(
     }
     match &job.job {
         Some(job::Job::SendPush(wake)) => {
-            let user = user(&wake.user)?;
-            let mut devices = user.iter().flat_map(|user| &user.devices);
-            Ok(devices.any(|device| device.push_job == Some(id)))
+            let user = user(&wake.user)?.unwrap_or_default();
+            let device = user.devices.iter().find(|it| it.push_job == Some(id));
+            Ok(device.is_some_and(|device| {
+                wake.kind() != PushKind::Alert || has_pending_message(&user, device, now_ms)
+            }))
         }
         Some(job::Job::CallWebhook(service)) => {
             Ok(user(service)?.as_ref().is_some_and(has_pending_webhook))

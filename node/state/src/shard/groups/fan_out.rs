@@ -14,8 +14,8 @@ use prost::Message as _;
 use roost_base::ids::{UserHash, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccessList, GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Number, Recipient,
-    SendItem, User,
+    AccessList, GroupMessage, GroupReceipts, GroupResponse, GroupRow, MemberRow, Membership,
+    Number, Recipient, SendItem, User,
 };
 use roost_proto::v1::{
     Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice, Relation,
@@ -34,6 +34,7 @@ use crate::storage::Error;
 use crate::storage::keys::Key;
 
 pub(crate) const NOT_A_MEMBER: &str = "there is no such group, or you are not a member";
+pub(crate) const MUTED: &str = "you are muted in this group";
 
 /// Returns the members of a group with their member numbers, in join order.
 pub(crate) fn load_members(
@@ -59,6 +60,11 @@ pub(crate) fn restriction(
     Ok(row.map(|row| row.number))
 }
 
+pub(crate) fn is_muted(ctx: &ApplyContext<'_, '_>, group: &str, user: &str) -> Result<bool, Error> {
+    let ends_ms = restriction(ctx, group, AccessList::Mutes, user)?;
+    Ok(ends_ms.is_some_and(|ends_ms| ctx.client_now() < ends_ms))
+}
+
 /// State of one sender in a group, loaded once for all messages of a command.
 pub(crate) struct GroupSender {
     /// The sender's member number and row, if they are a member.
@@ -80,9 +86,9 @@ impl GroupSender {
         let sender = members.iter().position(|(_, member)| member.user == user);
         let sender = sender.map(|sender| members.remove(sender));
         let is_member_only = |(_, member): &(u64, MemberRow)| member.role() < GroupRole::Admin;
-        let restriction = match restriction(ctx, group, AccessList::Mutes, user)? {
+        let restriction = match is_muted(ctx, group, user)? {
             _ if !row.service.is_empty() && UserId::is_service(user) => None,
-            Some(ends_ms) if ctx.client_now() < ends_ms => Some("you are muted in this group"),
+            true => Some(MUTED),
             _ if row.only_admins_post && sender.as_ref().is_some_and(is_member_only) => {
                 Some("only administrators can post to this group")
             }
@@ -146,10 +152,11 @@ pub(crate) fn post(
     };
     let (number, mut role) = (*number, sender.role());
     if let Some(restriction) = &group_sender.restriction {
-        let relation = envelope.relates_to.as_ref().map(|it| it.relation());
-        if relation != Some(Relation::Deletion) {
+        let target = envelope.relates_to.as_deref_mut();
+        let Some(target) = target.filter(|it| it.relation() == Relation::Deletion) else {
             return Ok(Err(restriction.clone()));
-        }
+        };
+        target.author.clone_from(&sender.user);
         // XMPP clients may show the fallback text of a deletion.
         (envelope.kind, envelope.body) = (Kind::Text.into(), Bytes::new());
         role = GroupRole::Member;
@@ -163,6 +170,19 @@ pub(crate) fn post(
         redaction::authorize_in_group(ctx, (group, user.incarnation), (number, role), relates_to)?
     {
         return Ok(Err(error));
+    }
+    if let Some((restriction, target)) = group_sender.restriction.as_ref().zip(relates_to) {
+        // Otherwise, a muted user could flood the group with one deletion.
+        let key = Key::GroupReceipts(
+            ctx.prefix(),
+            group,
+            target.message_ref.unwrap_or_default().seq,
+        );
+        let mut receipts: GroupReceipts = ctx.txn.row(&key)?.unwrap_or_default();
+        if std::mem::replace(&mut receipts.is_deleted_while_muted, true) {
+            return Ok(Err(restriction.clone()));
+        }
+        ctx.txn.put_row(&key, &receipts);
     }
     let recipients = group_sender.recipients_of(&envelope);
     if let Err(error) = file_recipients::record(ctx, group, &envelope, &recipients, ttl_ms)? {
@@ -305,6 +325,7 @@ fn update_membership(
 ) -> Result<bool, Error> {
     let membership_row = match membership {
         Membership::Leave => return user_group_list::leave(ctx, member),
+        Membership::Former => return Ok(true),
         Membership::Join => user_group_list::join(ctx, member, change)?,
         Membership::Unchanged | Membership::Check => {
             if user_group_list::refresh(ctx, member, change)? {
@@ -346,13 +367,12 @@ fn append(
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let is_counted = eviction::ensure_capacity_without_retry(
-        ctx,
-        user_id,
-        &mut user,
-        Share::Sender(holder),
-        bytes,
-    )?;
+    let share = match envelope.is_moderation {
+        true => redaction::moderator_share(ctx),
+        false => Share::Sender(holder),
+    };
+    let is_counted =
+        eviction::ensure_capacity_without_retry(ctx, user_id, &mut user, share, bytes)?;
     if let Some(is_counted) = is_counted {
         entries::append(
             ctx,
@@ -360,7 +380,7 @@ fn append(
             &mut user,
             envelope,
             ttl_ms,
-            is_counted.then_some(holder),
+            is_counted.then_some(share.holder()),
         )?;
     }
     ctx.txn.put_user(user_id, user);
@@ -406,7 +426,7 @@ fn notice_body_for(change: &GroupNotice, user: &str, membership: Membership) -> 
     let (mut change, user) = (change.clone(), vec![user.to_owned()]);
     match membership {
         Membership::Join => change.added = user,
-        Membership::Unchanged | Membership::Check => {}
+        Membership::Unchanged | Membership::Check | Membership::Former => {}
         Membership::Leave => change.removed = user,
     }
     notice_body(change)

@@ -30,7 +30,7 @@ use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// Retention period for per-member receipts.
-const RETENTION_MS: u64 = 30 * DAY_MS;
+pub(super) const RETENTION_MS: u64 = 30 * DAY_MS;
 
 /// Maximum number of messages per group whose receipts are tracked. Older messages stay in the
 /// *accepted* status.

@@ -81,9 +81,10 @@ impl GroupState {
         })
     }
 
-    /// Whether the group has rows. An app group keeps its settings and bans without members.
+    /// Whether the group has rows. Without members, an app group keeps its settings and bans, and
+    /// so does a group that a moderator may still need.
     pub(crate) fn exists(&self) -> bool {
-        !self.members.is_empty() || !self.row.service.is_empty()
+        !self.members.is_empty() || !self.row.service.is_empty() || self.row.former_member_count > 0
     }
 
     pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
@@ -103,7 +104,7 @@ impl GroupState {
         recipients.collect()
     }
 
-    fn role(&self, user: &str) -> Option<GroupRole> {
+    pub(crate) fn role(&self, user: &str) -> Option<GroupRole> {
         let number = self.numbers.get(user)?;
         self.members.get(number).map(MemberRow::role)
     }
@@ -167,6 +168,9 @@ impl GroupState {
         for assignment in &edit.roles {
             self.set_role(&assignment.user, assignment.role());
         }
+        if self.members.is_empty() {
+            self.row.invite_hash.clear();
+        }
         self.ensure_owner();
         true
     }
@@ -192,7 +196,6 @@ impl GroupState {
                 added_at_seq: self.user.next_seq,
                 joined_at: None,
             };
-            self.row.has_had_phone_users |= self.row.is_by_app_user && UserId::is_phone_user(user);
             self.members.insert(number, member);
             self.numbers.insert((*user).to_owned(), number);
         }

@@ -24,7 +24,7 @@ use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind, Memb
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts::MEMBERS_MAX;
 use super::group_state::{GroupState, is_individual, is_removal_only, to_group_member};
-use super::{group_receipts, moderation};
+use super::{former_members, group_receipts, moderation};
 use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
@@ -78,7 +78,8 @@ pub(crate) fn change(
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
         (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
         (None, Action::EditAsService(edit))
-            if user_id.starts_with(APP_GROUP_PREFIX) && moderation::creates_group(edit) =>
+            if user_id.starts_with(APP_GROUP_PREFIX)
+                && moderation::creates_group(ctx, user_id, edit)? =>
         {
             GroupState::new(ctx, user_id)?
         }
@@ -87,6 +88,16 @@ pub(crate) fn change(
     let is_by_service = matches!(action, Action::EditAsService(_) | Action::Moderate(_));
     if is_by_service && !moderation::is_in_reach(user_id, &before.row) {
         return Ok(rejected(Code::NotFound, NO_SUCH_GROUP));
+    }
+    let is_administration = match action {
+        Action::Edit(edit) => !edit.only_removes(actor),
+        Action::Invite(_) => true,
+        Action::Create(_) | Action::EditAsService(_) | Action::Join(_) | Action::Moderate(_) => {
+            false
+        }
+    };
+    if is_administration && fan_out::is_muted(ctx, user_id, actor)? {
+        return Ok(rejected(Code::Forbidden, fan_out::MUTED));
     }
     let mut after = before.clone();
     let empty_edit = GroupEdit::default();
@@ -195,8 +206,24 @@ fn moderate(
         }
         Some(ModerationAction::DeleteGroup(_)) => {
             after.row.service.clear();
+            after.row.invite_hash.clear();
             let users = before.members.values().map(|member| member.user.clone());
-            users.filter(|user| !UserId::is_phone_user(user)).collect()
+            let edit = GroupEdit {
+                remove: users.filter(|user| !UserId::is_phone_user(user)).collect(),
+                ..GroupEdit::default()
+            };
+            after.apply(service, &edit);
+            if after.members.is_empty() {
+                after.row.former_member_count = 0;
+            }
+            if after != *before {
+                let notice = GroupNotice {
+                    by: service.to_owned(),
+                    ..GroupNotice::default()
+                };
+                store(ctx, before, &mut after, notice, Cause::Deletion)?;
+            }
+            return Ok(done(false));
         }
     };
     apply(
@@ -330,6 +357,8 @@ pub(crate) fn handle_response(
         if row.join_state() == JoinState::Pending {
             row.set_join_state(JoinState::Unannounced);
         }
+        after.row.has_had_phone_users |=
+            after.row.is_by_app_user && UserId::is_phone_user(&member.user);
     }
     remove_unlisted(ctx, user_id, response.incarnation, &unlisted)?;
     let mut notice = GroupNotice::default();
@@ -414,15 +443,25 @@ pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> 
         return Ok(());
     };
     user.group_job = None;
-    if let Some(due_ms) = group_receipts::prune(ctx, user_id, &mut user, PRUNE_STEP_ROWS)? {
+    let receipts_due_ms = group_receipts::prune(ctx, user_id, &mut user, PRUNE_STEP_ROWS)?;
+    let mut group = GroupState::load(ctx, user_id, user)?;
+    let former_count = group.row.former_member_count;
+    let formers_due_ms = former_members::prune(ctx, &mut group)?;
+    if group.row.former_member_count != former_count {
+        if !group.exists() {
+            return erase(ctx, &mut group);
+        }
+        ctx.txn
+            .put_row(&Key::Group(ctx.prefix(), user_id), &group.row);
+    }
+    if let Some(due_ms) = receipts_due_ms.into_iter().chain(formers_due_ms).min() {
         let due_ms = if due_ms <= ctx.now() {
             due_ms
         } else {
             due_ms.max(ctx.now().saturating_add(PRUNE_INTERVAL_MS))
         };
-        timers::schedule_group_maintenance(ctx, user_id, &mut user, due_ms);
+        timers::schedule_group_maintenance(ctx, user_id, &mut group.user, due_ms);
     }
-    let mut group = GroupState::load(ctx, user_id, user)?;
     announce_joins(ctx, &mut group)?;
     group.put_user(ctx);
     Ok(())
@@ -437,6 +476,8 @@ enum Cause {
     /// The change only removes members, so it is never rejected. If the outbox to a shard is full,
     /// the remaining members on that shard miss the notice, but the removed member always gets it.
     Removal,
+    /// Like `Removal`, for a moderator's deletion of the group.
+    Deletion,
     /// The change results from a response sent by a member's shard, so that shard does not need to
     /// be notified.
     Response,
@@ -470,13 +511,14 @@ fn store(
     if !removed.is_empty() && after.user.next_seq > before.user.next_seq {
         after.row.last_removal_seq = before.user.next_seq;
     }
+    if matches!(cause, Cause::Request | Cause::Removal) {
+        for member in &removed {
+            former_members::add(ctx, after, &member.user)?;
+        }
+    }
     let prefix = ctx.prefix();
     if !after.exists() {
-        if let Some(job) = after.user.group_job.take() {
-            timers::remove(ctx, job);
-        }
-        erasure_tombstone::erase(ctx, &after.name, &after.user)?;
-        return Ok(true);
+        return erase(ctx, after).map(|()| true);
     }
     for member in removed {
         report_departure(ctx, before, member.member_number, actor.as_deref())?;
@@ -496,6 +538,13 @@ fn store(
         .put_row(&Key::Group(prefix, &after.name), &after.row);
     after.put_user(ctx);
     Ok(true)
+}
+
+fn erase(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
+    if let Some(job) = group.user.group_job.take() {
+        timers::remove(ctx, job);
+    }
+    erasure_tombstone::erase(ctx, &group.name, &group.user)
 }
 
 /// Tells the service account of an app group that a member is gone. `actor` is `None` if the

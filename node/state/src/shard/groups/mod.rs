@@ -2,6 +2,7 @@
 
 pub(crate) mod fan_out;
 pub(crate) mod file_recipients;
+mod former_members;
 pub mod group_receipts;
 pub(crate) mod group_state;
 pub(crate) mod management;

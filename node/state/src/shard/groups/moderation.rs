@@ -14,12 +14,14 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
-use super::fan_out;
 use super::group_state::GroupState;
+use super::{fan_out, former_members};
+use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::notices;
+use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -33,8 +35,14 @@ pub(crate) fn is_in_reach(group: &str, row: &GroupRow) -> bool {
 
 /// Whether a service account's edit is meant to create a missing group. A late attempt to change a
 /// deleted group must not bring it back.
-pub(crate) fn creates_group(edit: &GroupEdit) -> bool {
-    !edit.name.is_empty() || !edit.add.is_empty() || *edit == GroupEdit::default()
+pub(crate) fn creates_group(
+    ctx: &ApplyContext<'_, '_>,
+    group: &str,
+    edit: &GroupEdit,
+) -> Result<bool, Error> {
+    Ok(!edit.name.is_empty()
+        || !edit.add.is_empty()
+        || *edit == GroupEdit::default() && !erasure_tombstone::was_erased(ctx, group)?)
 }
 
 /// Whether a service account may make an edit to the group of an app user. It can only take abuse
@@ -109,8 +117,8 @@ pub(crate) fn restrict(
     Ok(true)
 }
 
-/// Sends the deletion of a message to all members, in the name of `service`. Deleting an edit
-/// deletes the edited message, which is where devices show its text.
+/// Sends the deletion of a message to all members and those who have left since, in the name of
+/// `service`. Deleting an edit deletes the edited message, which is where devices show its text.
 pub(crate) fn delete_message(
     ctx: &mut ApplyContext<'_, '_>,
     mut group: GroupState,
@@ -140,21 +148,23 @@ pub(crate) fn delete_message(
         let reason = "the author may be a user who signed up by phone number";
         return Ok(rejected(Code::Forbidden, reason));
     }
+    let message_ref = Cursor {
+        incarnation: group.user.incarnation,
+        seq,
+    };
     let author = match &receipts {
         Some(receipts) if receipts.is_deleted => return Ok(done(false)),
         Some(receipts) => group.members.get(&receipts.sender),
         None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done(false)),
         // The group no longer tracks the message, but devices may still show it.
         None if (1..=group.user.trimmed_seq).contains(&seq) => None,
+        None if seq < group.user.next_seq && seq_gaps::is_lost(&group.user, message_ref) => None,
         None => return Ok(rejected(Code::NotFound, "no such message")),
     };
     let target = Reference {
         relation: Relation::Deletion.into(),
         author: author.map(|member| member.user.clone()).unwrap_or_default(),
-        message_ref: Some(Cursor {
-            incarnation: group.user.incarnation,
-            seq,
-        }),
+        message_ref: Some(message_ref),
     };
     let envelope = Envelope {
         id: format!("deletion.{seq}"),
@@ -162,20 +172,23 @@ pub(crate) fn delete_message(
         kind: Kind::Text.into(),
         sent_at_ms: ctx.client_now(),
         relates_to: Some(Box::new(target)),
+        is_moderation: true,
         ..Envelope::default()
     };
     let members = group.recipients(|_| true);
-    if !outbox::backlogged_recipients(ctx, &members, &envelope)?.is_empty() {
+    let sent_ms = receipts.as_ref().map_or(0, |it| it.accepted_ms);
+    let former_members = former_members::since(ctx, &group, sent_ms)?;
+    let everyone = [&members[..], &former_members].concat();
+    if !outbox::backlogged_recipients(ctx, &everyone, &envelope)?.is_empty() {
         return Ok(outbox::overloaded());
     }
     let envelope = fan_out::assign_seq(&group.name, &mut group.user, envelope);
-    outbox::enqueue_group_message(
-        ctx,
-        &members,
-        &envelope,
-        notices::TTL_MS,
-        Membership::Unchanged,
-    )?;
+    for (to, membership) in [
+        (members, Membership::Unchanged),
+        (former_members, Membership::Former),
+    ] {
+        outbox::enqueue_group_message(ctx, &to, &envelope, notices::TTL_MS, membership)?;
+    }
     if let Some(mut receipts) = receipts {
         receipts.is_deleted = true;
         ctx.txn.put_row(&key, &receipts);

@@ -15,7 +15,7 @@ use roost_proto::storage::{
     DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome,
     Sender, User, outcome,
 };
-use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, SendResponse, Status};
+use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, Relation, SendResponse, Status};
 
 use super::dedup::PairId;
 use super::eviction::{Capacity, Share};
@@ -84,6 +84,7 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
 struct PairRows<'a> {
     id: PairId,
     from: &'a str,
+    device: u32,
     to: &'a str,
     recipient: Option<User>,
     sender: Sender,
@@ -99,7 +100,9 @@ struct PairRows<'a> {
 impl<'a> PairRows<'a> {
     fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
         let prefix = ctx.prefix();
-        let id = PairId::new(ctx.secret, &send.to, &send.from, send.device);
+        // No device has the number 0.
+        let device = if send.is_reply { 0 } else { send.device };
+        let id = PairId::new(ctx.secret, &send.to, &send.from, device);
         let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
         let (sender_index, sender) = ctx.txn.take_hot(&id.key(prefix))?;
         let (usage_index, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
@@ -110,6 +113,7 @@ impl<'a> PairRows<'a> {
         Ok(Self {
             id,
             from: &send.from,
+            device: send.device,
             to: &send.to,
             recipient,
             sender,
@@ -305,7 +309,13 @@ impl<'a> PairRows<'a> {
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(rejection(Code::NotFound, "no such user or group")));
         };
-        let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?
+        // Neither a block nor a full queue keeps a backend from deleting what it sent to its user.
+        let is_moderation = (item.relates_to.as_ref())
+            .is_some_and(|it| it.relation() == Relation::Deletion)
+            && item.body.is_empty()
+            && UserId::is_service(self.from)
+            && UserId::is_app_user(self.to);
+        let is_dropped = !is_moderation && settings::has_blocked(ctx, self.to, user, self.from)?
             || redaction::is_edit_for_former_owner(user, item);
         let message_ref = Cursor {
             incarnation: user.incarnation,
@@ -318,7 +328,7 @@ impl<'a> PairRows<'a> {
         let envelope = Envelope {
             id: item.id.clone(),
             from: self.from.to_owned(),
-            device: self.id.device.0,
+            device: self.device,
             kind: item.kind,
             body: item.body.clone(),
             file_id: item.file_id.clone(),
@@ -327,6 +337,7 @@ impl<'a> PairRows<'a> {
             is_hidden: item.is_hidden,
             owner_since_ms: item.owner_since_ms,
             relates_to: item.relates_to.clone(),
+            is_moderation,
             ..Envelope::default()
         };
         // Files are stored on their owner's shard, which needs a copy of the message to track who
@@ -342,6 +353,7 @@ impl<'a> PairRows<'a> {
         let copy = needs_copy.then(|| Envelope {
             to: self.to.to_owned(),
             message_ref: Some(message_ref),
+            is_moderation: false,
             ..envelope.clone()
         });
         if !is_dropped && let Err(error) = self.append(ctx, envelope, item)? {
@@ -392,8 +404,11 @@ impl<'a> PairRows<'a> {
         }
         let bytes = entries::entry_bytes(&envelope);
         let before = (user.entries, user.history_seq);
-        let capacity =
-            eviction::ensure_capacity(ctx, self.to, user, Share::Sender(self.id.sender), bytes)?;
+        let share = match envelope.is_moderation {
+            true => redaction::moderator_share(ctx),
+            false => Share::Sender(self.id.sender),
+        };
+        let capacity = eviction::ensure_capacity(ctx, self.to, user, share, bytes)?;
         // Entries may have been evicted or moved to the history even if the message is rejected.
         self.is_dirty |= (user.entries, user.history_seq) != before;
         let is_counted = match capacity {
@@ -413,7 +428,7 @@ impl<'a> PairRows<'a> {
             user,
             envelope,
             ttl_ms,
-            is_counted.then_some(self.id.sender),
+            is_counted.then_some(share.holder()),
         )?;
         Ok(Ok(()))
     }

@@ -161,8 +161,8 @@ pub(crate) fn redact_body(
         return Ok(());
     };
     let is_redactable = |message: &&mut Envelope| {
-        author.is_none_or(|author| message.from == author && message.group.is_empty())
-            && !message.is_redacted
+        let is_direct = message.group.is_empty() && message.to.is_empty();
+        author.is_none_or(|author| message.from == author && is_direct) && !message.is_redacted
     };
     let Some(envelope) = entry.envelope.as_mut().filter(is_redactable) else {
         return Ok(());

@@ -8,7 +8,6 @@ use roost_base::ids::UserId;
 use roost_proto::storage::{DeleteMessage, Outcome};
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
-use super::eviction::Share;
 use super::{entries, eviction, notices, redaction};
 use crate::shard::accounts::settings;
 use crate::shard::engine::apply_context::ApplyContext;
@@ -56,7 +55,7 @@ pub(crate) fn delete_message(
     if !outbox::has_capacity_for_copy(ctx, &envelope)? {
         return Ok(outbox::overloaded());
     }
-    let share = Share::Reserved(ctx.user_hash(redaction::MODERATOR));
+    let share = redaction::moderator_share(ctx);
     let bytes = entries::entry_bytes(&envelope);
     let capacity = eviction::ensure_capacity_without_retry(ctx, to, &mut user, share, bytes)?;
     let Some(is_counted) = capacity else {

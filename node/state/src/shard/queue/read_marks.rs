@@ -7,6 +7,7 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, MarkRead, MembershipRow, Outcome, ReadMarkRow};
 use roost_proto::v1::{Code, Range, Status};
 
+use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::outbox;
@@ -46,7 +47,16 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
             "only entries that this device has acknowledged can be marked as read",
         ));
     }
-    if UserId::is_group(&read.from) {
+    let is_group = UserId::is_group(&read.from);
+    let ref_seq = if is_group {
+        read.message_ref.unwrap_or_default().seq
+    } else {
+        up_to.seq
+    };
+    if push_eligibility::withdraw_alert(ctx, &mut user, &read.from, ref_seq) {
+        ctx.txn.put_user(&read.user, user.clone());
+    }
+    if is_group {
         return mark_group_read(ctx, read, acked_seq);
     }
     let sender = ctx.user_hash(&read.from);

@@ -6,6 +6,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use roost_proto::storage::{GroupReceipts, SendItem, User};
 use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Kind, Reference, Relation};
 
+use super::eviction::Share;
 use super::{entries, message_index};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
@@ -19,6 +20,11 @@ const STANZA_FILE_FIELD: u32 = 5;
 
 /// The name under which moderators' deletions count toward a queue's limits.
 pub(crate) const MODERATOR: &str = "#moderator";
+
+/// Returns the part of a queue that is reserved for moderators' deletions.
+pub(crate) fn moderator_share(ctx: &ApplyContext<'_, '_>) -> Share {
+    Share::Reserved(ctx.user_hash(MODERATOR))
+}
 
 /// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
 pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {

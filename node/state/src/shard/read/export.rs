@@ -58,10 +58,16 @@ pub fn export_restrictions(
             && user == request.user
         {
             let Number { number } = value::decode("restriction", &key, value)?;
-            page.rows.push(if list == AccessList::Mutes {
-                json_row("mute", &json!({ "group": group, "ends_ms": number }))
-            } else {
-                json_row("ban", &json!({ "group": group }))
+            page.rows.push(match list {
+                AccessList::Mutes => {
+                    json_row("mute", &json!({ "group": group, "ends_ms": number }))
+                }
+                AccessList::Bans => json_row("ban", &json!({ "group": group })),
+                AccessList::FormerMembers => json_row(
+                    "former_membership",
+                    &json!({ "group": group, "left_ms": number }),
+                ),
+                AccessList::Peers | AccessList::Unspecified => continue,
             });
         }
     }

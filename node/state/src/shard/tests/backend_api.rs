@@ -290,7 +290,6 @@ fn mute_ends_and_allows_deleting_own_messages() {
 
 #[test]
 fn backend_moderates_an_app_users_group_but_not_its_phone_users() {
-    const FORUM: &str = "group.forum";
     let mut shard = restricted_app();
     shard.limits.restricts_app_users = false;
     let moderate_in = |group, action| {
@@ -405,7 +404,9 @@ fn deleted_group_leaves_no_members_or_mutes() {
     assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
     let mut removal = GroupEdit::default();
     removal.remove.push(EVE.into());
-    assert_eq!(shard.execute(edit(removal)), Err(Code::NotFound));
+    for change in [removal, GroupEdit::default()] {
+        assert_eq!(shard.execute(edit(change)), Err(Code::NotFound));
+    }
 }
 
 #[test]
@@ -505,5 +506,124 @@ fn events_pass_an_idle_device_and_leave_room_for_messages() {
         }
         assert_eq!(shard.user(SHOP).next_seq == first_seq + 50, is_webhook_up);
         assert_eq!(shard.send_one(ANN, SHOP, item(1)), Ok(Status::Accepted));
+    }
+}
+
+const FORUM: &str = "group.forum";
+
+/// Returns a shard on which Eve owns a group with Ann, and the seq of Eve's message in it.
+fn abusive_owner() -> (Shard, u64) {
+    let mut shard = restricted_app();
+    shard.limits.restricts_app_users = false;
+    run(&mut shard, create_group(FORUM, EVE, &[ANN]));
+    let seq = shard.user(FORUM).next_seq;
+    shard.send_one(EVE, FORUM, item(1)).unwrap();
+    shard.drain_outbox();
+    (shard, seq)
+}
+
+fn moderate_forum(action: moderation::Action) -> Command {
+    let action = Some(action);
+    in_group(FORUM, SHOP, Action::Moderate(Moderation { action }))
+}
+
+fn remove_from_forum(by: &str, user: &str) -> Command {
+    let mut edit = GroupEdit::default();
+    edit.remove.push(user.into());
+    in_group(FORUM, by, Action::Edit(edit))
+}
+
+#[test]
+fn deletion_reaches_those_who_have_left_until_they_are_forgotten() {
+    for removals in [&[(ANN, ANN)][..], &[(EVE, ANN)], &[(EVE, ANN), (EVE, EVE)]] {
+        let (mut shard, seq) = abusive_owner();
+        for (by, user) in removals {
+            shard.execute(remove_from_forum(by, user)).unwrap();
+        }
+        run(&mut shard, create_group(FORUM, EVE, &[]));
+        let queue_end = shard.user(ANN).next_seq;
+        run(&mut shard, moderate_forum(DeleteMessage(seq)));
+        assert_eq!(shard.user(ANN).next_seq, queue_end + 1, "{removals:?}");
+        assert!(!super::history::has_body(&shard), "{removals:?}");
+        shard.advance_days(31);
+        shard.run_jobs();
+        assert!(list(&shard, FORUM, AccessList::FormerMembers).is_empty());
+        let exists = shard.reader().user(FORUM).unwrap().is_some();
+        assert_eq!(exists, removals.len() == 1);
+    }
+}
+
+#[test]
+fn muted_owner_can_only_leave_and_delete_each_message_once() {
+    let (mut shard, seq) = abusive_owner();
+    let mute = Restrict(Restriction {
+        list: AccessList::Mutes.into(),
+        user: EVE.into(),
+        is_listed: true,
+        mute_ends_ms: u64::MAX,
+    });
+    run(&mut shard, moderate_forum(mute));
+    let rename = GroupEdit {
+        name: "abuse".into(),
+        ..GroupEdit::default()
+    };
+    for command in [
+        in_group(FORUM, EVE, Action::Edit(rename)),
+        in_group(FORUM, EVE, Action::Invite("code".into())),
+        remove_from_forum(EVE, ANN),
+    ] {
+        assert_eq!(shard.execute(command), Err(Code::Forbidden));
+    }
+    let results = [2, 3].map(|it| shard.send_one(EVE, FORUM, deletion(it, EVE, seq)).is_ok());
+    assert_eq!(results, [true, false]);
+    assert_eq!(shard.execute(remove_from_forum(EVE, EVE)), Ok(false));
+}
+
+#[test]
+fn backends_deletion_passes_a_block_and_a_full_queue() {
+    let mut shard = restricted_app();
+    let seq = shard.user(ANN).next_seq;
+    shard.send_one(SHOP, ANN, item(1)).unwrap();
+    let block = Command::SetBlocked(SetBlocked {
+        user: ANN.into(),
+        by_device: 1,
+        peer: SHOP.into(),
+        blocked: true,
+    });
+    run(&mut shard, block);
+    shard.limits.queue_entries_max = shard.user(ANN).entries;
+    let item = SendItem {
+        body: Default::default(),
+        ..deletion(2, SHOP, seq)
+    };
+    assert_eq!(shard.send_one(SHOP, ANN, item), Ok(Status::Accepted));
+    assert!(!super::history::has_body(&shard));
+}
+
+#[test]
+fn replies_do_not_evict_the_backends_ids() {
+    let mut shard = restricted_app();
+    shard.limits.sender_ids_max = 8;
+    shard.send_one(SHOP, ANN, item(1)).unwrap();
+    shard.send(Send {
+        from: SHOP.into(),
+        device: 1,
+        to: EVE.into(),
+        items: (1..=32).map(item).collect(),
+        is_reply: true,
+        ..Send::default()
+    });
+    assert_eq!(shard.send_one(SHOP, ANN, item(1)), Ok(Status::Accepted));
+}
+
+#[test]
+fn erasure_after_the_users_own_revokes_newer_tokens() {
+    let sign_out = Command::RemoveAllDevices(RemoveAllDevices { user: ANN.into() });
+    for command in [sign_out, remove_account(ANN)] {
+        let mut shard = restricted_app();
+        run(&mut shard, remove_account(ANN));
+        shard.now_ms += 1_000;
+        run(&mut shard, command);
+        assert_eq!(log_in(&mut shard, 2, 2), Err(Code::Unauthenticated));
     }
 }

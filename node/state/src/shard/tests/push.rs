@@ -378,3 +378,82 @@ fn undeliverable_push_expires() {
     assert_eq!(shard.send_one(ALICE, "bob", message), Ok(Status::Accepted));
     assert_eq!(shard.effects.push_candidates.len(), 1);
 }
+
+/// An alert needs a message that the app will still show as new when the alert is sent.
+#[test]
+fn alert_is_withdrawn_with_its_message() {
+    let ends: [fn(&mut Shard); 3] = [
+        |shard| set_chat_with_alice(shard, true),
+        |shard| shard.now_ms += TTL_MS,
+        |shard| {
+            let seq = shard.user("bob").next_seq - 1;
+            shard.ack("bob", 2, seq).unwrap();
+            shard.execute(read("bob", 2, ALICE, seq)).unwrap();
+        },
+    ];
+    for (index, end) in ends.into_iter().enumerate() {
+        for has_other_chat in [false, true] {
+            let mut shard = shard_with_push_token();
+            shard.add("bob", "desktop");
+            if has_other_chat {
+                send_to_bob_as(&mut shard, "carol");
+            }
+            send_to_bob(&mut shard, 1, false);
+            schedule_pushes(&mut shard);
+            end(&mut shard);
+            let is_pending = has_other_chat && index != 1;
+            assert_eq!(due_pushes(&shard).len(), usize::from(is_pending), "{index}");
+        }
+    }
+}
+
+#[test]
+fn stranger_cannot_alert_without_leaving_a_message() {
+    let mut shard = shard_with_push_token();
+    let item = SendItem {
+        ttl_ms: 1,
+        ..item(1)
+    };
+    shard.send_one("+4915100000009", "bob", item).unwrap();
+    assert!(shard.effects.push_candidates.is_empty());
+}
+
+#[test]
+fn registering_a_token_keeps_the_pending_push_and_ends_the_old_devices() {
+    let mut shard = shard_with_push_token();
+    send_to_bob(&mut shard, 1, false);
+    schedule_pushes(&mut shard);
+    for token in ["token", "rotated"] {
+        shard
+            .execute(set_push(PushService::Webhook, token))
+            .unwrap();
+        schedule_pushes(&mut shard);
+        assert_eq!(due_pushes(&shard).len(), 1, "{token}");
+    }
+    shard.add("bob", "same phone");
+    let command = Command::SetPushTarget(SetPushTarget {
+        user: "bob".to_owned(),
+        by_device: 2,
+        service: PushService::Webhook.into(),
+        token: "rotated".to_owned(),
+    });
+    shard.execute(command).unwrap();
+    let devices = shard.user("bob").devices;
+    assert_eq!(
+        Vec::from_iter(devices.iter().map(|it| it.has_push)),
+        [false, true]
+    );
+}
+
+#[test]
+fn missed_call_is_followed_by_an_alert() {
+    let mut shard = shard_with_push_token();
+    set_chat_with_alice(&mut shard, false);
+    send_to_bob(&mut shard, 1, false);
+    send_to_bob(&mut shard, 2, true);
+    schedule_pushes(&mut shard);
+    let (job, _) = due_pushes(&shard).remove(0);
+    finish_job(&mut shard, job, 0, false);
+    shard.now_ms += MINUTE_MS;
+    assert_eq!(due_pushes(&shard)[0].1.kind(), PushKind::Alert);
+}
