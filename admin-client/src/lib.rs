@@ -162,6 +162,18 @@ impl Admin {
     /// [`AdminError::Rejected`] with `NOT_FOUND` if the account does not exist, or `INVALID` if the
     /// user id or name is malformed.
     pub async fn remove_device(&self, user: &str, name: &str) -> Result<(), AdminError> {
+        self.remove_device_if_present(user, name).await.map(drop)
+    }
+
+    /// Like [`Admin::remove_device`], but returns whether the account had such a device.
+    ///
+    /// # Errors
+    /// See [`Admin::remove_device`].
+    pub async fn remove_device_if_present(
+        &self,
+        user: &str,
+        name: &str,
+    ) -> Result<bool, AdminError> {
         let request = RemoveDeviceRequest {
             user: user.to_owned(),
             name: name.to_owned(),
@@ -170,7 +182,7 @@ impl Admin {
             client.remove_device(request).await
         })
         .await
-        .map(drop)
+        .map(|response| response.existed)
     }
 
     /// Removes an account and its queue. Succeeds if the account was already removed.

@@ -14,6 +14,11 @@ use crate::backups::Backups;
 use crate::cli_runner;
 use crate::test_cluster::{TestCluster, poll_until};
 
+/// The server takes its administrator from the same variables as the clients.
+const CREDENTIALS: [(&str, &str); 2] = [
+    ("AWS_ACCESS_KEY_ID", "test"),
+    ("AWS_SECRET_ACCESS_KEY", "test"),
+];
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A server on the loopback interface, which stops when it is dropped.
@@ -45,6 +50,7 @@ impl SeaweedFs {
             command.arg(format!("-{service}.port={port}"));
             command.arg(format!("-{service}.port.grpc={}", port + 1));
         }
+        command.envs(CREDENTIALS);
         let command = command.stdout(Stdio::null()).stderr(Stdio::null());
         let server = command.kill_on_drop(true).spawn()?;
         let port = ports.base_port();
@@ -87,7 +93,8 @@ impl SeaweedFs {
             ("AWS_ENDPOINT_URL", &*url),
             ("AWS_ALLOW_HTTP", "true"),
             ("AWS_REGION", "us-east-1"),
-            ("AWS_SKIP_SIGNATURE", "true"),
+            CREDENTIALS[0],
+            CREDENTIALS[1],
         ];
         for node in 1..=cluster.local.nodes().len() as u16 {
             let variables = env.map(|(name, value)| (name.into(), value.into()));

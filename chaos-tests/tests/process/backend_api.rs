@@ -166,6 +166,8 @@ async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
             );
         }
     }
+    shop.call(1, "PUT groups/missing", json!({"remove": []}), 404)
+        .await?;
     shop.call(1, "PUT groups/42", json!({"add": [ANN]}), 400)
         .await?;
     ensure!(export().await? == before);

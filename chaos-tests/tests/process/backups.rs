@@ -659,7 +659,24 @@ async fn nodes_back_up_and_restore_their_own_shards() -> Result<()> {
 
     start_empty_nodes(&mut cluster).await?;
     cluster.local.kill_all().await?;
+    // Without its directory, the first node would create an empty cluster.
+    let (data_dir, moved) = (
+        cluster.local.node(1).data_dir(),
+        cluster.directory().join("moved"),
+    );
+    fs::rename(&data_dir, &moved)?;
     cluster.local.start_all()?;
+    poll_until(STEP_TIMEOUT, "the first node to refuse", async || {
+        let response = cluster.local.node(1).get("/readyz").await;
+        Ok(response
+            .is_ok_and(|it| it.body.contains("waiting for a restore"))
+            .then_some(()))
+    })
+    .await?;
+    cluster.kill(1).await?;
+    fs::remove_dir_all(&data_dir)?;
+    fs::rename(&moved, &data_dir)?;
+    cluster.local.node_mut(1).start()?;
     for _ in 0..2 {
         let output = backups.restore_to_nodes(&cluster, &[]).await?;
         output.expect(cli_runner::OK)?;

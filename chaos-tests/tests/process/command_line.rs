@@ -446,11 +446,11 @@ async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     // Repeating the command reports that the device exists, and changes nothing.
     expect_single_error_line(&cli.run(&add).await?.expect(cli_runner::USAGE)?)?;
 
-    // Removal is idempotent. Afterward, the name is free for a device with a different key.
+    // A removed name is an error like a mistyped one, and is free for a device with a new key.
     let remove = ["account", "remove", BOB, "--device", "phone"];
     let key = fs::read(cli.credentials_file(BOB, "phone"))?;
-    for _ in 0..2 {
-        cli.run(&remove).await?.expect(cli_runner::OK)?;
+    for code in [cli_runner::OK, cli_runner::REJECTED] {
+        cli.run(&remove).await?.expect(code)?;
     }
     cli.run(&add).await?.expect(cli_runner::OK)?;
     ensure!(

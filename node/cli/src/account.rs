@@ -181,7 +181,14 @@ async fn remove(
     let dir = server.credentials_dir()?;
     let admin = admin.admin(server)?;
     let result = match device {
-        Some(device) => admin.remove_device(user, device).await,
+        // A mistyped name must not look like the removal of a stolen device.
+        Some(device) => match admin.remove_device_if_present(user, device).await {
+            Ok(false) => Err(AdminError::Rejected(roost_client::ServerError::new(
+                Code::NotFound,
+                "the account has no device with this name; see `roost account list`",
+            ))),
+            result => result.map(drop),
+        },
         None => admin.remove_account(user).await,
     };
     if let Err(AdminError::Rejected(rejection)) = &result
@@ -193,7 +200,7 @@ async fn remove(
         if !Credentials::list_devices(&dir, user)?.is_empty() {
             let path = dir.join(user).display().to_string();
             message += &format!(
-                ". The credentials in {path} are kept, in case they belong to another cluster"
+                ". The credentials in {path} are kept; delete them unless they belong to another cluster"
             );
         }
         return Err(Failure::new(Exit::Rejected, message));

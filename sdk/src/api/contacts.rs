@@ -274,12 +274,19 @@ impl Roost {
             action: action.into(),
         };
         let id = user.clone();
-        let is_stranger = self.read(move |tx| tx.is_stranger(&id)).await?;
+        let is_accepted = move |tx: &crate::store::Transaction<'_>| {
+            Ok(tx.chat_row(&id)?.state.accepted.is_some_and(|it| it.is_set))
+        };
+        let is_accepted = self.read(is_accepted).await?;
         self.with_login(async move |login| {
             call!(login.rpc, subscribe, request)?;
             // An entry in the contact list would give a stranger the rights of a contact.
-            if is_stranger && !is_shared {
-                return Ok(());
+            if !is_shared && !is_accepted {
+                let contacts =
+                    call!(login.rpc, list_contacts, wire::ListContactsRequest {})?.contacts;
+                if !contacts.iter().any(|it| it.user == user && it.is_listed) {
+                    return Ok(());
+                }
             }
             update_contact(&login, &user, |contact| {
                 contact.groups.retain(|group| group != PRESENCE_HIDDEN);

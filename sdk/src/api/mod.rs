@@ -248,10 +248,14 @@ async fn wait_for_workers(context: &Context) -> Result<()> {
     }
 }
 
+/// Time for which a new notification waits for the rest of the backlog.
+const NOTIFICATION_DELAY_MAX: std::time::Duration = std::time::Duration::from_secs(8);
+
 async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Result<bool> {
     let mut changes = context.is_caught_up.subscribe();
     // The position up to which the names in the notifications have been fetched.
     let mut named_cursor = None;
+    let started_at = tokio::time::Instant::now();
     loop {
         // Every state other than `Online` also notifies this channel.
         let is_caught_up = *changes.borrow_and_update();
@@ -289,6 +293,17 @@ async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Result<bool> 
                 return Ok(downloads.is_empty());
             }
             if has_news && goal == Goal::NewNotification {
+                return Ok(false);
+            }
+        }
+        // Anyone can keep a queue from ever being drained, so a notification does not wait for
+        // that.
+        let is_overdue =
+            goal == Goal::NewNotification && started_at.elapsed() >= NOTIFICATION_DELAY_MAX;
+        if is_overdue && !is_caught_up {
+            let notifications = context.database.transact(|tx| tx.notifications()).await?;
+            if notifications.iter().any(|it| it.is_new) {
+                workers::fetch_notified_names(login).await?;
                 return Ok(false);
             }
         }

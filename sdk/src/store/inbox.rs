@@ -172,8 +172,8 @@ impl Transaction<'_> {
             self.infer_acceptance(&mut chat)?;
             chat.last_sent_ms = chat.last_sent_ms.max(message.sent_at_ms.unwrap_or(0));
             // The device that wrote the message reports how far the user had read.
-            // If it was offline, that excludes the messages that arrived meanwhile.
-            if chat.timestamp_ms <= message.sent_at_ms.unwrap_or(i64::MAX) {
+            // History has no such reports.
+            if message.is_imported {
                 chat.unread = 0;
             }
             chat.has_sent_message = true;

@@ -141,7 +141,7 @@ impl Transaction<'_> {
     }
 
     /// Whether the user has not yet agreed to receive messages from `id`.
-    pub(crate) fn is_stranger(&self, id: &str) -> Result<bool> {
+    pub(super) fn is_stranger(&self, id: &str) -> Result<bool> {
         let profile = self.profile(id)?;
         Ok(!(is_service_account(id)
             || self.chat_row(id)?.state.accepted.is_some()

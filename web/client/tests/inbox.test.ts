@@ -119,14 +119,14 @@ test('redelivered entries are stored and counted as unread only once', async () 
   assert.deepEqual(cursor, { incarnation: 1, seq: 3 })
 })
 
-test("a message from the user's other device is shown as sent and marks the chat read", async () => {
+test("a message from the user's other device is shown as sent and reads nothing", async () => {
   await receive(
     1,
     text('hello'),
     text('hi Bob', { from: ANN, to: BOB, messageRef: { incarnation: 4n, seq: 7n } }),
   )
   assert.deepEqual(await statuses(BOB), [undefined, 'accepted'])
-  assert.equal((await store.read((tx) => tx.get('chats', BOB)))?.unread, 0)
+  assert.equal((await store.read((tx) => tx.get('chats', BOB)))?.unread, 1)
 })
 
 test('old receipts, data loss and recreated accounts never make a status regress', async () => {

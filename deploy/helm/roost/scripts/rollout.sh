@@ -29,7 +29,7 @@ try_set() {
     --show-managed-fields --output='go-template={{range $i, $it := .metadata.managedFields}}
       {{- if eq $it.manager "rollout"}}{{$i}}{{end}}{{end}}') || return 1
   entry=/metadata/managedFields/$index
-  [ -z "$index" ] || kubectl patch statefulset "$NAME" --type=json > /dev/null \
+  [ -z "$index" ] || kubectl patch statefulset "$NAME" --type=json > /dev/null 2>&1 \
     --patch='[{"op":"test","path":"'"$entry"'/manager","value":"rollout"},
               {"op":"remove","path":"'"$entry"'"}]'
 }

@@ -75,6 +75,11 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         ))?;
         output.set("backup", output::backup_json(name, manifest));
         output.set("cluster", cluster);
+        eprintln!(
+            "warning: that run's report is gone. All changes since {} were rolled back, except those \
+             that it replayed: add later devices, tokens and webhooks again",
+            format_time(manifest.time_ms)
+        );
         return output.finish(Ok(()));
     }
     output.print_line(format!(
@@ -135,8 +140,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         .count();
     if unresolved_count > 0 {
         eprintln!(
-            "warning: {} NOT replayed or only PARTLY replayed; review the report before clients \
-             connect",
+            "warning: {} NOT replayed or only PARTLY replayed; review the report",
             format_count(unresolved_count as u64, "line")
         );
     }

@@ -39,12 +39,19 @@ struct State {
 
 impl LastSeenTracker {
     /// Queues a device that has logged in.
-    pub(super) fn record_login(&self, user: UserId, device: &Device, now_ms: u64) {
+    pub(super) fn record_login(
+        &self,
+        user: UserId,
+        device: &Device,
+        is_for_session: bool,
+        now_ms: u64,
+    ) {
         if needs_touch(device, now_ms) {
             let mut state = self.0.lock();
             if state.pending.len() < PENDING_DEVICES_MAX {
                 let key = (user, DeviceId(device.device));
-                state.pending.insert(key, device.push_job);
+                let job = state.pending.entry(key).or_default();
+                *job = device.push_job.filter(|_| is_for_session).or(*job);
             }
         }
     }

@@ -52,6 +52,7 @@ async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
         user: PHONE.to_owned(),
         device,
         key: vec![key; 32].into(),
+        is_for_session: true,
         ..Authenticate::default()
     };
     let response = replica.authenticate(&request).await.unwrap();

@@ -88,8 +88,9 @@ impl Replica {
             lookup => return Ok(not_authenticated(lookup.rejection())),
         };
         if let Ok(user) = UserId::parse(&request.user) {
+            let now_ms = self.clock.now_ms();
             self.last_seen
-                .record_login(user, device, self.clock.now_ms());
+                .record_login(user, device, request.is_for_session, now_ms);
         }
         Ok(AuthenticateResponse {
             error: None,

@@ -94,8 +94,19 @@ impl Accounts {
         connection: &Connection,
         credential: Credential,
     ) -> Result<(Identity, AuthenticateResponse), Error> {
+        self.log_in_for(connection, credential, false).await
+    }
+
+    /// Like [`Accounts::log_in`]. A login for a session cancels the device's pending push.
+    pub(crate) async fn log_in_for(
+        &self,
+        connection: &Connection,
+        credential: Credential,
+        is_for_session: bool,
+    ) -> Result<(Identity, AuthenticateResponse), Error> {
+        let network = self.client_network(connection);
         let login = self
-            .log_in_from(self.client_network(connection), credential)
+            .log_in_from(network, credential, is_for_session)
             .await?;
         connection.record_login();
         Ok(login)
@@ -105,6 +116,7 @@ impl Accounts {
         &self,
         network: ClientNetwork,
         credential: Credential,
+        is_for_session: bool,
     ) -> Result<(Identity, AuthenticateResponse), Error> {
         let user = UserId::parse(&credential.user).map_err(invalid)?;
         if credential.key.len() != SECRET_BYTES {
@@ -119,6 +131,7 @@ impl Accounts {
             user: credential.user,
             device: credential.device,
             key: credential.key,
+            is_for_session,
             // Flag the login instead of rejecting it, because other clients behind the same address
             // may have a valid key.
             has_too_many_failed_logins: self.limiter.check(&caller, Budget::FailedLogins).is_err(),

@@ -250,7 +250,9 @@ async fn only_failed_logins_count_against_address() {
     let accounts = accounts(&shard_with_key(VALID_KEY));
     let carrier_nat = ClientNetwork::from_address("192.0.2.1".parse().unwrap(), &accounts.secret());
     let log_in = async |key| {
-        let login = accounts.log_in_from(carrier_nat, credential(key)).await;
+        let login = accounts
+            .log_in_from(carrier_nat, credential(key), false)
+            .await;
         login.err().map(|error| error.code())
     };
     for _ in 0..1_000 {

@@ -77,7 +77,7 @@ async fn handle_hello(
         device: hello.device,
         key: hello.key,
     };
-    let (identity, authenticated) = accounts.log_in(connection, credential).await?;
+    let (identity, authenticated) = accounts.log_in_for(connection, credential, true).await?;
     let epoch = authenticated.epoch.unwrap_or_default();
     let committed_cursor = authenticated.cursor.unwrap_or_default();
     let attach = hello.attach.as_ref();

@@ -123,8 +123,7 @@ struct SessionContext {
     settings: Arc<SessionSettings>,
     limiter: Arc<Limiter>,
     identity: Identity,
-    /// The chat to which this session sends a webhook's replies, if that is its purpose.
-    reply_chat: Option<UserId>,
+    origin: Origin,
     /// Whether the user has other devices, which get copies of the messages that this device sends.
     /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
@@ -136,11 +135,25 @@ struct SessionContext {
     tasks: TaskTracker,
 }
 
+/// Who sends a session's messages.
+pub(crate) enum Origin {
+    Client,
+    /// A service account's backend, through the HTTP API.
+    Backend,
+    /// A webhook, in one chat. Each chat has its own rate limits, so that neither a user nor the
+    /// service account can spend the other's.
+    Replies {
+        payer: UserId,
+    },
+}
+
 impl SessionContext {
-    /// Returns whose rate limits the session's messages count against. Replies count against their
-    /// chat, so that a user cannot spend the service account's rate.
+    /// Returns whose rate limits the session's messages count against.
     fn payer(&self) -> &UserId {
-        self.reply_chat.as_ref().unwrap_or(&self.identity.user)
+        match &self.origin {
+            Origin::Replies { payer } => payer,
+            Origin::Client | Origin::Backend => &self.identity.user,
+        }
     }
 
     /// Returns the timeout for a request to the cluster.
@@ -243,15 +256,15 @@ impl Sessions {
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
     {
-        self.spawn_for(incoming, connection, None)
+        self.spawn_for(incoming, connection, Origin::Client)
     }
 
-    /// Like [`Sessions::spawn`], optionally for a webhook's replies to one chat.
+    /// Like [`Sessions::spawn`], for a session that runs in this process.
     pub(crate) fn spawn_for<S>(
         self: &Arc<Self>,
         mut incoming: S,
         connection: Connection,
-        reply_chat: Option<UserId>,
+        origin: Origin,
     ) -> Frames
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
@@ -260,7 +273,7 @@ impl Sessions {
         let sessions = Arc::clone(self);
         self.tasks.spawn(async move {
             let reason = sessions
-                .run(&mut incoming, &outgoing, connection, reply_chat)
+                .run(&mut incoming, &outgoing, connection, origin)
                 .await;
             metrics::SESSIONS_ENDED.of(reason).increment(1);
         });
@@ -293,7 +306,7 @@ impl Sessions {
         incoming: &mut S,
         outgoing: &Outgoing,
         connection: Connection,
-        reply_chat: Option<UserId>,
+        origin: Origin,
     ) -> CloseReason
     where
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
@@ -301,7 +314,7 @@ impl Sessions {
         let can_rebalance = AtomicBool::new(false);
         let is_browser = connection.is_browser;
         let redirect_reason = {
-            let session = self.serve(incoming, outgoing, connection, reply_chat, &can_rebalance);
+            let session = self.serve(incoming, outgoing, connection, origin, &can_rebalance);
             tokio::select! {
                 reason = session => return reason,
                 redirect_reason = self.wait_for_redirect(&can_rebalance) => redirect_reason,
@@ -337,7 +350,7 @@ impl Sessions {
         incoming: &mut S,
         outgoing: &Outgoing,
         connection: Connection,
-        reply_chat: Option<UserId>,
+        origin: Origin,
         can_rebalance: &AtomicBool,
     ) -> CloseReason
     where
@@ -369,7 +382,7 @@ impl Sessions {
                         connection.address.is_none() && UserId::is_service(user.as_str());
                 }
                 outgoing.hold_guards(permit, connection.pin_session());
-                self.start_session(login, reply_chat, outgoing)
+                self.start_session(login, origin, outgoing)
             }
             Ok(None) => return "closed",
             Err(error) => {
@@ -387,7 +400,7 @@ impl Sessions {
     fn start_session<'a>(
         &self,
         login: Login,
-        reply_chat: Option<UserId>,
+        origin: Origin,
         outgoing: &'a Outgoing,
     ) -> Session<'a> {
         let owner_since_ms = login.welcome.owner_since_ms;
@@ -397,7 +410,7 @@ impl Sessions {
             settings: Arc::clone(&self.settings),
             limiter: Arc::clone(&self.limiter),
             identity: login.identity,
-            reply_chat,
+            origin,
             owner_since_ms,
             has_other_devices: AtomicBool::new(login.has_other_devices),
             is_lookup_budget_exhausted: AtomicBool::new(login.is_lookup_budget_exhausted),

@@ -22,12 +22,13 @@ use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
 use roost_proto::content::{Body, Content, Invalid};
-use roost_proto::storage::{self, SendItem, outcome};
+use roost_proto::storage::{self, SendItem, SendOrigin, outcome};
 use roost_proto::v1::{Code, Error, Kind, Send, SendResponse, Status};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use super::Origin;
 use super::SessionContext;
 
 const ITEMS_PER_BATCH: usize = 128;
@@ -264,7 +265,12 @@ impl Sends {
             items,
             has_other_devices: self.context.has_other_devices.load(Ordering::Relaxed),
             hides_account_existence: false,
-            is_reply: self.context.reply_chat.is_some(),
+            origin: match self.context.origin {
+                Origin::Client => SendOrigin::Client,
+                Origin::Backend => SendOrigin::Backend,
+                Origin::Replies { .. } => SendOrigin::Reply,
+            }
+            .into(),
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
         if conversation.cancel.is_cancelled() {

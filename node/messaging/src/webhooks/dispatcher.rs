@@ -196,8 +196,8 @@ impl Dispatcher {
         let body = serde_json::to_value(request)?;
         let (replies, mut failed_count) =
             batch.parse_replies(&self.call_webhook(service, &body).await?);
-        if let Some(chat) = replies.first().map(|reply| reply.to.clone()) {
-            let session = LocalSession::open_for(&self.sessions, service, None, Some(chat)).await;
+        if let Some(chat) = replies.first().map(|reply| &reply.to) {
+            let session = LocalSession::for_replies(&self.sessions, service, chat).await;
             let (mut session, mut wait_budget) = (session.map_err(to_anyhow)?, GROUP_WAIT_MAX);
             for reply in &replies {
                 let is_sent = send_reply(&mut session, reply, &mut wait_budget).await;

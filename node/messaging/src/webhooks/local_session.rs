@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use roost_base::ids::UserId;
+use roost_base::ids::{UserId, user_hash};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::session::{FrameReadError, Frames, Sessions};
+use crate::session::{FrameReadError, Frames, Origin, Sessions};
 
 /// Maximum number of a broadcast's messages in flight. Other users' messages never wait behind more
 /// than this many.
@@ -72,24 +72,30 @@ impl LocalSession {
         service: &UserId,
         attach: Option<Attach>,
     ) -> Result<Self, Error> {
-        Self::open_for(sessions, service, attach, None).await
+        Self::open_for(sessions, service, attach, Origin::Backend).await
     }
 
-    /// Like [`LocalSession::open`], optionally for a webhook's replies to one chat.
-    pub(super) async fn open_for(
+    /// Opens a session for a webhook's replies to one chat.
+    pub(super) async fn for_replies(
+        sessions: &Arc<Sessions>,
+        service: &UserId,
+        chat: &UserId,
+    ) -> Result<Self, Error> {
+        let payer = format!("replies-{:x}", user_hash(&format!("{service} {chat}")));
+        let payer = UserId::parse(&payer).expect("the name should be valid");
+        Self::open_for(sessions, service, None, Origin::Replies { payer }).await
+    }
+
+    async fn open_for(
         sessions: &Arc<Sessions>,
         service: &UserId,
         attach: Option<Attach>,
-        reply_chat: Option<UserId>,
+        origin: Origin,
     ) -> Result<Self, Error> {
         let (tx, incoming) = mpsc::channel(1);
         let mut session = Self {
             tx,
-            rx: sessions.spawn_for(
-                ReceiverStream::new(incoming),
-                Connection::default(),
-                reply_chat,
-            ),
+            rx: sessions.spawn_for(ReceiverStream::new(incoming), Connection::default(), origin),
             opened_ms: 0,
         };
         let credential = sessions.accounts.service_credential(service);

@@ -325,6 +325,7 @@ impl Generator<'_> {
     fn member(&mut self) -> Recipient {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
+            left_ms: 0,
             user: USERS[index].to_owned(),
             member_number: self.usually(index as u64 + 1),
             joined_at: self.rarely_with(Self::cursor),

@@ -21,7 +21,7 @@ impl Generator<'_> {
             to,
             has_other_devices: self.flag(),
             hides_account_existence: self.rarely(),
-            is_reply: false,
+            origin: self.rarely_with(|_| 1) + self.rarely_with(|_| 1),
         }
     }
 

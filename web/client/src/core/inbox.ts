@@ -311,8 +311,8 @@ class EntryHandler {
     }
     if (this.#isOwn) {
       message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
-      // A message that was written offline says nothing about those that arrived meanwhile.
-      if (chat.timestampMs <= dedupKey.sentAtMs) chat.unread = 0
+      // The device that wrote the message reports how far the user had read. History does not.
+      if (this.isHistory) chat.unread = 0
       Object.assign(chat, { isMessageRequest: false, hasSentMessage: true })
       chat.lastSentMs = Math.max(chat.lastSentMs ?? 0, dedupKey.sentAtMs)
       if (!isGroup(id)) await changeState(tx, chat, INFERRED_ACCEPTANCE)

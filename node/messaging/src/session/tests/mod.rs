@@ -24,7 +24,7 @@ pub(super) fn context(
     let settings = SessionSettings::new(&config, router.context.request_timeout);
     let limiter = Limiter::new(Arc::clone(&router), &config.session);
     Arc::new(SessionContext {
-        reply_chat: None,
+        origin: super::Origin::Client,
         owner_since_ms: 0,
         router,
         settings: Arc::new(settings),

@@ -120,7 +120,7 @@ impl Auditor {
         }))
     }
 
-    async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
+    pub(super) async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
         let router = &self.services.sessions()?.router;
         let read = shard_request::Request::ReadAccount(ReadAccount {
             user: user.to_string(),

@@ -161,6 +161,9 @@ impl Admin for AdminService {
         let request = self.authorize(request).await?;
         let user = parse_user(&request.user)?;
         validate_device_name(&request.name).map_err(invalid_argument)?;
+        let account = self.auditor.account(&user).await;
+        let devices = account.map_err(|error| to_status(&error))?.devices;
+        let existed = devices.iter().any(|device| device.name == request.name);
         let command = storage::RemoveDevice {
             device: 0,
             user: request.user,
@@ -174,7 +177,7 @@ impl Admin for AdminService {
             command::Command::RemoveDevice(command),
         )
         .await?;
-        Ok(Response::new(RemoveDeviceResponse {}))
+        Ok(Response::new(RemoveDeviceResponse { existed }))
     }
 
     async fn remove_account(

@@ -35,10 +35,12 @@ pub(super) struct GroupChange {
     add: Vec<String>,
     #[serde(default)]
     #[schema(max_items = 1024)]
-    remove: Vec<String>,
+    #[schema(nullable = false)]
+    remove: Option<Vec<String>>,
     /// New roles by address. Non-members are ignored.
     #[serde(default)]
-    roles: BTreeMap<String, Role>,
+    #[schema(nullable = false)]
+    roles: Option<BTreeMap<String, Role>>,
     /// Whether only admins and service accounts may post.
     read_only: Option<bool>,
     #[serde(default, rename = "avatar", deserialize_with = "is_null")]
@@ -96,7 +98,7 @@ impl GroupChange {
                 .map(|user| user.to_string())
                 .map_err(invalid)
         };
-        let roles = self.roles.into_iter().map(|(member, role)| {
+        let roles = self.roles.into_iter().flatten().map(|(member, role)| {
             let role = match role {
                 Role::Member => GroupRole::Member,
                 Role::Admin => GroupRole::Admin,
@@ -113,6 +115,7 @@ impl GroupChange {
             remove: self
                 .remove
                 .into_iter()
+                .flatten()
                 .map(parse)
                 .collect::<Result<_, _>>()?,
             roles: roles.collect::<Result<_, _>>()?,
@@ -140,9 +143,17 @@ pub(super) async fn put_group(
     Json(change): Json<GroupChange>,
 ) -> JsonResult<Group> {
     let (group, accounts) = (AppGroup::from_app_id(&id)?, caller.accounts());
-    let not_added = accounts
-        .manage_group(&caller.identity, &group, change.into_edit()?)
-        .await?;
+    let is_about_members = change.remove.is_some() || change.roles.is_some();
+    let edit = change.into_edit()?;
+    // An empty edit would create the group, but an empty list of removals must not.
+    let not_added = match is_about_members && edit == GroupEdit::default() {
+        true => Vec::new(),
+        false => {
+            accounts
+                .manage_group(&caller.identity, &group, edit)
+                .await?
+        }
+    };
     let mut response = describe(accounts, &group).await?;
     response.0.not_added = Some(not_added.iter().map(|user| address(user)).collect());
     Ok(response)

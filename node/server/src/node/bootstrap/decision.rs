@@ -164,6 +164,9 @@ fn check_bootstrap_node(
             response.cluster_id
         ));
     }
+    if response.is_waiting_for_restore {
+        return Err("is waiting for a restore; set cluster.restore on this node too".to_owned());
+    }
     let settings = |introduction: &Introduction| {
         (
             immutable_settings(introduction).bootstrap_params(),

@@ -241,14 +241,18 @@ impl Bootstrap {
             let responses = self
                 .send_introductions(peer_addresses, RESPONSE_TIMEOUT)
                 .await;
-            let decision = match decision::decide(&self.introduction(), responses)? {
-                decision @ (Decision::Join(_) | Decision::WaitToJoin(_)) => decision,
-                _ if Target::is_waiting_in(&self.context.config.data_dir) => {
-                    match self.restore_target.finished_plan()? {
-                        Some(plan) => Decision::CreateRestored(Box::new(plan)),
-                        None => Decision::Wait(RESTORE_REASON.to_owned()),
-                    }
+            let local = self.introduction();
+            let decision = match decision::decide(&local, responses)? {
+                Decision::Join(info)
+                    if local.is_waiting_for_restore && info.plan.restores.is_empty() =>
+                {
+                    Decision::Wait(RESTORE_REASON.to_owned())
                 }
+                decision @ (Decision::Join(_) | Decision::WaitToJoin(_)) => decision,
+                _ if local.is_waiting_for_restore => match self.restore_target.finished_plan()? {
+                    Some(plan) => Decision::CreateRestored(Box::new(plan)),
+                    None => Decision::Wait(RESTORE_REASON.to_owned()),
+                },
                 Decision::Create(nodes) => {
                     match self.reason_to_defer_creation(started_at.elapsed()) {
                         Some(reason) => Decision::Wait(reason),
@@ -325,6 +329,7 @@ impl Bootstrap {
             wire_version: PEER_WIRE_VERSION,
             cluster_id: self.cluster_id(),
             cluster_epoch: self.context.placement().epoch,
+            is_waiting_for_restore: Target::is_waiting_in(&config.data_dir),
             ..Introduction::default()
         }
     }

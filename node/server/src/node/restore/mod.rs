@@ -127,6 +127,9 @@ async fn check_before_writing(
         shards,
         manifest.replication_factor,
     )?;
+    // From here on, a node must not create an empty cluster in this directory.
+    super::create_data_dir(&config.data_dir)?;
+    Target::wait_in(&config.data_dir)?;
     let damage = backup.verify().await.context("nothing was restored")?;
     let file_count = damage.files.len();
     if let Some(first_error) = damage.snapshots.into_iter().next() {
@@ -202,6 +205,17 @@ async fn run(
             replay.record(*index, serde_json::from_str(verdict)?);
         }
     }
+    for (node, before) in nodes.iter().zip(&states) {
+        let state = node.call(None).await?;
+        ensure!(
+            state.node == before.node
+                && state
+                    .plan
+                    .is_some_and(|it| it.cluster_id == plan.cluster_id),
+            "node {} was emptied or reconfigured during the restore",
+            state.node.unwrap_or_default().name
+        );
+    }
     progress.start("starting the cluster", None);
     finish(nodes, &plan.cluster_id).await?;
     Ok(RestoreSummary {
@@ -275,6 +289,12 @@ fn choose_plan(
     states: &[RestoreResponse],
     restore_digest: Bytes,
 ) -> Result<BootstrapPlan> {
+    let records = states.iter().filter_map(|it| it.node.as_ref());
+    let buckets: BTreeMap<_, _> = records.map(|it| (&it.bucket, &it.name)).collect();
+    ensure!(
+        buckets.len() <= 1,
+        "media.bucket differs between the nodes: {buckets:?}"
+    );
     let plan = placement::plan(
         uuid::Uuid::from_bytes(rand::random()).to_string(),
         states.iter().filter_map(|it| it.node.clone()).collect(),
@@ -284,7 +304,13 @@ fn choose_plan(
     )?;
     let mut earlier_plans = states.iter().filter_map(|state| state.plan.as_ref());
     let is_same = |earlier: &&BootstrapPlan| {
-        let ids = |plan: &BootstrapPlan| Vec::from_iter(plan.nodes.iter().map(|it| it.id.clone()));
+        let ids = |plan: &BootstrapPlan| {
+            Vec::from_iter(
+                plan.nodes
+                    .iter()
+                    .map(|it| (it.id.clone(), it.bucket.clone())),
+            )
+        };
         earlier.restore_digest == restore_digest && ids(earlier) == ids(&plan)
     };
     Ok(match earlier_plans.find(is_same) {

@@ -77,11 +77,18 @@ pub(crate) fn on_append(
     envelope: &Envelope,
     expires_ms: u64,
 ) -> Result<(), Error> {
-    if !user.devices.iter().any(|device| device.has_push) || !entries::has_sender(envelope) {
+    // A device that has had a push token may be about to get a new one.
+    let has_had_push = user.alert_until_ms > 0 || user.silent_seq > 0;
+    let has_push = has_had_push || user.devices.iter().any(|device| device.has_push);
+    if !has_push || !entries::has_sender(envelope) {
         return Ok(());
     }
     let arrival = describe(ctx, user_id, user, envelope, expires_ms)?;
     let record_alert = |user: &mut User| {
+        let is_waiting = |it: &Device| it.has_push && has_pending_message(user, it, ctx.now());
+        if !user.devices.iter().any(is_waiting) {
+            user.alert_until_ms = 0;
+        }
         let hash = chat_hash(ctx, chat_of(envelope));
         if user.alert_chat_hash != hash {
             (user.alert_chat_hash, user.earlier_alert_seq) = (hash, user.alert_seq);

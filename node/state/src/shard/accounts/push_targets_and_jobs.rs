@@ -108,7 +108,13 @@ pub(crate) fn abandon(
     if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
         && user.devices[index].push_job == Some(id)
     {
-        // The device has not reconnected, so its rate limits stay.
+        let is_withdrawn = wake.kind() == PushKind::Alert
+            && wake.resend_count == 0
+            && !has_pending_message(&user, &user.devices[index], ctx.now());
+        // The device has not reconnected, so its rate limits stay, except for an alert that it was
+        // never meant to show.
+        let device = &mut user.devices[index];
+        device.missed_alerts = device.missed_alerts.saturating_sub(is_withdrawn.into());
         user.devices[index].push_job = None;
         if required_push(&user, &user.devices[index], ctx.now()).is_some()
             && let Ok(user_id) = UserId::parse(&wake.user)

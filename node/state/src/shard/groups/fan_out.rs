@@ -99,6 +99,7 @@ impl GroupSender {
             user: member.user,
             member_number: number,
             joined_at: member.joined_at,
+            left_ms: 0,
         });
         Ok(Self {
             sender,
@@ -172,14 +173,16 @@ pub(crate) fn post(
         return Ok(Err(error));
     }
     if let Some((restriction, target)) = group_sender.restriction.as_ref().zip(relates_to) {
-        // Otherwise, a muted user could flood the group with one deletion.
+        // Otherwise, a muted user could flood the group with deletions.
         let key = Key::GroupReceipts(
             ctx.prefix(),
             group,
             target.message_ref.unwrap_or_default().seq,
         );
         let mut receipts: GroupReceipts = ctx.txn.row(&key)?.unwrap_or_default();
-        if std::mem::replace(&mut receipts.is_deleted_while_muted, true) {
+        if std::mem::replace(&mut receipts.is_deleted_while_muted, true)
+            || receipts.relation() == Relation::Deletion
+        {
             return Ok(Err(restriction.clone()));
         }
         ctx.txn.put_row(&key, &receipts);
@@ -325,7 +328,11 @@ fn update_membership(
 ) -> Result<bool, Error> {
     let membership_row = match membership {
         Membership::Leave => return user_group_list::leave(ctx, member),
-        Membership::Former => return Ok(true),
+        Membership::Former => {
+            // The id may belong to a new account by now.
+            let user = ctx.account(member.user)?;
+            return Ok(user.is_some_and(|user| user.owner_since_ms < recipient.left_ms));
+        }
         Membership::Join => user_group_list::join(ctx, member, change)?,
         Membership::Unchanged | Membership::Check => {
             if user_group_list::refresh(ctx, member, change)? {

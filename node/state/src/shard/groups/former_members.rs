@@ -46,8 +46,9 @@ pub(crate) fn since(
 ) -> Result<Vec<Recipient>, Error> {
     let mut rows = load(ctx, group)?;
     rows.retain(|(user, left_ms)| *left_ms >= time_ms && group.role(user).is_none());
-    let recipients = rows.into_iter().map(|(user, _)| Recipient {
+    let recipients = rows.into_iter().map(|(user, left_ms)| Recipient {
         user,
+        left_ms: left_ms.saturating_sub(ctx.now().saturating_sub(ctx.client_now())),
         ..Recipient::default()
     });
     Ok(recipients.collect())

@@ -84,7 +84,12 @@ impl GroupState {
     /// Whether the group has rows. Without members, an app group keeps its settings and bans, and
     /// so does a group that a moderator may still need.
     pub(crate) fn exists(&self) -> bool {
-        !self.members.is_empty() || !self.row.service.is_empty() || self.row.former_member_count > 0
+        !self.is_closed() || self.row.former_member_count > 0
+    }
+
+    /// Whether nobody can ever post to the group again.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.members.is_empty() && self.row.service.is_empty()
     }
 
     pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
@@ -100,6 +105,7 @@ impl GroupState {
             user: member.user.clone(),
             member_number: *number,
             joined_at: member.joined_at,
+            left_ms: 0,
         });
         recipients.collect()
     }
@@ -167,9 +173,6 @@ impl GroupState {
         }
         for assignment in &edit.roles {
             self.set_role(&assignment.user, assignment.role());
-        }
-        if self.members.is_empty() {
-            self.row.invite_hash.clear();
         }
         self.ensure_owner();
         true

@@ -78,8 +78,7 @@ pub(crate) fn change(
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
         (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
         (None, Action::EditAsService(edit))
-            if user_id.starts_with(APP_GROUP_PREFIX)
-                && moderation::creates_group(ctx, user_id, edit)? =>
+            if user_id.starts_with(APP_GROUP_PREFIX) && moderation::creates_group(edit) =>
         {
             GroupState::new(ctx, user_id)?
         }
@@ -317,7 +316,7 @@ fn apply(
         }
     }
     if let Some(profile) = profile
-        && after.exists()
+        && !after.is_closed()
     {
         ctx.txn.put_row(&profile_key, &profile);
     }
@@ -519,6 +518,11 @@ fn store(
     let prefix = ctx.prefix();
     if !after.exists() {
         return erase(ctx, after).map(|()| true);
+    }
+    if after.is_closed() {
+        after.row.name.clear();
+        after.row.invite_hash.clear();
+        ctx.txn.delete_row(&Key::Profile(prefix, &after.name));
     }
     for member in removed {
         report_departure(ctx, before, member.member_number, actor.as_deref())?;

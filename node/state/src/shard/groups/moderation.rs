@@ -16,7 +16,6 @@ use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
 use super::group_state::GroupState;
 use super::{fan_out, former_members};
-use crate::shard::accounts::erasure_tombstone;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
@@ -28,6 +27,10 @@ use crate::storage::keys::Key;
 /// The end of a mute without a duration: the largest integer that JavaScript represents exactly.
 pub const MUTED_INDEFINITELY: u64 = (1 << 53) - 1;
 
+/// Time for which a repeated deletion counts as a retry. A later one is sent again, because a
+/// member's queue may have had no room for the first.
+const RETRY_WINDOW_MS: u64 = 10_000;
+
 /// Whether the app's backend has authority over a group.
 pub(crate) fn is_in_reach(group: &str, row: &GroupRow) -> bool {
     group.starts_with(APP_GROUP_PREFIX) || row.is_by_app_user
@@ -35,14 +38,8 @@ pub(crate) fn is_in_reach(group: &str, row: &GroupRow) -> bool {
 
 /// Whether a service account's edit is meant to create a missing group. A late attempt to change a
 /// deleted group must not bring it back.
-pub(crate) fn creates_group(
-    ctx: &ApplyContext<'_, '_>,
-    group: &str,
-    edit: &GroupEdit,
-) -> Result<bool, Error> {
-    Ok(!edit.name.is_empty()
-        || !edit.add.is_empty()
-        || *edit == GroupEdit::default() && !erasure_tombstone::was_erased(ctx, group)?)
+pub(crate) fn creates_group(edit: &GroupEdit) -> bool {
+    !edit.name.is_empty() || !edit.add.is_empty() || *edit == GroupEdit::default()
 }
 
 /// Whether a service account may make an edit to the group of an app user. It can only take abuse
@@ -153,7 +150,9 @@ pub(crate) fn delete_message(
         seq,
     };
     let author = match &receipts {
-        Some(receipts) if receipts.is_deleted => return Ok(done(false)),
+        Some(it) if it.is_deleted && ctx.now() < it.deleted_ms + RETRY_WINDOW_MS => {
+            return Ok(done(false));
+        }
         Some(receipts) => group.members.get(&receipts.sender),
         None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done(false)),
         // The group no longer tracks the message, but devices may still show it.
@@ -190,7 +189,7 @@ pub(crate) fn delete_message(
         outbox::enqueue_group_message(ctx, &to, &envelope, notices::TTL_MS, membership)?;
     }
     if let Some(mut receipts) = receipts {
-        receipts.is_deleted = true;
+        (receipts.is_deleted, receipts.deleted_ms) = (true, ctx.now());
         ctx.txn.put_row(&key, &receipts);
     } else {
         group.row.last_untracked_deletion_seq = seq;

@@ -237,6 +237,7 @@ pub(crate) fn load_all(
 /// Returns the `Recipient` that identifies a member in responses to its group.
 pub(crate) fn recipient(user_id: &str, row: &MembershipRow) -> Recipient {
     Recipient {
+        left_ms: 0,
         user: user_id.to_owned(),
         member_number: row.member_number,
         joined_at: row.joined_at,

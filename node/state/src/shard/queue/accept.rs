@@ -12,8 +12,8 @@ use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{UserId, validate_message_id};
 use roost_proto::storage::{
-    DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome,
-    Sender, User, outcome,
+    DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOrigin,
+    SendOutcome, Sender, User, outcome,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, Relation, SendResponse, Status};
 
@@ -85,6 +85,7 @@ struct PairRows<'a> {
     id: PairId,
     from: &'a str,
     device: u32,
+    origin: SendOrigin,
     to: &'a str,
     recipient: Option<User>,
     sender: Sender,
@@ -101,7 +102,11 @@ impl<'a> PairRows<'a> {
     fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
         let prefix = ctx.prefix();
         // No device has the number 0.
-        let device = if send.is_reply { 0 } else { send.device };
+        let device = if send.origin() == SendOrigin::Reply {
+            0
+        } else {
+            send.device
+        };
         let id = PairId::new(ctx.secret, &send.to, &send.from, device);
         let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
         let (sender_index, sender) = ctx.txn.take_hot(&id.key(prefix))?;
@@ -114,6 +119,7 @@ impl<'a> PairRows<'a> {
             id,
             from: &send.from,
             device: send.device,
+            origin: send.origin(),
             to: &send.to,
             recipient,
             sender,
@@ -313,7 +319,7 @@ impl<'a> PairRows<'a> {
         let is_moderation = (item.relates_to.as_ref())
             .is_some_and(|it| it.relation() == Relation::Deletion)
             && item.body.is_empty()
-            && UserId::is_service(self.from)
+            && self.origin == SendOrigin::Backend
             && UserId::is_app_user(self.to);
         let is_dropped = !is_moderation && settings::has_blocked(ctx, self.to, user, self.from)?
             || redaction::is_edit_for_former_owner(user, item);

@@ -404,9 +404,7 @@ fn deleted_group_leaves_no_members_or_mutes() {
     assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
     let mut removal = GroupEdit::default();
     removal.remove.push(EVE.into());
-    for change in [removal, GroupEdit::default()] {
-        assert_eq!(shard.execute(edit(change)), Err(Code::NotFound));
-    }
+    assert_eq!(shard.execute(edit(removal)), Err(Code::NotFound));
 }
 
 #[test]
@@ -574,8 +572,10 @@ fn muted_owner_can_only_leave_and_delete_each_message_once() {
     ] {
         assert_eq!(shard.execute(command), Err(Code::Forbidden));
     }
-    let results = [2, 3].map(|it| shard.send_one(EVE, FORUM, deletion(it, EVE, seq)).is_ok());
-    assert_eq!(results, [true, false]);
+    let targets = [(2, seq), (3, seq), (4, shard.user(FORUM).next_seq)];
+    let results =
+        targets.map(|(it, seq)| shard.send_one(EVE, FORUM, deletion(it, EVE, seq)).is_ok());
+    assert_eq!(results, [true, false, false]);
     assert_eq!(shard.execute(remove_from_forum(EVE, EVE)), Ok(false));
 }
 
@@ -592,12 +592,21 @@ fn backends_deletion_passes_a_block_and_a_full_queue() {
     });
     run(&mut shard, block);
     shard.limits.queue_entries_max = shard.user(ANN).entries;
-    let item = SendItem {
-        body: Default::default(),
-        ..deletion(2, SHOP, seq)
-    };
-    assert_eq!(shard.send_one(SHOP, ANN, item), Ok(Status::Accepted));
-    assert!(!super::history::has_body(&shard));
+    // Any account without a phone number has a service account's kind of name.
+    for (position, origin) in [(2, SendOrigin::Client), (3, SendOrigin::Backend)] {
+        let mut item = deletion(position, SHOP, seq);
+        item.body.clear();
+        shard.send(Send {
+            from: SHOP.into(),
+            device: 1,
+            to: ANN.into(),
+            items: vec![item],
+            origin: origin.into(),
+            ..Send::default()
+        });
+        let is_deleted = !super::history::has_body(&shard);
+        assert_eq!(is_deleted, origin == SendOrigin::Backend);
+    }
 }
 
 #[test]
@@ -610,7 +619,7 @@ fn replies_do_not_evict_the_backends_ids() {
         device: 1,
         to: EVE.into(),
         items: (1..=32).map(item).collect(),
-        is_reply: true,
+        origin: SendOrigin::Reply.into(),
         ..Send::default()
     });
     assert_eq!(shard.send_one(SHOP, ANN, item(1)), Ok(Status::Accepted));
@@ -625,5 +634,47 @@ fn erasure_after_the_users_own_revokes_newer_tokens() {
         shard.now_ms += 1_000;
         run(&mut shard, command);
         assert_eq!(log_in(&mut shard, 2, 2), Err(Code::Unauthenticated));
+    }
+}
+
+#[test]
+fn emptied_group_keeps_no_invitation_or_name_and_spares_a_successor() {
+    let (mut shard, seq) = abusive_owner();
+    let rename = GroupEdit {
+        name: "private".into(),
+        ..GroupEdit::default()
+    };
+    run(&mut shard, in_group(FORUM, EVE, Action::Edit(rename)));
+    run(
+        &mut shard,
+        in_group(FORUM, EVE, Action::Invite("code".into())),
+    );
+    shard.execute(remove_from_forum(ANN, ANN)).unwrap();
+    shard.now_ms += 1;
+    for user in [ANN, EVE] {
+        run(&mut shard, remove_account(user));
+    }
+    shard.add(ANN, "phone");
+    let join = in_group(FORUM, ANN, Action::Join("code".into()));
+    assert_eq!(shard.execute(join), Err(Code::NotFound));
+    assert!(
+        !shard
+            .rows()
+            .iter()
+            .any(|(_, row)| row.windows(7).any(|it| it == b"private"))
+    );
+    let queue_end = shard.user(ANN).next_seq;
+    run(&mut shard, moderate_forum(DeleteMessage(seq)));
+    assert_eq!(shard.user(ANN).next_seq, queue_end);
+}
+
+#[test]
+fn later_repetition_of_a_deletion_is_sent_again() {
+    let (mut shard, seq) = abusive_owner();
+    for _ in 0..2 {
+        let queue_end = shard.user(ANN).next_seq;
+        run(&mut shard, moderate_forum(DeleteMessage(seq)));
+        assert_eq!(shard.user(ANN).next_seq, queue_end + 1);
+        shard.now_ms += 60_000;
     }
 }
