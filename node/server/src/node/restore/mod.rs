@@ -207,13 +207,12 @@ async fn run(
     }
     for (node, before) in nodes.iter().zip(&states) {
         let state = node.call(None).await?;
+        let record = state.node.unwrap_or_default();
+        let has_plan = state.plan.map(|it| it.cluster_id).as_ref() == Some(&plan.cluster_id);
         ensure!(
-            state.node == before.node
-                && state
-                    .plan
-                    .is_some_and(|it| it.cluster_id == plan.cluster_id),
+            has_plan && before.node.iter().all(|it| it.bucket == record.bucket),
             "node {} was emptied or reconfigured during the restore",
-            state.node.unwrap_or_default().name
+            record.name
         );
     }
     progress.start("starting the cluster", None);
