@@ -135,7 +135,7 @@ struct SessionContext {
     tasks: TaskTracker,
 }
 
-/// Who sends a session's messages.
+/// The source of a session's messages.
 pub(crate) enum Origin {
     Client,
     /// A service account's backend, through the HTTP API.
