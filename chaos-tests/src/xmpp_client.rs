@@ -154,6 +154,21 @@ impl XmppClient {
         Ok(element.trim_start().to_owned())
     }
 
+    /// Reads the next element, and answers it if it is a ping. The node treats the answer as an
+    /// acknowledgment, and stops sending to a stream that has skipped one.
+    ///
+    /// # Errors
+    /// Same as [`XmppClient::read_until`].
+    pub async fn read_stanza(&mut self) -> Result<String> {
+        let element = self.read_element().await?;
+        let is_ping = element.starts_with("<iq") && element.contains("urn:xmpp:ping");
+        if let Some(id) = attribute(&element, "id").filter(|_| is_ping) {
+            self.send_raw(&format!("<iq type='result' id='{id}' to='localhost'/>"))
+                .await?;
+        }
+        Ok(element)
+    }
+
     async fn read_frame(&mut self, find_end: impl Fn(&str) -> Option<usize>) -> Result<String> {
         let mut bytes = [0; 16 * 1024];
         loop {

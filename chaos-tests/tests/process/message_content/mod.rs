@@ -175,7 +175,7 @@ impl Group {
             CAROL.replace('+', "")
         );
         xmpp.send_raw(&join).await?;
-        xmpp.read_until("<subject/></message>").await?;
+        while !xmpp.read_stanza().await?.contains("<subject/>") {}
         Ok(Self {
             sender: Client::connect(cluster.client_options(&eve))?,
             cluster,
@@ -293,12 +293,7 @@ impl Group {
             call.respond("200 OK", "").await;
         }
         while !self.stanzas.contains_key(&end) {
-            let stanza = self.xmpp.read_element().await?;
-            // The node closes a stream that ignores its pings.
-            if let Some(id) = attribute(&stanza, "id").filter(|_| stanza.starts_with("<iq")) {
-                let pong = format!("<iq type='result' id='{id}' to='localhost'/>");
-                self.xmpp.send_raw(&pong).await?;
-            }
+            let stanza = self.xmpp.read_stanza().await?;
             let stanza_id = stanza.find("<stanza-id ").map(|start| &stanza[start..]);
             if let Some((_, seq)) = stanza_id.and_then(|it| attribute(it, "id")?.split_once('.')) {
                 self.stanzas.insert(seq.parse()?, stanza);
