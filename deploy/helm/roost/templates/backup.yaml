@@ -1,4 +1,4 @@
-{{- if and .Values.backup.enabled (not .Values.restore.enabled) }}
+{{- if .Values.backup.enabled }}
 {{- $name := include "roost.name" . }}
 {{- $metadata := include "roost.metadata" (list . "-backup") }}
 {{- $pods := list }}
