@@ -1,10 +1,10 @@
-# Three nodes, Prometheus and Grafana on one host. See "Containers" in docs/INSTALL.md.
+# Three nodes, Prometheus and Grafana on one host. See "Containers" in docs/start/install.md.
 #
 # Clients connect to 127.0.0.1:7401, 7402 or 7403. Grafana is at http://127.0.0.1:3000.
 name: roost
 
 x-node: &node
-  image: ${ROOST_IMAGE:-localhost/roost:0.1.0-rc.1}
+  image: ${ROOST_IMAGE:-localhost/roost:0.1.0-rc.2}
   command: [node]
   restart: unless-stopped
   read_only: true

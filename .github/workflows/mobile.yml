@@ -1,4 +1,4 @@
-# Builds the native SDK for phones. These jobs have never run; see docs/NATIVE_SDK.md.
+# Builds the native SDK for phones. These jobs have never run; see docs/build/native-sdk.md.
 name: Mobile
 
 on: workflow_dispatch

@@ -84,7 +84,7 @@ struct RunArgs {
         long,
         value_name = "DOCUMENT",
         num_args = 0..,
-        default_missing_values = ["docs/PERFORMANCE.md", "README.md"]
+        default_missing_values = ["docs/internals/performance.md", "README.md"]
     )]
     table: Vec<PathBuf>,
     #[command(flatten)]

@@ -54,7 +54,7 @@ fn render_page(measurements: &[Measurement]) -> String {
     let mut html = format!(
         "<!doctype html><meta charset=\"utf-8\"><title>Roost benchmark \
          results</title><style>{STYLE}</style>\n<h1>Roost benchmark results</h1>\n<p>Medians; \
-         each tick is one run. docs/PERFORMANCE.md explains the method.</p>\n"
+         each tick is one run. docs/internals/performance.md explains the method.</p>\n"
     );
     for scenario in scenarios {
         let in_scenario: Vec<&Measurement> = measurements

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use roost_local::{Certificate, Cluster, Config, Node, free_base_port};
+use roost_dev_cluster::{Certificate, Cluster, Config, Node, free_base_port};
 
 use crate::measurements::ROOST;
 use crate::scenario_options::ScenarioOptions;

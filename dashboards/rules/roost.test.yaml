@@ -19,7 +19,7 @@ tests:
       exp_annotations:
         summary: "An accepted message was lost."
         description: "1 accepted canary messages were skipped in the last hour. User messages may also have been lost."
-        runbook: "docs/RUNBOOK.md#roostmessagelost"
+        runbook: "docs/operate/runbook.md#roostmessagelost"
   - eval_time: 90m
     alertname: RoostMessageLost
 # One cluster's canary is off until 40 min; the other cluster's is always on.
@@ -45,7 +45,7 @@ tests:
       exp_annotations:
         summary: "No canary messages are being delivered."
         description: "Without the canary, message loss goes undetected: RoostMessageLost and RoostDeliveryStalled cannot fire."
-        runbook: "docs/RUNBOOK.md#roostcanaryinactive"
+        runbook: "docs/operate/runbook.md#roostcanaryinactive"
   - eval_time: 50m
     alertname: RoostCanaryInactive
 # Shard 3 delivers no messages from 1 min to 4 min; shard 4 is unaffected.
@@ -65,7 +65,7 @@ tests:
       exp_annotations:
         summary: "Message delivery is stalled in shard 3."
         description: "A canary message has been pending for 2m 0s."
-        runbook: "docs/RUNBOOK.md#roostdeliverystalled"
+        runbook: "docs/operate/runbook.md#roostdeliverystalled"
   - eval_time: 5m
     alertname: RoostDeliveryStalled
 # Node 0 leads shard 3 until 1 min, and node 1 takes over at 4 min.
@@ -87,7 +87,7 @@ tests:
       exp_annotations:
         summary: "Shard 3 has no leader."
         description: "Its users cannot send or receive messages. It has probably lost quorum."
-        runbook: "docs/RUNBOOK.md#roostshardwithoutleader"
+        runbook: "docs/operate/runbook.md#roostshardwithoutleader"
   - eval_time: 5m
     alertname: RoostShardWithoutLeader
 # The oldest message is 25 days old at 3 h, and is delivered at 5 h.
@@ -105,7 +105,7 @@ tests:
       exp_annotations:
         summary: "Messages in shard 3 are about to expire."
         description: "The oldest message has been queued for 25d 1h 43m 20s. By default, messages expire after 30 days."
-        runbook: "docs/RUNBOOK.md#roostmessagesexpiringsoon"
+        runbook: "docs/operate/runbook.md#roostmessagesexpiringsoon"
   - eval_time: 6h
     alertname: RoostMessagesExpiringSoon
 # A shard exceeds 500,000 accounts at 1 h, and splits at 4 h.
@@ -123,7 +123,7 @@ tests:
       exp_annotations:
         summary: "The cluster has outgrown its shards."
         description: "The largest shard has 600k accounts. Double the shards."
-        runbook: "docs/RUNBOOK.md#roostshardtoolarge"
+        runbook: "docs/operate/runbook.md#roostshardtoolarge"
   - eval_time: 4h30m
     alertname: RoostShardTooLarge
 # All pods in one cluster disappear at 5 min and return at 30 min. Another cluster loses one pod.
@@ -147,7 +147,7 @@ tests:
       exp_annotations:
         summary: "Prometheus has no targets for job roost."
         description: "The job had targets within the last day. No other alert can fire until they return."
-        runbook: "docs/RUNBOOK.md#roosttargetsmissing"
+        runbook: "docs/operate/runbook.md#roosttargetsmissing"
   - eval_time: 35m
     alertname: RoostTargetsMissing
 # Node 0 is down from 2 min to 7 min, and node 1 for 30 s.
@@ -169,7 +169,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 is down."
         description: "Its shards are under-replicated. Another failure may make some of them unavailable."
-        runbook: "docs/RUNBOOK.md#roostnodedown"
+        runbook: "docs/operate/runbook.md#roostnodedown"
   - eval_time: 8m
     alertname: RoostNodeDown
 # Node 0 is not ready from 2 min to 12 min, node 1 for 4 min.
@@ -189,7 +189,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 is running but not ready."
         description: "Check its /readyz endpoint for the reason."
-        runbook: "docs/RUNBOOK.md#roostnodenotready"
+        runbook: "docs/operate/runbook.md#roostnodenotready"
   - eval_time: 15m
     alertname: RoostNodeNotReady
 # Node 0 restarts four times in 8 min, node 1 once.
@@ -209,7 +209,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 has restarted 4 times in the last hour."
         description: "Check the last log lines before each restart for the cause."
-        runbook: "docs/RUNBOOK.md#roostnodecrashlooping"
+        runbook: "docs/operate/runbook.md#roostnodecrashlooping"
   - eval_time: 90m
     alertname: RoostNodeCrashLooping
 # Node 0's clock is 20 s behind from 2 min to 20 min.
@@ -229,7 +229,7 @@ tests:
       exp_annotations:
         summary: "The clock on node roost-0:7600 is off by 20s."
         description: "If the skew exceeds 30 s, the node gives up leadership."
-        runbook: "docs/RUNBOOK.md#roostclockskew"
+        runbook: "docs/operate/runbook.md#roostclockskew"
   - eval_time: 30m
     alertname: RoostClockSkew
 # Node 0's certificate expires after 14 days and 1 hour, and node 1's after 60 days.
@@ -249,7 +249,7 @@ tests:
       exp_annotations:
         summary: "The certificate on node roost-0:7600 expires in 13d 22h 0m 0s."
         description: "After that, clients cannot connect. Certificates are usually renewed 30 days before they expire."
-        runbook: "docs/RUNBOOK.md#roostcertificateexpiring"
+        runbook: "docs/operate/runbook.md#roostcertificateexpiring"
 # Node 0's certificate expires after 2 hours.
 - interval: 4m
   input_series:
@@ -263,7 +263,7 @@ tests:
       exp_annotations:
         summary: "The certificate on node roost-0:7600 has expired."
         description: "Clients cannot connect to the node."
-        runbook: "docs/RUNBOOK.md#roostcertificateexpiring"
+        runbook: "docs/operate/runbook.md#roostcertificateexpiring"
 # Node 1, which has a replica of shard 3, is down from 5 min to 30 min. Shard 4 briefly has a fourth
 # replica during a move.
 - interval: 1m
@@ -298,7 +298,7 @@ tests:
       exp_annotations:
         summary: "Shard 3 has only 2 live replicas."
         description: "The shard is under-replicated. Another failure may cause it to lose quorum."
-        runbook: "docs/RUNBOOK.md#roostreplicamissing"
+        runbook: "docs/operate/runbook.md#roostreplicamissing"
   - eval_time: 40m
     alertname: RoostReplicaMissing
 # Node 0 falls behind at 2 min and has caught up at 15 min.
@@ -318,7 +318,7 @@ tests:
       exp_annotations:
         summary: "Shard 3 on node roost-0:7600 is 5000 entries behind."
         description: "The node's disk or network is too slow, or it is catching up after an outage."
-        runbook: "docs/RUNBOOK.md#roostreplicalagging"
+        runbook: "docs/operate/runbook.md#roostreplicalagging"
   - eval_time: 20m
     alertname: RoostReplicaLagging
 # Two replica moves start at 2 min. One completes at 50 min.
@@ -338,7 +338,7 @@ tests:
       exp_annotations:
         summary: "2 replica moves are in progress, but none has completed in 30 minutes."
         description: "Adding, removing or replacing nodes cannot finish until these moves complete."
-        runbook: "docs/RUNBOOK.md#roostreplicamovesstuck"
+        runbook: "docs/operate/runbook.md#roostreplicamovesstuck"
   - eval_time: 55m
     alertname: RoostReplicaMovesStuck
 # A replica on node 0 is corrupted at 2 min and replaced at 8 min.
@@ -358,7 +358,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 has 1 corrupt or lost replicas."
         description: "The replicas are being rebuilt from the other nodes, which continue to serve clients. Do not stop any other node."
-        runbook: "docs/RUNBOOK.md#roostcorruptiondetected"
+        runbook: "docs/operate/runbook.md#roostcorruptiondetected"
   - eval_time: 15m
     alertname: RoostCorruptionDetected
 # Syncs on node 0 take 0.2 s to 0.5 s from 10 min to 40 min, and 1 ms to 2 ms otherwise.
@@ -382,7 +382,7 @@ tests:
       exp_annotations:
         summary: "Disk syncs on node roost-0:7600 are slow."
         description: "The p99 sync latency is 497ms. Messages are accepted only after they are synced."
-        runbook: "docs/RUNBOOK.md#roosthighdisksynclatency"
+        runbook: "docs/operate/runbook.md#roosthighdisksynclatency"
   - eval_time: 60m
     alertname: RoostHighDiskSyncLatency
 # A sync stalls at 5 min.
@@ -400,7 +400,7 @@ tests:
       exp_annotations:
         summary: "The disk on node roost-0:7600 has stalled."
         description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over leadership."
-        runbook: "docs/RUNBOOK.md#roostdiskstalled"
+        runbook: "docs/operate/runbook.md#roostdiskstalled"
   - eval_time: 20m
     alertname: RoostDiskStalled
 # Free space is 5% from 2 min to 10 min, and the reserve is 10%.
@@ -420,7 +420,7 @@ tests:
       exp_annotations:
         summary: "Free disk space on node roost-0:7600 is below the reserve."
         description: "Only 5% is free. The node is rejecting new messages with DISK_LOW."
-        runbook: "docs/RUNBOOK.md#roostdiskspacelow"
+        runbook: "docs/operate/runbook.md#roostdiskspacelow"
   - eval_time: 15m
     alertname: RoostDiskSpaceLow
 # A 100 GB disk fills at 8 GB per hour until space is freed at 9 h.
@@ -440,7 +440,7 @@ tests:
       exp_annotations:
         summary: "The disk on node roost-0:7600 will be full within a day."
         description: "This prediction is based on the last 6 hours of disk usage."
-        runbook: "docs/RUNBOOK.md#roostdiskfillingup"
+        runbook: "docs/operate/runbook.md#roostdiskfillingup"
   - eval_time: 10h
     alertname: RoostDiskFillingUp
 # A consistency check finds a mismatch at 10 min.
@@ -458,7 +458,7 @@ tests:
       exp_annotations:
         summary: "A replica on node roost-0:7600 has diverged from another replica of the same shard."
         description: "The cause is a bug or silent corruption. The node's log identifies the shard."
-        runbook: "docs/RUNBOOK.md#roostreplicasdiverged"
+        runbook: "docs/operate/runbook.md#roostreplicasdiverged"
   - eval_time: 150m
     alertname: RoostReplicasDiverged
 # The backup starts out 25 hours old, and a new one is taken after 2 hours. One node is partitioned
@@ -479,7 +479,7 @@ tests:
       exp_annotations:
         summary: "The latest complete backup is more than 26 hours old."
         description: "A restore would lose all changes made since then."
-        runbook: "docs/RUNBOOK.md#roostbackupstale"
+        runbook: "docs/operate/runbook.md#roostbackupstale"
   - eval_time: 130m
     alertname: RoostBackupStale
 # A repair takes 5 min. Another is stuck from 10 min, and its files are lost at 40 min.
@@ -499,7 +499,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 has lacked some user files for 15 minutes."
         description: "These files have too few copies. Do not stop or replace another node."
-        runbook: "docs/RUNBOOK.md#roostfilesunderreplicated"
+        runbook: "docs/operate/runbook.md#roostfilesunderreplicated"
   - eval_time: 35m
     alertname: RoostFilesLost
   - eval_time: 45m
@@ -509,7 +509,7 @@ tests:
       exp_annotations:
         summary: "No node has a copy of some user files."
         description: "Their recipients cannot download them. Keep any disk that was recently removed."
-        runbook: "docs/RUNBOOK.md#roostfileslost"
+        runbook: "docs/operate/runbook.md#roostfileslost"
   - eval_time: 75m
     alertname: RoostFilesLost
 # A purge finishes at 20 min, and the next one never does.
@@ -527,7 +527,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 is late in purging deleted data."
         description: "Delivered messages may stay on its disk beyond storage.purge_deadline_ms."
-        runbook: "docs/RUNBOOK.md#roostpurgeoverdue"
+        runbook: "docs/operate/runbook.md#roostpurgeoverdue"
 # The bucket drops one request at 5 min, and is down from 30 min to 60 min.
 - interval: 1m
   input_series:
@@ -543,7 +543,7 @@ tests:
       exp_annotations:
         summary: "Node roost-0:7600 cannot move user files to the S3 bucket."
         description: "Files remain on the nodes' disks, and some downloads may fail. Check the log for the bucket's responses."
-        runbook: "docs/RUNBOOK.md#roostmediabucketerrors"
+        runbook: "docs/operate/runbook.md#roostmediabucketerrors"
   - eval_time: 100m
     alertname: RoostMediaBucketErrors
 # A user mistypes a phone number at 5 min. The provider is down from 30 min to 60 min.
@@ -565,7 +565,7 @@ tests:
       exp_annotations:
         summary: "PINs cannot be sent by SMS."
         description: "Most attempts are failing, so users cannot sign up. Check the log for the provider's responses."
-        runbook: "docs/RUNBOOK.md#roostsmsfailing"
+        runbook: "docs/operate/runbook.md#roostsmsfailing"
   - eval_time: 80m
     alertname: RoostSmsFailing
 # App uninstalls cause a steady rate of invalid tokens, which must not trigger the alert.
@@ -588,6 +588,6 @@ tests:
       exp_annotations:
         summary: "Push notifications are failing."
         description: "Most attempts are failing, so messages to idle phones are delayed. Check the log for the push services' responses."
-        runbook: "docs/RUNBOOK.md#roostpushfailing"
+        runbook: "docs/operate/runbook.md#roostpushfailing"
   - eval_time: 80m
     alertname: RoostPushFailing

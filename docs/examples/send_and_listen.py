@@ -24,7 +24,7 @@ another of the user's devices has "to" instead of "from" and does not count towa
 Exit codes: 0 success, 1 permanent rejection, 4 timeout.
 
 This example makes two simplifications. It waits for each response before sending the next message;
-see docs/PROTOCOL.md for pipelining. It also keeps pending messages and the cursor in memory; a
+see docs/reference/protocol.md for pipelining. It also keeps pending messages and the cursor in memory; a
 client that must survive its own crashes has to persist them.
 """
 

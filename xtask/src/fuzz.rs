@@ -2,7 +2,7 @@
 //!
 //! The targets are in the `fuzz` package, whose tests run some inputs without libFuzzer on every
 //! `cargo xtask test`. This command recompiles the workspace's own packages, but not their
-//! dependencies or RocksDB, with coverage instrumentation (`fuzz/rustc_wrapper.sh`).
+//! dependencies or RocksDB, with coverage instrumentation (`tests/fuzz/rustc_wrapper.sh`).
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -75,7 +75,7 @@ fn build(workspace: &Workspace) -> Result<std::path::PathBuf> {
         .args(["--features", "roost-fuzz/libfuzzer", "--bin", "fuzz"])
         .env(
             "RUSTC_WORKSPACE_WRAPPER",
-            workspace.root.join("fuzz/rustc_wrapper.sh"),
+            workspace.root.join("tests/fuzz/rustc_wrapper.sh"),
         );
     run(&mut cargo)?;
     Ok(workspace.binaries().join("fuzz"))

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use roost_local::free_base_port;
+use roost_dev_cluster::free_base_port;
 
 use super::erlang::{Erlang, node_name};
 use super::system::System;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use roost_local::free_base_port;
+use roost_dev_cluster::free_base_port;
 use tokio::process::Command;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use roost_local::free_base_port;
+use roost_dev_cluster::free_base_port;
 use tokio::process::Command;
 
 use super::system::System;

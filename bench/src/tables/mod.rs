@@ -1,4 +1,4 @@
-//! Generates the tables and charts in docs/PERFORMANCE.md and README.md from `measured.json`.
+//! Generates the tables and charts in docs/internals/performance.md and README.md from `measured.json`.
 
 mod markdown_insertion;
 mod performance;
@@ -55,7 +55,7 @@ mod tests {
     fn document_tables_match_the_measurements() -> Result<()> {
         // Cargo runs tests in the package's directory.
         let root = Path::new("..");
-        let text = fs::read_to_string(root.join("docs/PERFORMANCE.md"))?;
+        let text = fs::read_to_string(root.join("docs/internals/performance.md"))?;
         let blocks = blocks(root)?;
         for document in [&text, &fs::read_to_string(root.join("README.md"))?] {
             ensure!(

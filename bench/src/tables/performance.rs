@@ -1,4 +1,4 @@
-//! Tables and charts for docs/PERFORMANCE.md, comparing measurements with the goals and with other
+//! Tables and charts for docs/internals/performance.md, comparing measurements with the goals and with other
 //! systems.
 
 use std::fmt::Write as _;

@@ -1,5 +1,5 @@
 //! Runs the native SDK as a device in the chaos tests. It has the same input and output as
-//! `web/tests/chaos_sdk_device.mjs`.
+//! `tests/browser/chaos_sdk_device.mjs`.
 
 use anyhow::Result;
 use roost_client::Code;

@@ -29,7 +29,7 @@ use nfqueue::{CopyMode, Worker};
 pub use packet_delay::Delay;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use roost_local::{Cluster, Config, Overrides};
+use roost_dev_cluster::{Cluster, Config, Overrides};
 pub use snapshot_corruption::{CorruptionKind, Corruptor};
 use tokio::net::UdpSocket;
 

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::peer_tls_decryption::{Decryptor, KeyLog, Side, client_random};
+use roost_test_harness::peer_tls_decryption::{Decryptor, KeyLog, Side, client_random};
 
 /// The path `/roost.peer.v1.Peer/Bulk` in HPACK Huffman coding, as a node sends it at the start of
 /// an HTTP/2 connection.

@@ -18,9 +18,9 @@ use tokio::time::sleep;
 
 use super::upgrade::Version;
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture, HEALTHY_TIMEOUT};
-use crate::backups::Backups;
-use crate::cli_runner;
-use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::backups::Backups;
+use roost_test_harness::cli_runner;
+use roost_test_harness::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
 /// Settings with a low snapshot transfer rate. Combined with the ballast messages in one queue,
 /// this makes copying the snapshots take several seconds.

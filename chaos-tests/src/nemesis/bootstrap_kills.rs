@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::test_cluster::TestCluster;
+use roost_test_harness::test_cluster::TestCluster;
 
 /// Number of nodes that bootstrap the cluster. The others join later.
 pub const BOOTSTRAP_NODES: u16 = 3;

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::history::Event;
-use crate::test_cluster::{TestCluster, poll_until};
+use roost_checker::history::Event;
+use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Clock offset beyond which a node steps down as leader.
 const OFFSET_MAX_MS: u64 = 30_000;

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{TestCluster, poll_until};
+use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Open file limit for each node: the usual system default.
 const NODE_FILE_LIMIT: &str = "--nofile=1024:1024";

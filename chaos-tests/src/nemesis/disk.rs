@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::Command;
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{TestCluster, with_timeout};
+use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 
 /// Size of a node's disk image, a sparse file.
 const IMAGE_BYTES: u64 = 1 << 30;

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::time::Instant;
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{list_files, poll_until};
+use roost_test_harness::test_cluster::{list_files, poll_until};
 
 /// Timeout for detecting the corruption. If nothing else reads the corrupt data first, a full
 /// compaction does.

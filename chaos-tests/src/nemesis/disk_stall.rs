@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::disk::{CANARY_FILE, run};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::with_timeout;
+use roost_test_harness::test_cluster::with_timeout;
 
 /// A sync that takes longer than this counts as hung.
 const HANG_THRESHOLD: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::poll_until;
+use roost_test_harness::test_cluster::poll_until;
 
 /// Metric for the Raft role of each of a node's replicas.
 const ROLE_METRIC: &str = "roost_raft_role";

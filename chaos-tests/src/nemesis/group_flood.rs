@@ -11,7 +11,7 @@ use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::test_cluster::poll_until;
+use roost_test_harness::test_cluster::poll_until;
 
 /// Number of groups flooded concurrently.
 const GROUPS: usize = 3;

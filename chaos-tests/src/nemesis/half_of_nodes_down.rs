@@ -10,9 +10,9 @@ use roost_client::Credentials;
 
 use super::clock_skew::ClockSkew;
 use super::{Fault, FaultContext, FaultFuture};
-use crate::history::Event;
-use crate::recording_client::{RecordingClient, record_drained};
-use crate::test_cluster::{RECOVERY_TIMEOUT, Servers};
+use roost_checker::history::Event;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::{RECOVERY_TIMEOUT, Servers};
 
 /// Clock skew applied when the nodes restart. Shard time is then a minute behind, so a shard's
 /// leader queries other nodes for the time before it serves.

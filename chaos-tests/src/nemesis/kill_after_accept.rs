@@ -15,8 +15,8 @@ use roost_client::{Credentials, Cursor, Incoming};
 
 use super::{Fault, FaultContext, FaultFuture};
 use crate::hosts::CLIENT_HOST;
-use crate::recording_client::{RecordingClient, record_drained};
-use crate::test_cluster::with_timeout;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::with_timeout;
 
 /// Timeout for each step of a case.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::process::one_user_per_shard;
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{TestCluster, poll_until};
+use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Number of zones, assigned to nodes round-robin.
 const ZONES: u16 = 3;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::hosts::sandbox;
-use crate::test_cluster::poll_until;
+use roost_test_harness::test_cluster::poll_until;
 
 /// Additional memory that the node may use, including its share of the page cache.
 const HEADROOM_BYTES: u64 = 8 << 20;

@@ -36,7 +36,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use crate::hosts::{Hosts, PACKET_BYTES_MIN, ProbeResult};
-use crate::test_cluster::{TestCluster, poll_until};
+use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Timeout for a probe packet, whether the link is expected to be up or down.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::poll_until;
+use roost_test_harness::test_cluster::poll_until;
 
 /// Doubles the number of shards. After the first split, a node is killed and restarted.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 
 use super::process::{Kill, KillTarget};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{TestCluster, poll_until};
+use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Delay added to each sync, longer than openraft's vote timeout.
 const DELAY_MS: u64 = 250;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::hosts::{CorruptionKind, Corruptor};
-use crate::test_cluster::poll_until;
+use roost_test_harness::test_cluster::poll_until;
 
 /// Number of snapshots to corrupt.
 const CORRUPTIONS: usize = 3;

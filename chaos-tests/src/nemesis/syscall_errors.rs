@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::{Child, Command};
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::test_cluster::{list_files, with_timeout};
+use roost_test_harness::test_cluster::{list_files, with_timeout};
 
 /// The system calls to fail, and the error that they return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
-use roost_local::Node;
+use roost_dev_cluster::Node;
 use tokio::time::sleep;
 
 use super::network::{Partition, PartitionKind};
 use super::process::{Kill, KillTarget};
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
-use crate::cli_runner;
-use crate::cli_runner::Cli;
-use crate::test_cluster::{poll_until, with_timeout};
+use roost_test_harness::cli_runner;
+use roost_test_harness::cli_runner::Cli;
+use roost_test_harness::test_cluster::{poll_until, with_timeout};
 
 /// Timeout for a node to drain and exit after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use serde::Serialize;
 
 use super::SHARDS;
-use crate::history::{Event, Record};
-use crate::test_cluster::shard_of;
+use roost_checker::history::{Event, Record};
+use roost_test_harness::test_cluster::shard_of;
 use crate::workload::SdkWorkload;
 
 /// A time interval, in microseconds since the start of the history.
@@ -351,7 +351,7 @@ fn majority_loss_spans(history: &[Record]) -> Vec<Span> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{ClientId, Digest, MessageRef};
+    use roost_checker::history::{ClientId, Digest, MessageRef};
 
     const BOB: &str = "+15550002";
 

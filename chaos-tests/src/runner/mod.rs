@@ -37,14 +37,14 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use verdict::evaluate;
 
-use crate::accounts_client::Accounts;
-use crate::fake_sms_inbox::SmsInbox;
-use crate::history::Event;
+use roost_test_harness::accounts_client::Accounts;
+use roost_test_harness::fake_sms_inbox::SmsInbox;
+use roost_checker::history::Event;
 use crate::hosts::Hosts;
 use crate::nemesis::bootstrap_kills::BOOTSTRAP_NODES;
 use crate::nemesis::{self, FaultContext};
-use crate::recording_client::RecordingClient;
-use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::recording_client::RecordingClient;
+use roost_test_harness::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 use crate::workload::{
     GroupWorkload, OfflineUsers, ReadReceiptWorkload, SignUpWorkload, Workload, WorkloadConfig,
 };

@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::fault_stats::{FaultStats, FaultSummary, Outage};
 use super::time_series::{Sample, per_second};
 use super::{Options, fault_stats};
-use crate::checker::{Subject, Violation};
-use crate::history::{ClientId, Device, Event, Record};
+use roost_checker::{Subject, Violation};
+use roost_checker::history::{ClientId, Device, Event, Record};
 
 /// Maximum number of violations in the report, and of related events shown for each violation.
 const VIOLATIONS_SHOWN: usize = 20;
@@ -409,8 +409,8 @@ fn escape_html(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker;
-    use crate::history::{Digest, MessageRef};
+    use roost_checker as checker;
+    use roost_checker::history::{Digest, MessageRef};
 
     /// The report shows only the events of the message involved in the violation, not those of
     /// another message with the same id. Two devices send "a" to one recipient, and one of the two

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::fault_stats::has_accurate_timestamps;
-use crate::history::{Event, Record};
+use roost_checker::history::{Event, Record};
 
 /// Returns the accepted messages, delivered entries and accept latency for each second.
 #[must_use]

@@ -7,7 +7,7 @@ use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, Options, SHARDS, Verdict, fault_stats,
     log_progress, report,
 };
-use crate::checker;
+use roost_checker as checker;
 use crate::nemesis::{self, FaultContext};
 
 /// Longest allowed outage of a shard with a majority. Typical outages are far shorter.

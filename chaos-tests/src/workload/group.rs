@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::DELIVERY_TIMEOUT;
-use crate::checker::group::{Group, Log};
-use crate::test_cluster::Servers;
+use roost_checker::group::{Group, Log};
+use roost_test_harness::test_cluster::Servers;
 
 /// Delay between a writer's messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(50);

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::DELIVERY_TIMEOUT;
-use crate::test_cluster::Servers;
+use roost_test_harness::test_cluster::Servers;
 
 /// Maximum file size, large enough to span several blocks and several requests.
 const FILE_BYTES_MAX: usize = 2 << 20;

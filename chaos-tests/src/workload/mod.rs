@@ -43,8 +43,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 pub use xmpp_pair::XmppPair;
 
-use crate::history::History;
-use crate::test_cluster::Servers;
+use roost_checker::history::History;
+use roost_test_harness::test_cluster::Servers;
 
 /// Timeout for a delivery, longer than any fault plus its recovery. A message that has not arrived
 /// by then is considered lost.

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::DELIVERY_TIMEOUT;
-use crate::history::History;
-use crate::recording_client::{RecordingClient, record_drained};
-use crate::test_cluster::Servers;
+use roost_checker::history::History;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::Servers;
 
 /// Number of expiring messages, and their TTL.
 const EXPIRING_MESSAGES: usize = 20;

@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::DELIVERY_TIMEOUT;
-use crate::history::History;
-use crate::recording_client::{RecordingClient, record_drained};
-use crate::test_cluster::Servers;
+use roost_checker::history::History;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::Servers;
 
 /// Delay between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(100);

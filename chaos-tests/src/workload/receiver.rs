@@ -13,7 +13,7 @@ use roost_client::{AttachOptions, Credentials, Cursor, Incoming};
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::SharedState;
-use crate::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
 
 /// Maximum number of entries that a device receives before it goes offline.
 const SESSION_ENTRIES_MAX: usize = 100;

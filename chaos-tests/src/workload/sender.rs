@@ -18,7 +18,7 @@ use roost_client::{Credentials, SendResult, Status};
 use tokio::time::{Instant, sleep_until};
 
 use super::SharedState;
-use crate::recording_client::RecordingClient;
+use roost_test_harness::recording_client::RecordingClient;
 
 /// Maximum body size, in bytes.
 const BODY_BYTES_MAX: usize = 200;

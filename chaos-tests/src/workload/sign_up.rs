@@ -10,9 +10,9 @@ use roost_client::{AttachOptions, Client, Code, Credentials, Error};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::accounts_client::{Accounts, PinRequest};
-use crate::fake_sms_inbox::SmsInbox;
-use crate::test_cluster::{Servers, poll_until, with_timeout};
+use roost_test_harness::accounts_client::{Accounts, PinRequest};
+use roost_test_harness::fake_sms_inbox::SmsInbox;
+use roost_test_harness::test_cluster::{Servers, poll_until, with_timeout};
 
 /// Maximum number of wrong PINs per PIN request.
 const PIN_ATTEMPTS_MAX: usize = 5;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::DELIVERY_TIMEOUT;
-use crate::xmpp_client::{Account, XmppClient, attribute};
+use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 
 /// Interval between messages.
 const SEND_INTERVAL: Duration = Duration::from_millis(20);

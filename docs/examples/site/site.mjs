@@ -1,5 +1,5 @@
 // A site with its own accounts, whose users chat through Roost. Requires only Node.js; see
-// docs/APPS.md.
+// docs/build/app-integration.md.
 
 import { generateKeyPairSync, randomUUID, sign } from 'node:crypto'
 import { createServer } from 'node:http'

@@ -5,7 +5,7 @@
 //! [frames](frame_cost), [queries](query_cost) and [commands](command_policy), and cannot access a
 //! shard in any other way. All three functions match exhaustively, so a new request is either
 //! covered by an existing entry or does not compile. `limiter` enforces the table, and
-//! `docs/SECURITY.md` explains it.
+//! `docs/operate/security.md` explains it.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 

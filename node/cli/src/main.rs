@@ -1,42 +1,20 @@
 //! The `roost` command-line interface. Each command has its own module, which translates its
-//! arguments into calls to the client library, `roost-local` or the node itself, and turns the
+//! arguments into calls to the client library, `roost-dev-cluster` or the node itself, and turns the
 //! result into output and an exit code.
+//!
+//! The commands are grouped by audience: [`user`], [`admin`], [`server`] and [`dev`].
 //!
 //! Results go to standard output, and everything else goes to standard error. Each error is a
 //! single, actionable line.
 
-mod account;
-mod backup;
-mod block;
-mod bucket_cleanup;
-mod chat;
+mod admin;
 mod completions;
 mod connection_args;
-mod contact;
-mod demo;
 mod dev;
-mod device;
-mod doctor;
 mod exit_code;
-mod group;
-mod listen;
-mod message_output;
-mod node;
-mod node_admin;
-mod probe;
-mod register;
-mod registration_lock;
-mod saved_files;
-mod send;
-mod service_account;
-mod shard;
+mod server;
 mod signals;
-mod status;
-mod stdin;
-mod token;
-mod top;
-mod unregister;
-mod upgrade;
+mod user;
 mod version;
 
 use std::ffi::OsString;
@@ -45,7 +23,16 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
-use exit_code::{Exit, Failure};
+
+use crate::admin::{
+    account, backup, bucket_cleanup, node_admin, shard, status, token, top, upgrade,
+};
+use crate::dev::demo;
+use crate::exit_code::{Exit, Failure};
+use crate::server::{doctor, node, probe};
+use crate::user::{
+    block, chat, contact, device, group, listen, register, registration_lock, send, unregister,
+};
 
 /// Global allocator, also used by RocksDB. It reuses the most recently freed memory, which is still
 /// in the CPU cache.
@@ -80,7 +67,7 @@ enum Command {
     #[command(subcommand)]
     Probe(probe::Check),
     /// Run a local cluster of real node processes until Ctrl-C.
-    Dev(dev::Args),
+    Dev(dev::cluster::Args),
     /// Kill a node of a temporary cluster under load, and verify that no message is lost.
     Demo,
     /// Add, list, suspend, export and remove accounts and devices (requires the admin token).
@@ -197,7 +184,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Node(args) => node::run(args).await,
             Command::Doctor(args) => doctor::run(args).await,
             Command::Probe(check) => probe::run(check).await,
-            Command::Dev(args) => dev::run(args).await,
+            Command::Dev(args) => dev::cluster::run(args).await,
             Command::Demo => demo::run().await,
             Command::Account(args) => account::run(args, &server).await,
             Command::Send(args) => send::run(args, &server).await,

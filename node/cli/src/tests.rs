@@ -16,10 +16,12 @@ use roost_proto::storage::NodeState;
 use serde_json::{Value, json};
 
 use crate::connection_args::{Identity, parse_user};
-use crate::device::Link;
+use crate::user::device::Link;
 use crate::exit_code::{Exit, Failure};
-use crate::message_output::{SendOutput, TIMED_OUT};
-use crate::{Cli, Command, device, message_output, node_admin, top};
+use crate::user::message_output::{SendOutput, TIMED_OUT};
+use crate::admin::{node_admin, top};
+use crate::user::{device, message_output};
+use crate::{Cli, Command};
 
 fn rejection(code: Code) -> ServerError {
     ServerError {
@@ -544,8 +546,8 @@ fn formats_status_as_json() {
         "files": { "missing_copies": 0, "lost": 0 },
         "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],
     });
-    assert_eq!(crate::status::to_json(&status), expected);
-    let text = crate::status::to_text(&status);
+    assert_eq!(crate::admin::status::to_json(&status), expected);
+    let text = crate::admin::status::to_text(&status);
     assert!(text.contains("term 4 time 59m 59s ahead |"), "{text}");
     let expected_text = "\
 shard 0 is adding a replica on node-1: its node is leaving
@@ -578,7 +580,7 @@ fn status_disambiguates_nodes_with_same_name() {
         }],
         ..admin::StatusResponse::default()
     };
-    let text = crate::status::to_text(&status);
+    let text = crate::admin::status::to_text(&status);
     let shard = "shard 0 leader b:7400 term 0 | a:7400 follower | other follower\n";
     assert!(text.contains(shard), "{text}");
 }
@@ -650,7 +652,7 @@ fn status_marks_incomplete_queue_totals() {
             }],
             ..admin::StatusResponse::default()
         };
-        let text = crate::status::to_text(&status);
+        let text = crate::admin::status::to_text(&status);
         assert_eq!(text.contains("excluding shards"), is_incomplete, "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Generates `docs/REFERENCE.md` from the code: settings, metrics, limits, suites and faults.
+//! Generates pages of `docs/reference` from the code: settings, metrics, limits and test suites.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,78 +9,69 @@ use roost_base::config::{
     Session, Sms, Storage, Tls, Web, Xmpp,
 };
 use roost_base::metrics::ALL;
-use roost_chaos_tests::runner::{matrix, scenario};
 use toml::{Table, Value};
 
-/// Regenerates the reference, and fails if it changed.
-#[test]
-fn reference_is_up_to_date() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let runs =
-        matrix::read(&root.join("chaos-tests/matrix.jsonl")).expect("the matrix file is valid");
-    let text = format!(
-        r"# Reference
+const NOTICE: &str = "<!-- Generated from the code by `cargo xtask test unit -- reference`. -->";
 
-Settings, metrics, limits and tests, generated from the code. Do not edit this page; regenerate it
-with `cargo xtask test unit -- reference`.
+const SETTINGS: &str = "# Settings
 
-## Settings
+Durations are in milliseconds and sizes in bytes. [Configuration](../operate/configuration.md)
+explains how to set them and which ones matter most. Queue settings may differ between nodes: the
+shard leader's values apply, except that `queue.body_bytes_max` and `queue.ttl_max_ms` come from the
+sender's node.
 
-Durations are in milliseconds and sizes in bytes. [OPERATIONS](OPERATIONS.md#settings) explains how
-to set them and which ones matter most. Queue settings may differ between nodes: the shard leader's
-values apply, except that `queue.body_bytes_max` and `queue.ttl_max_ms` come from the sender's node.
+";
 
-{settings}## Metrics
+const METRICS: &str = "# Metrics
 
 `/metrics` serves these metrics in the Prometheus text format, along with the standard `process_`
 metrics: CPU time, memory, open files and start time. A shard's gauges are reported by its leader.
 
 | metric | type | label | description |
 |---|---|---|---|
-{metrics}
-## Limits
+";
 
-Every queue, buffer and table has a limit. Many limits are settings (see above) or are named in a
-metric's description. The rest are the constants below. When users, senders or shards share a limit,
-each may use at most as much as remains free, so that none can starve the others.
+const LIMITS: &str = "# Limits
+
+Every queue, buffer and table has a limit. Many limits are [settings](settings.md) or are named in a
+[metric's description](metrics.md). The rest are the constants below. When users, senders or shards
+share a limit, each may use at most as much as remains free, so that none can starve the others.
 
 | limit | value | description |
 |---|---|---|
-{limits}
-## Test suites
+";
 
-The files in `chaos-tests/tests` that test real node processes.
+const SUITES: &str = "# Test suites
+
+The files in `tests/integration`, which test real node processes.
 
 | suite | description |
 |---|---|
-{suites}
-## Chaos scenarios
+";
 
-The names accepted by `cargo xtask chaos --scenario`: sets of faults first, then individual faults.
-[CHAOS](CHAOS.md) explains how a run works.
-
-| scenario | description |
-|---|---|
-{scenarios}
-## Chaos results
-
-The results of `cargo xtask chaos --matrix`, from `chaos-tests/matrix.jsonl`. *Unavailable* is the
-longest period in which a shard with a quorum did not respond. *Recovery* is the time until the
-cluster was healthy again.
-
-{matrix}",
-        settings = format_settings(),
-        metrics = format_metrics(),
-        limits = format_limits(&root.join("node")),
-        suites = format_suites(&root.join("chaos-tests/tests")),
-        scenarios = format_scenarios(),
-        matrix = matrix::format_table(&runs),
-    );
-    let file = root.join("docs/REFERENCE.md");
-    if fs::read_to_string(&file).unwrap_or_default() != text {
-        fs::write(&file, text).expect("the checkout is writable");
-        panic!("docs/REFERENCE.md was out of date and has been regenerated; commit it");
+/// Regenerates the pages, and fails if one has changed.
+#[test]
+fn reference_is_up_to_date() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let suites = format_suites(&root.join("tests/integration"));
+    let mut outdated = Vec::new();
+    for (name, introduction, tables) in [
+        ("settings.md", SETTINGS, format_settings()),
+        ("metrics.md", METRICS, format_metrics()),
+        ("limits.md", LIMITS, format_limits(&root.join("node"))),
+        ("test-suites.md", SUITES, suites),
+    ] {
+        let text = format!("{NOTICE}\n\n{introduction}{}\n", tables.trim_end());
+        let file = root.join("docs/reference").join(name);
+        if fs::read_to_string(&file).unwrap_or_default() != text {
+            fs::write(&file, text).expect("the checkout is writable");
+            outdated.push(name);
+        }
     }
+    assert!(
+        outdated.is_empty(),
+        "{outdated:?} in docs/reference have been regenerated; commit them"
+    );
 }
 
 /// Returns a table for each config section.
@@ -118,7 +109,7 @@ fn format_settings() -> String {
             _ => ("Top level".to_owned(), String::new(), &defaults),
         };
         text += &format!(
-            "### {title}\n\n{description}\n\n| setting | default | range | description \
+            "## {title}\n\n{description}\n\n| setting | default | range | description \
              |\n|---|---|---|---|\n"
         );
         for setting in settings {
@@ -195,10 +186,11 @@ fn format_metrics() -> String {
 
 /// Lists the node's limit constants with their doc comments.
 fn format_limits(source: &Path) -> String {
-    const EXCLUDED: [&str; 7] = [
+    const EXCLUDED: [&str; 8] = [
         "build",
         "cli",
         "command_generator",
+        "dev-cluster",
         "fuzzing",
         "reference_docs",
         "testing",
@@ -250,12 +242,6 @@ fn format_suites(tests: &Path) -> String {
         format!("| `{name}` |{description} |\n")
     });
     rows.collect()
-}
-
-fn format_scenarios() -> String {
-    let rows = scenario::list().into_iter();
-    rows.map(|(name, description)| format!("| `{name}` | {description} |\n"))
-        .collect()
 }
 
 /// Returns the Rust files under a directory, keyed by path without `.rs`.

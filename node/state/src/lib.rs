@@ -4,6 +4,7 @@
 //! crate does not depend on RocksDB or openraft, and its `clippy.toml` forbids clocks and
 //! randomness.
 
+#[cfg(any(test, feature = "test-util"))]
 pub mod command_generator;
 pub mod meta;
 pub mod placement;

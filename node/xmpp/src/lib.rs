@@ -25,7 +25,7 @@
 //!   acknowledged.
 //! - [`receipt_tracker`] waits for receipts, and [`group_sequencer`] orders group messages.
 //!
-//! `docs/XMPP.md` lists the supported features.
+//! `docs/build/xmpp.md` lists the supported features.
 
 mod context;
 mod data_forms;
@@ -53,7 +53,7 @@ mod unacked;
 mod vcard;
 mod xml;
 
-#[doc(hidden)]
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 
 pub use server::{Encryption, XmppServer};

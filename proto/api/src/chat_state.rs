@@ -1,5 +1,5 @@
 //! Merging of [`ChatState`], a state-based CRDT (Shapiro et al., "Conflict-free Replicated Data
-//! Types", section 2.3). See "Chat state" in `docs/PROTOCOL.md`.
+//! Types", section 2.3). See "Chat state" in `docs/reference/protocol.md`.
 
 use crate::v1::{ChatState, Flag};
 

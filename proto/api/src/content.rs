@@ -1,8 +1,8 @@
 //! The meaning of a message: the valid combinations of kind, relation and body, parsed into one
-//! typed value. See "Message content" in `docs/PROTOCOL.md`.
+//! typed value. See "Message content" in `docs/reference/protocol.md`.
 //!
 //! The server rejects a message that [`Content::parse`] rejects, and everything that shows messages
-//! reads them through [`Content::of`]. `web/client/src/core/content.ts` is the TypeScript twin.
+//! reads them through [`Content::of`]. `clients/typescript/src/core/content.ts` is the TypeScript twin.
 
 use icu_properties::props::{
     BidiControl, BinaryProperty as _, DefaultIgnorableCodePoint, EmojiModifier,

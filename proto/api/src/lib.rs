@@ -6,6 +6,7 @@ pub mod chat_state;
 pub mod codec;
 pub mod content;
 pub mod status;
+pub mod tls;
 
 pub use roost::accounts::v1 as accounts;
 pub use roost::history::v1 as history;

@@ -6,7 +6,7 @@
 pub use roost::admin::v1 as admin;
 pub use roost::peer::v1 as peer;
 pub use roost::storage::v1 as storage;
-pub use roost_api::{accounts, chat_state, codec, content, status, v1};
+pub use roost_api::{accounts, chat_state, codec, content, status, tls, v1};
 
 /// The client and admin .proto files as an encoded `FileDescriptorSet`, for gRPC server reflection.
 /// Excludes the peer protocol.

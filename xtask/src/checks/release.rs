@@ -21,7 +21,7 @@ const RELEASE_SCENARIOS: &str = "processes+partitions+disk-wipe+flipped-log+trun
 pub(super) fn packages(workspace: &Workspace) -> Result<()> {
     system_packages::ensure_command("debootstrap", &["--version"], "debootstrap")?;
     system_packages::ensure_command("systemd-nspawn", &["--version"], "systemd-container")?;
-    let mut script = Command::new(workspace.root.join("chaos-tests/packages/run.sh"));
+    let mut script = Command::new(workspace.root.join("tests/packages/run.sh"));
     run(script.args(["dist", "tools/debian"].map(|path| workspace.target.join(path))))
 }
 

@@ -21,7 +21,7 @@ pub(super) fn write(dist: &Dist<'_>) -> Result<()> {
         "--spec-version=1.5",
         "--override-filename=sbom",
     ]))?;
-    for (member, name) in [("node/cli", "roost"), ("sdk/ffi", "roost-sdk")] {
+    for (member, name) in [("node/cli", "roost"), ("clients/native/ffi", "roost-sdk")] {
         let sbom = fs::read_to_string(root.join(member).join("sbom.json"))?;
         let sbom = sbom.replace(&format!("file://{}", root.display()), "file:///roost");
         fs::write(

@@ -79,11 +79,11 @@ impl<'a> Build<'a> {
             out,
         };
         build.copy(workspace.target.join("sdk").join(name), "lib")?;
-        build.copy("sdk/ffi/roost.h", "lib")?;
+        build.copy("clients/native/ffi/roost.h", "lib")?;
         for package in ["android", "csharp", "python", "swift"] {
-            build.copy(format!("sdk/{package}"), ".")?;
+            build.copy(format!("clients/native/{package}"), ".")?;
         }
-        build.copy("sdk/kotlin/.", "android/src/main/kotlin/roost")?;
+        build.copy("clients/native/kotlin/.", "android/src/main/kotlin/roost")?;
         let sources = licenses::crates(workspace, "roost-sdk-ffi")?;
         for directory in [
             "android/src/main/resources/META-INF/roost-sdk",
@@ -148,7 +148,7 @@ impl<'a> Build<'a> {
 
     /// Writes the guide's code block in `language` to a file, and returns the file's path.
     fn extract_snippet(&self, language: &str, name: &str) -> Result<PathBuf> {
-        let guide = fs::read_to_string(self.workspace.root.join("docs/NATIVE_SDK.md"))?;
+        let guide = fs::read_to_string(self.workspace.root.join("docs/build/native-sdk.md"))?;
         let (snippet, _) = guide
             .split_once(&format!("```{language}\n"))
             .and_then(|(_, rest)| rest.split_once("```"))
@@ -220,7 +220,7 @@ fn kotlin(build: &Build<'_>) -> Result<()> {
             vec![root.join("docs/examples/kotlin")],
             "kotlin-example/chat.jar",
         ),
-        (vec![snippet, root.join("sdk/stubs/Android.kt")], "snippets"),
+        (vec![snippet, root.join("clients/native/stubs/Android.kt")], "snippets"),
     ] {
         let mut compile = build.command(&[home.join("bin/kotlinc").display().to_string()]);
         run(compile
@@ -267,7 +267,7 @@ fn swift(build: &Build<'_>) -> Result<()> {
     ]))?;
     // Apple's SDKs would conflict with the stubs.
     if cfg!(target_os = "linux") {
-        build.copy("sdk/stubs/iOS.swift", "snippets")?;
+        build.copy("clients/native/stubs/iOS.swift", "snippets")?;
         run(build
             .command(&prefix)
             .args(["swiftc", "-typecheck", "-parse-as-library"])

@@ -176,7 +176,7 @@ fn debian_13(workspace: &Workspace, packages: &str) -> Result<Vec<String>> {
         .args(packages.split(' '))
         .env("DEBIAN_FRONTEND", "noninteractive"))?;
     let paths = [
-        &workspace.root.join("sdk/run-in-debian-13.sh"),
+        &workspace.root.join("clients/native/run-in-debian-13.sh"),
         &root,
         &workspace.target,
     ];

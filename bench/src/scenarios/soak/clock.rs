@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
-use roost_local::{Config, Overrides};
+use roost_dev_cluster::{Config, Overrides};
 
 use super::guests::HOST;
 use super::single_send::open_session;

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use anyhow::{Context as _, Result, ensure};
 use roost_client::wire::v1::Send;
 use roost_client::{Accounts, Credentials, NewDevice};
-use roost_local::SmsSink;
+use roost_dev_cluster::SmsSink;
 
 use super::single_send::{RESPONSE_TIMEOUT, send};
 use crate::roost::Roost;

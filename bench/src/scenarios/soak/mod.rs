@@ -20,7 +20,7 @@ use clock::Clock;
 use curves::Curves;
 use guests::Guests;
 use jobs::Jobs;
-use roost_local::SmsSink;
+use roost_dev_cluster::SmsSink;
 use tokio::time::{Instant, sleep_until};
 
 use crate::measurements::Run;

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::DELIVERY_TIMEOUT;
-use crate::history::History;
-use crate::recording_client::{RecordingClient, record_drained};
-use crate::test_cluster::{Servers, TestCluster, device};
+use roost_checker::history::History;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::{Servers, TestCluster, device};
 
 /// Delay between turns. In each turn, both users send one message.
 const TURN_INTERVAL: Duration = Duration::from_millis(200);

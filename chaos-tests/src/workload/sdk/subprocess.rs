@@ -1,4 +1,4 @@
-//! Runs an SDK in a child process: `web/tests/chaos_sdk_device.mjs` under Node.js, or the
+//! Runs an SDK in a child process: `tests/browser/chaos_sdk_device.mjs` under Node.js, or the
 //! `native-sdk-device` binary.
 
 use std::path::PathBuf;
@@ -12,13 +12,13 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use super::SdkKind;
-use crate::history::MessageRef;
-use crate::test_cluster::{TestCluster, with_timeout};
+use roost_checker::history::MessageRef;
+use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 use crate::workload::DELIVERY_TIMEOUT;
 
 const SCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../web/tests/chaos_sdk_device.mjs"
+    "/../tests/browser/chaos_sdk_device.mjs"
 );
 
 /// The contents of the SDK's store.
@@ -77,7 +77,7 @@ impl SdkLauncher {
         };
         let nodes = cluster.local.nodes().iter();
         let nodes: Vec<String> = match kind {
-            SdkKind::TypeScript => nodes.map(roost_local::Node::web_url).collect(),
+            SdkKind::TypeScript => nodes.map(roost_dev_cluster::Node::web_url).collect(),
             SdkKind::Native => cluster.local.client_urls(),
         };
         let settings = json!({

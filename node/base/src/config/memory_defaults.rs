@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 /// Mount point of the cgroup file system.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Memory budget per idle session. The most expensive transport, XMPP with TLS, uses 52 KiB.
-/// `chaos-tests/tests/process/abuse/connection_memory.rs` checks all transports against this value.
+/// `tests/integration/process/abuse/connection_memory.rs` checks all transports against this value.
 const SESSION_BYTES: u64 = 56 << 10;
 /// Upper bound on the session limit that is derived from memory. A higher limit must be set
 /// explicitly and requires a higher open file limit.

@@ -27,7 +27,7 @@ const DAY: u64 = 24 * HOUR;
 const SECRET_BYTES: usize = 32;
 
 /// Declares a section: its fields, their defaults and, for numbers, the range that `check_ranges`
-/// enforces. The doc comments become the text of `docs/REFERENCE.md`.
+/// enforces. The doc comments become the text of `docs/reference/settings.md`.
 macro_rules! section {
     ($(#[doc = $doc:literal])* $name:ident {
         $(
@@ -197,7 +197,7 @@ section! {
 
 section! {
     /// Reverse proxies and load balancers in front of the node. Per-address limits use the client
-    /// address that the proxies report. See [Behind a proxy](OPERATIONS.md#behind-a-proxy).
+    /// address that the proxies report. See [Behind a proxy](../operate/configuration.md#behind-a-proxy).
     Proxy {
         /// IP addresses or CIDR ranges of the proxies, such as `10.0.0.0/24`. Connections from any
         /// other address are treated as direct clients.
@@ -216,7 +216,7 @@ section! {
 }
 
 section! {
-    /// XMPP. See [XMPP.md](XMPP.md).
+    /// XMPP. See [XMPP](../build/xmpp.md).
     Xmpp {
         /// Domain of all XMPP addresses (`PHONE@DOMAIN`). Clients find the nodes through its SRV
         /// records. Must be the same on every node.
@@ -241,7 +241,7 @@ section! {
 
 section! {
     /// Integration with your app: its users, and the backends that send messages to them. See
-    /// [APPS.md](APPS.md).
+    /// [Add chat to your app](../build/app-integration.md).
     App {
         /// URL or path of the JSON Web Key Set that verifies the user tokens signed by your
         /// backend. The key set is reloaded after one minute, and when a token uses an unknown key.
@@ -277,7 +277,7 @@ section! {
         /// rotated with rolling restarts. Optional only for a single-node cluster on loopback.
         tokens: Vec<Token> = Vec::new();
         /// Number of user shards at bootstrap: a power of two, or 0 for 4. To add shards later, use
-        /// [`roost shard double`](OPERATIONS.md#add-shards).
+        /// [`roost shard double`](../operate/operations.md#add-shards).
         shards: u32 = 0, within 0..=65_536;
         /// Number of replicas per shard, each on a different node. If the cluster has fewer nodes
         /// than this, every node hosts one replica of each shard. 0 uses the existing cluster's
@@ -293,7 +293,7 @@ section! {
         /// disk. Once replaced, the old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
         /// Makes a node with an empty data directory wait for
-        /// [`roost restore`](BACKUPS.md#restore) instead of creating an empty cluster. It keeps
+        /// [`roost restore`](../operate/backups.md#restore) instead of creating an empty cluster. It keeps
         /// waiting even if this setting is then removed. No effect on members of a cluster.
         restore: bool = false;
     }
@@ -387,7 +387,7 @@ section! {
 }
 
 section! {
-    /// Delivery of sign-up PINs by SMS. See [SMS](OPERATIONS.md#sms).
+    /// Delivery of sign-up PINs by SMS. See [SMS](../operate/configuration.md#sms).
     Sms {
         /// SMS provider: `twilio` or `webhook`. Empty disables sign-up.
         provider: SmsProvider = SmsProvider::Off;
@@ -416,7 +416,7 @@ section! {
 }
 
 section! {
-    /// Images and other files that users send. See [Files](OPERATIONS.md#files).
+    /// Images and other files that users send. See [Files](../operate/configuration.md#files).
     Media {
         /// Maximum size of a file. Larger uploads fail with `TOO_LARGE`.
         file_bytes_max: u64 = 100 * MIB, within 1..=GIB;
@@ -436,7 +436,7 @@ section! {
 section! {
     /// Push services that wake devices when messages are queued for them. Each service is disabled
     /// while its first setting is empty. See [Push
-    /// notifications](OPERATIONS.md#push-notifications).
+    /// notifications](../operate/configuration.md#push-notifications).
     Push {
         /// For Android: JSON key file of a service account in your Firebase project, as downloaded
         /// from Google's console.

@@ -19,13 +19,14 @@
 mod callee;
 mod caller;
 mod frame_queue;
-#[doc(hidden)]
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 pub mod grpc;
 mod links;
 mod open_call_limits;
 mod rollback_detection;
 pub mod server;
+#[cfg(any(test, feature = "test-util"))]
 pub mod simulated_network;
 #[cfg(test)]
 mod tests;

@@ -29,7 +29,7 @@ mod adapter;
 mod apply;
 mod election;
 mod error;
-#[doc(hidden)]
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 mod group;
 mod log;

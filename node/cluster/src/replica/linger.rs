@@ -13,7 +13,7 @@ pub struct Linger {
 
 impl Linger {
     /// The batching delay. A longer delay does not save any more work; see the measurements in
-    /// `docs/decisions/performance.md`.
+    /// `docs/internals/decisions/performance.md`.
     pub const DELAY: Duration = Duration::from_millis(150);
 
     /// Returns a delay that has already elapsed, so the next batch may be sent immediately.

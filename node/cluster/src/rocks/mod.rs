@@ -26,7 +26,7 @@ mod disk_health;
 pub mod disk_step_hooks;
 #[cfg(test)]
 mod erasure_tests;
-#[doc(hidden)]
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 mod options;
 mod purge;

@@ -16,7 +16,7 @@ mod tickets;
 
 use std::sync::Arc;
 
-use roost_client::wire::crypto_provider;
+use roost_proto::tls::crypto_provider;
 
 /// Installs [`crypto_provider`] as the process-wide default, for libraries that do not accept a
 /// provider as an argument. Idempotent.

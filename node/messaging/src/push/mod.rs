@@ -1,4 +1,4 @@
-//! Wakes devices with push notifications. See `docs/OPERATIONS.md#push-notifications` for setup.
+//! Wakes devices with push notifications. See `docs/operate/operations.md#push-notifications` for setup.
 //!
 //! A notification carries no message content: the device connects and fetches its messages from the
 //! cluster. This module never logs user ids or tokens.

@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use reqwest::StatusCode;
 use roost_base::config::{Sms, SmsProvider};
 use roost_cluster::testing::{MockPeers, NOON_MS, SHARD, outcome_response, router};
-use roost_local::SmsSink;
+use roost_dev_cluster::SmsSink;
 use roost_proto::storage::{Job, JobId, command};
 use roost_state::shard::PIN_TTL_MS;
 use tempfile::TempDir;

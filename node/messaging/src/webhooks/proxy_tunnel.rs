@@ -27,7 +27,7 @@ use crate::jobs::http_client;
 
 /// Returns a TLS connector that trusts `roots`.
 pub(super) fn connector(roots: RootCertStore) -> Result<TlsConnector, rustls::Error> {
-    let config = ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
+    let config = ClientConfig::builder_with_provider(roost_proto::tls::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -105,7 +105,7 @@ mod tests {
     async fn proxy_gets_validated_address_and_webhook_gets_host_name() {
         let identity = rcgen::generate_simple_self_signed(["bot.invalid".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let server = ServerConfig::builder_with_provider(roost_client::wire::crypto_provider())
+        let server = ServerConfig::builder_with_provider(roost_proto::tls::crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

@@ -1,5 +1,5 @@
 //! Tests with in-memory and on-disk repositories. Backup and restore of real clusters is tested in
-//! `chaos-tests/tests/process/backups.rs`.
+//! `tests/integration/process/backups.rs`.
 
 #![allow(clippy::unwrap_used)]
 

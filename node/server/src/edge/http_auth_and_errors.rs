@@ -82,7 +82,7 @@ impl IntoResponse for HttpError {
 /// The reason why a request failed.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Rejection {
-    /// An error code from docs/PROTOCOL.md.
+    /// An error code from docs/reference/protocol.md.
     code: &'static str,
     /// A human-readable description.
     message: String,

@@ -16,7 +16,7 @@ fn unbounded_channels_document_their_limit() {
     let crates = crates.map(|entry| entry.expect("the checkout is readable").path());
     for package in crates
         .filter(|path| path.is_dir())
-        .chain([root.join("client")])
+        .chain([root.join("clients/rust")])
     {
         visit_sources(&package.join("src"), &mut |path, text| {
             let (count, undocumented) = scan_source(text);

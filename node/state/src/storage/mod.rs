@@ -82,7 +82,7 @@ pub enum Error {
     },
     /// A value does not match its checksum. A corrupt row is never returned and never
     /// garbage-collected.
-    #[error("corrupt {row_kind}: {detail}; see RoostCorruptionDetected in docs/RUNBOOK.md")]
+    #[error("corrupt {row_kind}: {detail}; see RoostCorruptionDetected in docs/operate/runbook.md")]
     Corrupt {
         /// The kind of row. Never includes the row's content.
         row_kind: &'static str,

@@ -1,5 +1,5 @@
 /**
- * `<roost-chat token="...">`: the web app as a custom element for other sites. See docs/APPS.md.
+ * `<roost-chat token="...">`: the web app as a custom element for other sites. See docs/build/app-integration.md.
  *
  * It renders into a shadow root and does not touch the host page's URL, history, title, styles or
  * keyboard shortcuts.

@@ -1,5 +1,5 @@
 /**
- * The `<roost-chat>` custom element, defined by importing `roost-client/element`. See docs/APPS.md.
+ * The `<roost-chat>` custom element, defined by importing `roost-client/element`. See docs/build/app-integration.md.
  */
 
 /** Attributes of `<roost-chat>`, for use in a framework's JSX types, for example. */

@@ -1,5 +1,5 @@
 //! The HTTP and JSON API for bots and backends, authenticated with a service account token.
-//! `docs/BACKEND_API.md` explains it.
+//! `docs/build/backend-api.md` explains it.
 //!
 //! The handlers' annotations and types generate the [`openapi`] description, and the description
 //! decides what [`request::admit`] accepts: the scope, and whether a query or a body is allowed.

@@ -23,7 +23,7 @@ const REJECTED: &str = "400 INVALID, 401 UNAUTHENTICATED, 403 FORBIDDEN or SUSPE
             your app's users and groups. Every request is safe to retry on any node, and unknown \
             fields are rejected. Each operation's `security` names the scope that it requires. An \
             `id` in a path is your app's own id. An address is `user:ID`, `group:ID`, a phone \
-            number, the name of a service account, or any other Roost id. See docs/BACKEND_API.md.",
+            number, the name of a service account, or any other Roost id. See docs/build/backend-api.md.",
         license(name = "Apache 2.0", identifier = "Apache-2.0"),
     ),
     components(schemas(Rejection, WebhookRequest, WebhookResponse))

@@ -75,7 +75,7 @@ pub(super) fn decide(
             "rebuilding: none of the nodes in cluster.initial_nodes that belong to cluster {} \
              are responding. Start the other nodes. If there are no other nodes, or they all \
              report this, no usable store is left: delete nothing (the quarantined stores are \
-             kept) and see \"All nodes are corrupt\" in docs/RUNBOOK.md",
+             kept) and see \"All nodes are corrupt\" in docs/operate/runbook.md",
             local.cluster_id
         ));
     }

@@ -1,4 +1,4 @@
-//! Instruction count benchmarks (docs/PERFORMANCE.md): sending a busy shard's batch to a follower.
+//! Instruction count benchmarks (docs/internals/performance.md): sending a busy shard's batch to a follower.
 
 use bytes::Bytes;
 use roost_cluster::raft::testing;

@@ -1,4 +1,4 @@
-//! Instruction-count benchmark (docs/PERFORMANCE.md): a session sends to many users, and the leader
+//! Instruction-count benchmark (docs/internals/performance.md): a session sends to many users, and the leader
 //! responds immediately.
 
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use roost_chaos_tests::history::{Device, MessageRef};
+use roost_checker::history::{Device, MessageRef};
 use roost_cluster::listener::Connection;
 use roost_messaging::session::{FrameReadError, Frames};
 use roost_proto::v1::{ClientFrame, Cursor, Hello, Welcome, client_frame, server_frame};

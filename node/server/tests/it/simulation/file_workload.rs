@@ -13,7 +13,7 @@ use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _};
 use roost_base::ids::{ShardId, UserId};
-use roost_chaos_tests::checker::files::SentFile;
+use roost_checker::files::SentFile;
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_messaging::accounts::Identity;
 use roost_messaging::media::{Media, NewFile};

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use roost_base::ids::{ShardId, UserId};
-use roost_chaos_tests::checker::group::{Group, Log};
+use roost_checker::group::{Group, Log};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{

@@ -1,4 +1,4 @@
-//! A benchmark that is measured in instructions (docs/PERFORMANCE.md). Messages travel the full
+//! A benchmark that is measured in instructions (docs/internals/performance.md). Messages travel the full
 //! path from a client of one node to a client of another, and receipts travel back. No faults are
 //! injected.
 

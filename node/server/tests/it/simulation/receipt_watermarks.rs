@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use roost_chaos_tests::history::{DeliveryStatus, MessageRef};
+use roost_checker::history::{DeliveryStatus, MessageRef};
 use roost_proto::v1::{Range, Receipt, Status};
 
 /// Watermarks by recipient. Accounts exist for the whole run, so each queue has one incarnation.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use roost_chaos_tests::history::{ClientId, Device, Digest, Event, MessageRef};
+use roost_checker::history::{ClientId, Device, Digest, Event, MessageRef};
 use roost_messaging::session::WINDOW_ENTRIES_MAX;
 use roost_proto::v1::{
     Ack, AckResponse, Attach, Code, Cursor, Entries, Entry, Epoch, Hello, Ping, Range, ReadMark,

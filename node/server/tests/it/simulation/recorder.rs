@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use roost_chaos_tests::history::{ClientId, Device, Event, MessageRef, Record};
+use roost_checker::history::{ClientId, Device, Event, MessageRef, Record};
 use tokio::time::Instant;
 
 /// Records events in the order they are observed.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use roost_chaos_tests::checker;
+use roost_checker as checker;
 use serde::{Deserialize, Serialize};
 
 use super::metrics_capture::Counters;

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::auth::DeviceKey;
 use roost_base::ids::{ReplicaId, UserId};
-use roost_chaos_tests::history::{Device, Event, Record};
+use roost_checker::history::{Device, Event, Record};
 use roost_proto::storage::{AddDevice, command, outcome};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::Xxh3;

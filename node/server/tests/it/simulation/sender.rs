@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use roost_chaos_tests::history::{ClientId, DeliveryStatus, Digest, Event, MessageRef};
+use roost_checker::history::{ClientId, DeliveryStatus, Digest, Event, MessageRef};
 use roost_proto::v1::{Code, Hello, Kind, Send, SendResponse, Status, client_frame, server_frame};
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -1,4 +1,4 @@
-//! Shard splits, as the state machine sees them. `docs/decisions/splits.md` describes the protocol.
+//! Shard splits, as the state machine sees them. `docs/internals/decisions/splits.md` describes the protocol.
 //!
 //! The shard count is part of the state and only increases. A shard learns about the splits of other
 //! shards from its batches and from inbound rows. It passes one of its own children only through a

@@ -1,0 +1,118 @@
+// Takes the screenshots for docs/build/web-app.md and the README.
+// Usage: SCREENSHOT_DIR=DIRECTORY node tests/browser/screenshots.mjs URL PHOTO
+//
+// The cluster at URL must be empty. Install the Inter and Noto Color Emoji fonts first.
+
+import { PHONE, runTest, TestUser } from './app_driver.mjs'
+
+const [, , url, photo] = process.argv
+
+const SCREENS = {
+  desktop: { width: 1100, height: 720, deviceScaleFactor: 1.5 },
+  phone: { ...PHONE, height: 680, deviceScaleFactor: 2 },
+}
+
+async function takeScreenshot(user, file) {
+  // Inter is closer to most users' system font than a server's default font is.
+  await user.page.addStyleTag({
+    content: ':root { --font: Inter, system-ui, sans-serif !important; caret-color: transparent }',
+  })
+  await user.page.mouse.move(0, 0)
+  await user.screenshot(file)
+}
+
+async function createUser(name, number, screen) {
+  const user = await TestUser.launch(name, `+49151000000${number}`, url, screen)
+  if (screen === SCREENS.phone) await takeScreenshot(user, 'chat-start')
+  await user.signUp()
+  await user.setName(name)
+  return user
+}
+
+await runTest(async () => {
+  const noor = await createUser('Noor Kaya', 12, SCREENS.desktop)
+  const jonas = await createUser('Jonas Adeyemi', 22, SCREENS.phone)
+  const sana = await createUser('Sana Mirza', 23)
+  const shirin = await createUser('شيرين حداد', 25)
+  const theodora = await createUser('Dr. Theodora Papadopoulou-Vandenberghe', 13)
+  for (const [user, text] of [
+    [theodora, 'Does Thursday at ten work?'],
+    [shirin, 'شكراً، وصلت الصور كلها'],
+    [jonas, 'Is the ladder still with you?'],
+  ]) {
+    await user.startChat(noor.phone)
+    await user.sendText(text)
+    await noor.accept(text)
+    await user.waitForStatus(text, 'Read')
+    if (user !== shirin)
+      await noor.sendText(user === jonas ? 'Yes, in the shed' : 'Thursday at ten works for me')
+    if (user !== jonas) await user.page.close()
+  }
+
+  await noor.startChat(sana.phone)
+  await noor.sendText('Are you up on the mountain already?')
+  await sana.accept('Are you up')
+  await sana.attach(photo, 'Not before breakfast')
+  await sana.waitForStatus('Not before breakfast', 'Read')
+  await sana.sendText('No signal up there. Back on Friday!')
+  await noor.waitForText('Back on Friday')
+  await noor.selectFromMenu('Not before breakfast', '❤️')
+  await noor.selectFromMenu('No signal', 'Reply')
+  await noor.sendText('Enjoy the snow')
+  await noor.waitForStatus('Enjoy the snow', 'Read')
+  await sana.page.close()
+
+  await noor.press('New chat')
+  await noor.press('New group')
+  await noor.fill('Group name', 'Kitchen table')
+  for (const name of ['Jonas', 'Sana']) await noor.page.locator(`.row ::-p-text(${name})`).click()
+  await noor.press('Create a group of 3')
+  await noor.waitForText('Jonas, Sana, you')
+  await noor.waitForText('You added')
+  await noor.sendText('Dinner at seven on Saturday. Who brings what?')
+  await jonas.press('Back to chats')
+  await jonas.openChat('Kitchen table')
+  await jonas.selectFromMenu('Dinner at seven', '👍')
+  await jonas.sendText('Bread, and two benches')
+  await jonas.sendText('And the potato salad. The real one')
+  await noor.waitForText('The real one')
+  await noor.sendText('You are a hero')
+  await jonas.waitForText('You are a hero')
+  await noor.selectFromMenu('Dinner at seven', 'Message info')
+  await noor.waitForText('Not delivered yet')
+  await noor.page.setViewport({ ...SCREENS.desktop, width: 1280, height: 600 })
+  await noor.setColorScheme('dark')
+  await takeScreenshot(noor, 'chat-group')
+  await noor.setColorScheme('light')
+  await noor.page.setViewport(SCREENS.desktop)
+  await noor.press('Back')
+  await jonas.selectFromMenu('Bread, and two')
+  await takeScreenshot(jonas, 'chat-menu')
+  await jonas.page.keyboard.press('Escape')
+
+  await noor.openChat('Sana Mirza')
+  await noor.waitForText('Back on Friday')
+  await noor.sendText('We ate your piece of the cake. It was very good')
+  await jonas.sendText('Shall I bring the ladder, too?')
+  await noor.waitForText('Shall I bring')
+  await noor.waitForText('Will be delivered when Sana is back online')
+  await takeScreenshot(noor, 'chat')
+
+  await jonas.page.setOfflineMode(true)
+  await jonas.page.reload()
+  await jonas.sendText('In the tunnel now')
+  await jonas.waitForText('You are offline')
+  await jonas.page.waitForSelector('.bubble.pending')
+  await takeScreenshot(jonas, 'chat-offline')
+  await jonas.page.setOfflineMode(false)
+  await jonas.press('Back to chats')
+  await jonas.until(() => !document.querySelector('.banner, .tick.clock'))
+  for (const label of ['Settings and account', 'Devices', 'Link a device']) await jonas.press(label)
+  await jonas.page.waitForSelector('.qr-code path')
+  await takeScreenshot(jonas, 'chat-link')
+
+  await noor.page.setViewport(SCREENS.phone)
+  await noor.press('Back to chats')
+  await noor.waitForText('Theodora')
+  await takeScreenshot(noor, 'chat-list')
+})

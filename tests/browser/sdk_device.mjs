@@ -1,0 +1,61 @@
+// Lets tests/integration/process/sdk_devices call the SDK: `node sdk_device.mjs STORE NODE
+// [CREDENTIALS]`. Each line on stdin is `[name, ...arguments]`, where the name is one of `commands`
+// or a method of the SDK. It gets one line of JSON in return.
+
+import { readFile, writeFile } from 'node:fs/promises'
+import { createInterface } from 'node:readline'
+import { open, openSqlite } from 'roost-client/node'
+
+const [path, node, credentials] = process.argv.slice(2)
+if (credentials) {
+  const { user, device, device_name: deviceName, key } = JSON.parse(credentials)
+  const account = { user, device, deviceName, key: Buffer.from(key, 'base64') }
+  const store = openSqlite(path)
+  await store.write(async (tx) => tx.put('metadata', { name: 'account', value: account }))
+  store.close()
+}
+const roost = await open(path, [node])
+
+const find = async (chat, id) => (await roost.getMessages(chat, 1_000)).find((it) => it.id === id)
+
+let pinRequest
+const commands = {
+  isConnected: () => roost.connection.type === 'online',
+  accounts: (method, request) => roost.accounts[method](request),
+  history: async (method, ...parameters) => (await roost.history())[method](...parameters),
+  requestPin: async (user) => {
+    pinRequest = await roost.requestPin(user)
+  },
+  signUp: (...parameters) => roost.signUp(pinRequest, ...parameters),
+  sendFile: (chat, text, bytes) => {
+    const content = new Blob([bytes], { type: 'application/zip' })
+    return roost.send(chat, { type: 'file', name: 'file.zip', text, content })
+  },
+  reply: async (chat, id, text) =>
+    roost.send(chat, { type: 'text', text, replyTo: await find(chat, id) }),
+  revise: async (chat, id, draft) => roost.send(chat, { ...draft, target: await find(chat, id) }),
+  deleteLocally: async (chat, id) => roost.deleteLocally(await find(chat, id)),
+  readFile: async (chat, id) => {
+    const message = await find(chat, id)
+    await roost.download(message)
+    return (await roost.getFile(message))?.text()
+  },
+  exportFile: async (file, passphrase) =>
+    writeFile(file, (await commands.history('exportFile', passphrase)).stream()),
+  importFile: async (file, passphrase) =>
+    commands.history('importFile', new Blob([await readFile(file)]), passphrase),
+}
+
+const toJson = (_, value) =>
+  value instanceof Uint8Array ? undefined : typeof value === 'bigint' ? Number(value) : value
+for await (const line of createInterface(process.stdin)) {
+  const [name, ...parameters] = JSON.parse(line)
+  const result = {}
+  try {
+    result.value = await (commands[name] ?? roost[name]).apply(roost, parameters)
+  } catch (error) {
+    result.error = String(error)
+  }
+  console.log(JSON.stringify(result, toJson))
+}
+roost.close()

@@ -1,0 +1,265 @@
+//! A node and real devices, next to the model of what they should show.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use roost_test_harness::backups::Backups;
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
+use roost_client::wire::basic_auth_header;
+use roost_client::{Client, Credentials, SendOptions, Status};
+use roost_dev_cluster::SmsSink;
+use roost_proto::accounts::CreateGroupRequest;
+use roost_proto::accounts::accounts_client::AccountsClient;
+
+use super::check::{compare, compare_files};
+use super::link::{Link, Mode};
+use super::model::{ANN, Archive, BOB, CAROL, DeviceId, GROUP, Model, UserId};
+use super::steps::Plan;
+use crate::STEP_TIMEOUT;
+use crate::backups::account_client;
+use crate::sdk_devices::{Device, Sdk};
+
+/// Sends each user a marker, which shows how far their devices have received.
+const MARKER_SENDER: &str = "+15550009";
+/// The users' registration lock.
+pub(super) const LOCK: &str = "open sesame";
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(super) struct World {
+    pub(super) cluster: TestCluster,
+    pub(super) model: Model,
+    pub(super) phones: BTreeMap<DeviceId, Phone>,
+    pub(super) archives: Vec<(UserId, PathBuf, Archive)>,
+    pub(super) backups: Backups,
+    pub(super) has_restored: bool,
+    /// The users who have registered again. The server limits the PINs per number.
+    pub(super) registered: Vec<UserId>,
+    /// The actions so far, in words.
+    pub(super) trace: Vec<String>,
+    /// The time that devices get to agree with the model.
+    timeout: Duration,
+    pub(super) marker_credentials: Credentials,
+    marker_client: Client,
+    counter: usize,
+    pub(super) sms: SmsSink,
+    _sms_directory: tempfile::TempDir,
+}
+
+pub(super) struct Phone {
+    pub(super) device: Device,
+    pub(super) link: Link,
+    pub(super) sdk: Sdk,
+    pub(super) store: PathBuf,
+}
+
+impl World {
+    /// Starts a node with a group of Ann and Bob.
+    pub(super) async fn start(plan: &Plan, timeout: Duration) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let sms = SmsSink::start(directory.path()).await?;
+        let history_ms = if plan.has_history { 3_600_000 } else { 0 };
+        let settings = format!("[queue]\nhistory_ms = {history_ms}");
+        let setup = Setup::nodes(1).shards(1).toml(settings);
+        let mut cluster = TestCluster::prepare(setup, |config| config.sms_sink(&sms))?;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
+        let marker_credentials = cluster.add_device(MARKER_SENDER, "phone").await?;
+        let mut world = Self {
+            marker_client: connect_marker(&cluster, &marker_credentials)?,
+            marker_credentials,
+            backups: Backups::create(&cluster).await?,
+            cluster,
+            model: Model::default(),
+            phones: BTreeMap::new(),
+            archives: Vec::new(),
+            has_restored: false,
+            registered: Vec::new(),
+            trace: vec![format!("server history: {}", plan.has_history)],
+            timeout,
+            counter: 0,
+            sms,
+            _sms_directory: directory,
+        };
+        world.model.has_history = plan.has_history;
+        let mut accounts = BTreeMap::new();
+        for (user, sdk) in [ANN, ANN, BOB, BOB, CAROL].into_iter().zip(plan.sdks) {
+            let id = world.next_number();
+            let credentials = world.cluster.add_device(user, &format!("d{id}")).await?;
+            let phone = world.open(id, sdk, Some(&credentials)).await?;
+            accounts.insert(user, credentials);
+            world.phones.insert(id, phone);
+            world.model.link(id, user);
+            world.trace.push(format!("{id} is {user} on {sdk:?}"));
+        }
+        for credentials in accounts.values() {
+            let account = account_client(&world.cluster, credentials)?;
+            account.set_registration_lock(LOCK, "").await?;
+        }
+        create_group(&world.cluster, &accounts[ANN]).await?;
+        world.model.members.insert(ANN);
+        world.model.rename("Group");
+        world.model.add_member(BOB);
+        Ok(world)
+    }
+
+    /// Returns a number that is unique within the run.
+    pub(super) fn next_number(&mut self) -> usize {
+        self.counter += 1;
+        self.counter
+    }
+
+    /// Starts a device with an empty store.
+    pub(super) async fn open(
+        &self,
+        id: DeviceId,
+        sdk: Sdk,
+        credentials: Option<&Credentials>,
+    ) -> Result<Phone> {
+        let link = Link::start(&sdk.url(&self.cluster)).await?;
+        let store = self.cluster.directory().join(format!("{id}.db"));
+        Ok(Phone {
+            device: Device::open(sdk, &store, &link.url, credentials).await?,
+            link,
+            sdk,
+            store,
+        })
+    }
+
+    pub(super) fn phone(&mut self, id: DeviceId) -> &mut Phone {
+        self.phones.get_mut(&id).expect("the device exists")
+    }
+
+    pub(super) async fn go_offline(&mut self, id: DeviceId) -> Result<()> {
+        self.model.go_offline(id);
+        self.phone(id).link.set_mode(Mode::Cut);
+        self.eventually(async |world| {
+            let is_connected = world.phone(id).device.is_connected().await?;
+            ensure!(!is_connected, "device {id} is still connected");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Connects a device, and waits until the server has handled its outbox.
+    pub(super) async fn go_online(&mut self, id: DeviceId) -> Result<()> {
+        self.model.go_online(id);
+        self.phone(id).link.set_mode(Mode::Open);
+        self.phone(id).device.reconnect().await?;
+        self.settle().await
+    }
+
+    /// Replaces the marker's client, which does not know that a restore has lost its producer.
+    pub(super) fn reconnect_marker(&mut self) -> Result<()> {
+        self.marker_client = connect_marker(&self.cluster, &self.marker_credentials)?;
+        Ok(())
+    }
+
+    /// Waits until the online devices have received and acknowledged what was queued for them, and
+    /// have emptied their outboxes.
+    pub(super) async fn settle(&mut self) -> Result<()> {
+        // A device knows what to resend only once it has a session.
+        self.pass_marker().await?;
+        self.flush().await
+    }
+
+    /// Waits until the server has answered the online devices' outboxes.
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        for id in self.online_devices() {
+            self.eventually(async |world| {
+                let count = world.phone(id).device.pending_count().await?;
+                ensure!(count == 0, "device {id} has {count} unsent messages");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the online devices agree with the model.
+    pub(super) async fn check(&mut self, includes_files: bool) -> Result<()> {
+        for id in self.online_devices() {
+            self.eventually(async |world| {
+                let device = &mut world.phones.get_mut(&id).context("no such device")?.device;
+                compare(&world.model, id, device).await?;
+                if includes_files {
+                    compare_files(&world.model, id, device).await?;
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Retries until `attempt` succeeds. At the timeout, returns its last error.
+    pub(super) async fn eventually<T>(
+        &mut self,
+        mut attempt: impl AsyncFnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let result = attempt(self).await;
+            if result.is_ok() || Instant::now() > deadline {
+                return result;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn online_devices(&self) -> Vec<DeviceId> {
+        let devices = self.model.devices.iter();
+        let online = devices.filter(|(_, device)| device.is_online);
+        online.map(|(id, _)| *id).collect()
+    }
+
+    async fn pass_marker(&mut self) -> Result<()> {
+        let marker = format!("marker {}", self.next_number());
+        let mut users: Vec<_> = (self.online_devices().iter())
+            .map(|id| self.model.devices[id].user)
+            .collect();
+        users.sort_unstable();
+        users.dedup();
+        let client = &self.marker_client;
+        let deliveries = users.into_iter().map(async |user| {
+            let handle = client.send(user, marker.clone(), SendOptions::default());
+            let response = handle.await?.await?;
+            anyhow::Ok(client.wait_status(&response, Status::Delivered).await?)
+        });
+        let deliveries = futures::future::try_join_all(deliveries);
+        with_timeout(STEP_TIMEOUT, "the marker's receipts", deliveries).await??;
+        for id in self.online_devices() {
+            self.eventually(async |world| {
+                let last = world.phone(id).device.messages(MARKER_SENDER, 1).await?;
+                let has_marker = last.iter().any(|message| message.text == marker);
+                ensure!(has_marker, "device {id} does not receive messages");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+fn connect_marker(cluster: &TestCluster, credentials: &Credentials) -> Result<Client> {
+    let mut options = cluster.client_options(credentials);
+    options.watch = true;
+    Ok(Client::connect(options)?)
+}
+
+/// Creates the group at its fixed address. The clients would choose a random one.
+async fn create_group(cluster: &TestCluster, owner: &Credentials) -> Result<()> {
+    let mut request = tonic::Request::new(CreateGroupRequest {
+        group: GROUP.into(),
+        name: "Group".into(),
+        members: vec![BOB.into()],
+    });
+    let authorization = basic_auth_header(owner).parse()?;
+    request
+        .metadata_mut()
+        .insert("authorization", authorization);
+    let mut client = AccountsClient::connect(Sdk::Native.url(cluster)).await?;
+    client.create_group(request).await?;
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! Devices that run the native SDK or the TypeScript SDK, behind one interface.
+
+mod account;
+mod chats;
+mod views;
+
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use roost_test_harness::test_cluster::{TestCluster, with_timeout};
+use roost_client::Credentials;
+use roost_sdk::{Options, Roost};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+pub(crate) use self::account::TransferStep;
+pub(crate) use self::chats::{Revision, Setting};
+pub(crate) use self::views::{Shown, ShownChat};
+use crate::STEP_TIMEOUT;
+use crate::doc_examples::project_root;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sdk {
+    Native,
+    TypeScript,
+}
+
+/// A running device. Dropping it stops the device at once.
+pub(crate) enum Device {
+    Native(Roost),
+    TypeScript(Box<Script>),
+}
+
+/// A process that runs `tests/browser/sdk_device.mjs`.
+pub(crate) struct Script {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+}
+
+impl Sdk {
+    /// Returns the URL at which this SDK reaches the first node.
+    pub(crate) fn url(self, cluster: &TestCluster) -> String {
+        match self {
+            Self::Native => cluster.local.client_urls().remove(0),
+            Self::TypeScript => cluster.local.node(1).web_url(),
+        }
+    }
+}
+
+impl Device {
+    /// Starts a device with a new store that is connected to the first node.
+    pub(crate) async fn start(
+        sdk: Sdk,
+        cluster: &TestCluster,
+        credentials: &Credentials,
+    ) -> Result<Self> {
+        let name = format!("{}-{}.db", credentials.user, credentials.device);
+        let store = cluster.directory().join(name);
+        Self::open(sdk, &store, &sdk.url(cluster), Some(credentials)).await
+    }
+
+    /// Opens a store, and signs in if there are `credentials`.
+    pub(crate) async fn open(
+        sdk: Sdk,
+        store: &Path,
+        url: &str,
+        credentials: Option<&Credentials>,
+    ) -> Result<Self> {
+        let credentials = credentials.map(serde_json::to_string).transpose()?;
+        if sdk == Sdk::TypeScript {
+            let script = Script::start(store, url, credentials)?;
+            return Ok(Self::TypeScript(Box::new(script)));
+        }
+        let options = Options {
+            path: store.display().to_string(),
+            servers: vec![url.to_owned()],
+            storage_key: vec![7; 32],
+            ..Options::default()
+        };
+        let roost = Roost::open(options).await?;
+        if let Some(json) = credentials {
+            roost.sign_in_with_credentials(json).await?;
+        }
+        Ok(Self::Native(roost))
+    }
+
+    /// Stops the device without warning, and waits until its store is free.
+    pub(crate) async fn kill(&mut self) -> Result<()> {
+        match self {
+            Self::Native(roost) => roost.pause().await?,
+            Self::TypeScript(script) => script.process.kill().await?,
+        }
+        Ok(())
+    }
+}
+
+impl Script {
+    fn start(store: &Path, url: &str, credentials: Option<String>) -> Result<Self> {
+        let mut process = Command::new("node")
+            .current_dir(project_root())
+            .args(["--no-warnings", "tests/browser/sdk_device.mjs"])
+            .arg(store)
+            .arg(url)
+            .args(credentials)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context("this test requires Node.js")?;
+        let output = BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
+        Ok(Self { process, output })
+    }
+
+    /// Runs a command. `call` is its name followed by its arguments.
+    async fn call(&mut self, call: Value) -> Result<Value> {
+        let input = self.process.stdin.as_mut().context("stdin is not piped")?;
+        input.write_all(format!("{call}\n").as_bytes()).await?;
+        let line = with_timeout(STEP_TIMEOUT, "the SDK", self.output.next_line()).await??;
+        let mut result: Value = serde_json::from_str(&line.context("the SDK has exited")?)?;
+        ensure!(result["error"].is_null(), "{}", result["error"]);
+        Ok(result["value"].take())
+    }
+
+    async fn run(&mut self, call: Value) -> Result<()> {
+        self.call(call).await.map(drop)
+    }
+
+    async fn list(&mut self, call: Value) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.call(call).await?)?)
+    }
+}
+
+/// Returns a string, or an empty one for any other value.
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
