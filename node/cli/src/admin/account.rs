@@ -8,10 +8,10 @@ use roost_base::ids::UserId;
 use roost_client::{Code, Credentials, NewDevice};
 use roost_proto::admin::ExportedRow;
 
+use crate::admin::service_account;
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::user::message_output::{format_count, sanitize};
-use crate::admin::service_account;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

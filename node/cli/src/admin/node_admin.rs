@@ -11,9 +11,9 @@ use roost_proto::admin::{Node, Shard, ShardLoss, StatusResponse};
 use roost_proto::storage::NodeState;
 use serde_json::json;
 
+use crate::admin::status::{fault_tolerance_caution, problems};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::admin::status::{fault_tolerance_caution, problems};
 
 /// Interval between status polls while a node is leaving.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -155,7 +155,11 @@ async fn revoke(
         .await?
         .service
         .unwrap_or_default();
-    if existing.tokens.iter().all(|token| token.name != name) {
+    let existed = existing.tokens.iter().any(|token| token.name == name);
+    // An interrupted command may have revoked the token without logging that for a later restore.
+    let result = service.change(Some(Change::Revoke(name.clone())), server);
+    result.await?;
+    if !existed {
         let message = format!(
             "{0} has no token named {name}; if an earlier command removed it, nothing is left to \
              do. List its tokens with `roost account service {0}`",
@@ -163,9 +167,6 @@ async fn revoke(
         );
         return Err(Failure::new(Exit::Rejected, message));
     }
-    service
-        .change(Some(Change::Revoke(name.clone())), server)
-        .await?;
     Ok(format!("revoked token {name} for {}", service.user))
 }
 

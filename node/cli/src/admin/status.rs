@@ -167,7 +167,10 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         text += &format!("shard {shard} is adding a replica on {node}: {reason}\n");
     }
     if status.target_shards > 0 {
-        let (shards, target) = (crate::admin::shard::user_shard_count(status), status.target_shards);
+        let (shards, target) = (
+            crate::admin::shard::user_shard_count(status),
+            status.target_shards,
+        );
         text += &format!("shards are splitting: {shards} of {target}\n");
     }
     if status.moves_paused {

@@ -2,22 +2,26 @@
 //!
 //! The input is each node's [audit log](roost_base::audit_log). An operator can add lines for
 //! changes that users made themselves; such lines omit `time` and use a phone number as `account`.
-//! Log positions, not clocks, determine whether the backup includes a change. Every line gets a
-//! [`Verdict`].
+//!
+//! Every line gets a [`Verdict`]. A line is skipped only if the backup is known to include it, and
+//! applied only if it is known to be newer than the backup. Any other line is reported. Log
+//! positions decide this, except that only clocks can order two clusters.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use roost_base::audit_log;
 use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
 use roost_base::auth::{ClusterSecret, Hash};
-use roost_base::ids::{ShardId, UserId, validate_device_name};
+use roost_base::ids::{ShardId, UserId, UserRef, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
-    ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, RevokeTokens, RevokedTokens,
-    ServiceChange, SetBlocked, SetRegistrationLock, Suspend, Webhook,
+    BackupManifest, ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, RevokeTokens,
+    RevokedTokens, ServiceChange, SetBlocked, SetRegistrationLock, Suspend, Webhook,
 };
+use roost_state::shard::LEAP_DISTANCE_MIN;
 use roost_state::shard::read::Reader;
 
 /// Number of accounts read per page.
@@ -56,6 +60,8 @@ pub enum Verdict {
     Rejected,
     UnknownOutcome,
     OtherCluster,
+    BeforeRecovery,
+    AmbiguousDevice,
 }
 
 impl Verdict {
@@ -104,6 +110,14 @@ impl Verdict {
                 "NOT replayed: it comes from a different cluster than the backup and is not \
                  known to be newer"
             }
+            Self::BeforeRecovery => {
+                "NOT replayed: its shard was recovered later, which may have undone it; check the \
+                 account"
+            }
+            Self::AmbiguousDevice => {
+                "NOT replayed: no device had this name when the command ran, but one in the \
+                 backup does; remove it unless it was renamed"
+            }
         }
     }
 }
@@ -121,10 +135,15 @@ impl Replay {
             .zip(text.lines())
             .filter(|(_, raw_line)| !raw_line.trim().is_empty())
         {
-            let line = parse(text).with_context(|| format!("{file}, line {number}"))?;
+            let mut line = parse(text).with_context(|| format!("{file}, line {number}"))?;
             let requests =
                 open_requests.entry((line.command, line.account.clone(), line.name.clone()));
             let requests = requests.or_default();
+            // An interrupted removal may have taken effect, so that its repeat finds no device.
+            if line.outcome.is_some() && line.device.is_none() {
+                let mut earlier_requests = requests.iter().rev();
+                line.device = earlier_requests.find_map(|index| self.0[*index].line.device);
+            }
             if let Some(request) = line.outcome.as_ref().and_then(|_| requests.pop()) {
                 self.0[request].verdict = Verdict::NotNeeded;
             }
@@ -165,48 +184,114 @@ impl Replay {
         }
     }
 
-    /// Returns the indexes of the lines whose changes may be missing from a shard's backup, in the
-    /// order in which to [`run`] them. The backup has `shards` shards, and this one ends at `end`.
+    /// Returns, for each of the backup's shards, the indexes of the lines to [`run`], in order.
     /// Also sets the verdict of the lines that must not be replayed.
-    pub(crate) fn select(&mut self, end: &Position, shards: u32) -> Vec<usize> {
-        let (mut pending, mut seen) = (Vec::new(), HashSet::new());
-        let entries = self.0.iter_mut().enumerate();
-        for (index, entry) in entries.filter(|(_, it)| it.verdict == Verdict::NoAccount) {
-            let line = &entry.line;
-            let mut positions = line.replayed_at.iter().chain(position(line));
-            // A shard that split off after the backup has higher terms than its ancestor had.
-            let backup_shard = |pos: &Position| ShardId(pos.shard).or_ancestor(shards).0;
-            if positions.clone().any(|pos| backup_shard(pos) != end.shard) {
-                continue;
-            }
-            let is_older = |pos: &&Position| (pos.term, pos.index) <= (end.term, end.index);
-            let is_included = positions
-                .clone()
-                .filter(is_older)
-                .any(|pos| pos.cluster == end.cluster);
-            // Logs can overlap, and a restored cluster's log contains copies of the replayed lines.
-            let is_duplicate = position(line).is_some_and(|pos| {
-                !seen.insert((
-                    pos.clone(),
-                    line.command,
-                    line.account.clone(),
-                    line.name.clone(),
-                ))
-            });
-            if is_included || is_duplicate {
-                entry.verdict = Verdict::NotNeeded;
-            } else if positions.any(|pos| is_older(&pos)) {
-                entry.verdict = Verdict::OtherCluster;
-            } else {
-                pending.push(index);
+    pub(crate) fn select(&mut self, backup: &BackupManifest) -> Vec<Vec<usize>> {
+        let mut pending = Vec::from_iter(0..self.0.len());
+        pending.retain(|index| self.0[*index].verdict == Verdict::NoAccount);
+        // Logs can overlap, and a restored cluster's log contains copies of the replayed lines. Any
+        // copy can prove that the backup includes the change.
+        let mut handled = HashSet::new();
+        for index in &pending {
+            let line = &self.0[*index].line;
+            if exclusion(line, backup) == Some(Verdict::NotNeeded) {
+                handled.extend(identity(line));
             }
         }
-        // Lines without a position come last.
-        pending.sort_by_key(|index| {
-            position(&self.0[*index].line).map_or((u64::MAX, 0), |pos| (pos.term, pos.index))
+        pending.retain(|index| {
+            let Entry { line, verdict, .. } = &mut self.0[*index];
+            let is_duplicate = identity(line).is_some_and(|it| !handled.insert(it));
+            let excluded = is_duplicate.then_some(Verdict::NotNeeded);
+            *verdict = (excluded.or_else(|| exclusion(line, backup))).unwrap_or(*verdict);
+            *verdict == Verdict::NoAccount
         });
-        pending
+        self.sort(&mut pending, &backup.cluster_id);
+        let lines_of = |shard| {
+            let may_concern = |index: &usize| may_concern(&self.0[*index].line, backup, shard);
+            pending.iter().copied().filter(may_concern).collect()
+        };
+        let shards = (0..backup.shards.len() as u32).map(ShardId);
+        shards.map(lines_of).collect()
     }
+
+    /// Sorts by cluster, and then by position. The backup's cluster comes first, and the others
+    /// follow in the order of their first lines. Lines without a position come last.
+    fn sort(&self, indexes: &mut [usize], first_cluster: &str) {
+        let mut start_times = BTreeMap::from([(first_cluster, "")]);
+        for line in indexes.iter().map(|index| &self.0[*index].line) {
+            if let Some(position) = position(line) {
+                let start_time = start_times.entry(&position.cluster).or_insert(&line.time);
+                *start_time = (*start_time).min(&line.time);
+            }
+        }
+        indexes.sort_by_key(|index| {
+            let position = position(&self.0[*index].line);
+            let key = position.map(|it| (start_times[&*it.cluster], it.term, it.index));
+            (key.is_none(), key)
+        });
+    }
+}
+
+/// Returns the fields that all copies of a logged change share.
+fn identity(line: &AuditRecord) -> Option<(Position, Action, String, String)> {
+    let position = position(line)?.clone();
+    Some((
+        position,
+        line.command,
+        line.account.clone(),
+        line.name.clone(),
+    ))
+}
+
+/// Returns the position at which a change first took effect, or `None` if an operator has just
+/// written the line.
+fn origin(line: &AuditRecord) -> Option<&Position> {
+    position(line).or(line.replayed_at.as_ref())
+}
+
+/// Returns the reason why a line must not be replayed onto a backup, if any.
+fn exclusion(line: &AuditRecord, backup: &BackupManifest) -> Option<Verdict> {
+    let origin = origin(line)?;
+    let is_same_cluster = |position: &Position| position.cluster == backup.cluster_id;
+    if line.replayed_at.as_ref().is_some_and(is_same_cluster) {
+        return Some(Verdict::NotNeeded);
+    }
+    // A shard that split off after the backup has higher terms than its ancestor had.
+    let shard = ShardId(origin.shard).or_ancestor(backup.shards.len() as u32);
+    let Some(end) = backup.shards.get(shard.0 as usize) else {
+        return Some(Verdict::Rejected);
+    };
+    let is_past_end = (origin.term, origin.index) > (end.term, end.index);
+    if is_same_cluster(origin) {
+        // A recovery skips terms, and drops an unknown number of entries before them.
+        let is_recovered = end.term.saturating_sub(origin.term) >= LEAP_DISTANCE_MIN / 2;
+        return match (is_past_end, is_recovered) {
+            (true, _) => None,
+            (false, true) => Some(Verdict::BeforeRecovery),
+            (false, false) => Some(Verdict::NotNeeded),
+        };
+    }
+    // Each restore skips a random number of terms, so a higher term alone proves nothing.
+    let is_later = match humantime::parse_rfc3339(&line.time) {
+        Ok(time) => {
+            let restored_ms = backup.restores.last().map_or(0, |it| it.restored_ms);
+            time > UNIX_EPOCH + Duration::from_millis(backup.time_ms.max(restored_ms))
+        }
+        // An operator's line has no time. Its index is the end of the backup that it was applied to.
+        Err(_) => origin.index >= end.index,
+    };
+    (!(is_past_end && is_later)).then_some(Verdict::OtherCluster)
+}
+
+/// Whether a line's account may be in one of the backup's shards.
+fn may_concern(line: &AuditRecord, backup: &BackupManifest, shard: ShardId) -> bool {
+    origin(line).is_none_or(|origin| {
+        let logged_shard = ShardId(origin.shard).or_ancestor(backup.shards.len() as u32);
+        // Another cluster may have had fewer shards than the backup.
+        let mut ancestors = std::iter::successors(shard.parent(), |it| it.parent());
+        shard == logged_shard
+            || (origin.cluster != backup.cluster_id && ancestors.any(|it| it == logged_shard))
+    })
 }
 
 /// Replays lines for the accounts of one shard, and returns their verdicts. `apply` applies a
@@ -235,7 +320,7 @@ pub(crate) fn run(
             _ => return Ok(without_account),
         };
         // An earlier line may have erased the account.
-        let Some(row) = shard.user(user)?.filter(|row| !row.removed) else {
+        let Some(row) = shard.user(UserRef::new(user))?.filter(|row| !row.removed) else {
             return Ok(without_account);
         };
         let has_device = row.devices.iter().any(|it| match line.device {
@@ -244,6 +329,14 @@ pub(crate) fn run(
         });
         line.account = audit_log::audit_id(secret, user);
         Ok(match line.command {
+            // The logged command found no device to remove.
+            Action::RemoveDevice if line.device.is_none() && line.outcome.is_some() => {
+                if has_device {
+                    Verdict::AmbiguousDevice
+                } else {
+                    Verdict::NotNeeded
+                }
+            }
             Action::RemoveDevice if !has_device => Verdict::NoDevice,
             _ if apply(command)? => verdict,
             _ => Verdict::Rejected,
@@ -296,9 +389,9 @@ fn parse(text: &str) -> Result<AuditRecord> {
             | Action::Unlock
     );
     ensure!(
-        line.name.is_empty() || !applies_to_whole_account,
-        "this command applies to the whole account and does not take a `name`; to remove a \
-         single device, use remove-device"
+        (line.name.is_empty() && line.device.is_none()) || !applies_to_whole_account,
+        "this command applies to the whole account and does not take a `name` or `device`; to \
+         remove a single device, use remove-device"
     );
     if replay_command(&line, "", &ClusterSecret::default()).is_some() {
         ensure!(
@@ -392,4 +485,106 @@ fn replay_command(
         | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };
     Some((Some(command), Verdict::Replayed))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_proto::storage::ShardManifest;
+    use roost_proto::v1::RestoreInfo;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const RESTORED_TERMS: [u64; 2] = [1 << 37, 1 << 38];
+
+    fn at(cluster: &str, term: u64, index: u64) -> Value {
+        json!({"cluster": cluster, "shard": 0, "term": term, "index": index})
+    }
+
+    fn done(second: u64, command: &str, position: Value) -> Value {
+        let time = format!("1970-01-01T00:00:{second:02}.000Z");
+        json!({"time": time, "command": command, "account": "#1", "outcome": {"done": position}})
+    }
+
+    fn backup(cluster: &str, second: u64, term: u64, shards: usize) -> BackupManifest {
+        let end = ShardManifest {
+            term,
+            index: 10,
+            ..ShardManifest::default()
+        };
+        BackupManifest {
+            cluster_id: cluster.to_owned(),
+            time_ms: second * 1_000,
+            shards: vec![end; shards],
+            ..BackupManifest::default()
+        }
+    }
+
+    fn load(lines: &[&Value]) -> Replay {
+        let mut replay = Replay::default();
+        let lines = Vec::from_iter(lines.iter().map(ToString::to_string));
+        replay.add("log", &lines.join("\n")).unwrap();
+        replay
+    }
+
+    /// Clusters `b` and `c` are restored from the same backup of `a`, in that order.
+    #[test]
+    fn result_depends_neither_on_random_terms_nor_on_the_order_of_logs() {
+        let [low, high] = RESTORED_TERMS;
+        for (b_term, c_term) in [(low, high), (high, low)] {
+            let resume = done(10, "resume", at("b", b_term, 30));
+            let mut copy = resume.clone();
+            copy["replayed_at"] = at("c", c_term, 10);
+            let suspend = done(30, "suspend", at("c", c_term, 11));
+            // The backup's time is a lower bound, and may precede the restore.
+            let mut of_c = backup("c", 5, c_term + 1, 1);
+            of_c.restores.push(RestoreInfo {
+                restored_ms: 20_000,
+                ..RestoreInfo::default()
+            });
+            for lines in [[&resume, &copy, &suspend], [&suspend, &copy, &resume]] {
+                let mut replay = load(&lines);
+                assert!(replay.select(&of_c)[0].is_empty());
+                assert!(replay.0.iter().all(|it| it.verdict == Verdict::NotNeeded));
+
+                let mut replay = load(&lines);
+                let indexes = replay.select(&backup("a", 1, 1, 1)).remove(0);
+                let commands = indexes.iter().map(|index| replay.0[*index].line.command);
+                assert!(commands.eq([Action::Resume, Action::Suspend]));
+            }
+            let mut replay = load(&[&resume]);
+            assert!(replay.select(&of_c)[0].is_empty());
+            assert_eq!(replay.0[0].verdict, Verdict::OtherCluster);
+        }
+    }
+
+    #[test]
+    fn line_from_a_smaller_cluster_reaches_every_shard_that_may_have_the_account() {
+        let mut line = done(10, "remove-account", at("b", RESTORED_TERMS[0], 5));
+        line["outcome"]["done"]["shard"] = 1.into();
+        let selected = load(&[&line]).select(&backup("a", 1, 1, 8));
+        let counts = Vec::from_iter(selected.iter().map(Vec::len));
+        assert_eq!(counts, [0, 1, 0, 1, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn line_that_a_recovery_may_have_undone_is_reported() {
+        let mut replay = load(&[&done(1, "suspend", at("a", 3, 5))]);
+        replay.select(&backup("a", 9, LEAP_DISTANCE_MIN + 2, 1));
+        assert_eq!(replay.0[0].verdict, Verdict::BeforeRecovery);
+    }
+
+    #[test]
+    fn repeated_removal_inherits_the_device_of_the_interrupted_one() {
+        let mut outcome = done(2, "remove-device", at("a", 1, 11));
+        outcome["name"] = "phone".into();
+        let mut repeat = outcome.clone();
+        repeat["outcome"] = Value::Null;
+        let mut interrupted = repeat.clone();
+        interrupted["device"] = 7.into();
+        let replay = load(&[&interrupted, &repeat, &outcome]);
+        assert_eq!(replay.0[2].line.device, Some(7));
+    }
 }

@@ -395,6 +395,7 @@ fn replay_rejects_invalid_lines() {
         r#"{"command":"remove-acount","account":"+4915100000001"}"#,
         r#"{"command":"remove-account"}"#,
         r#"{"command":"remove-account","account":"+4915100000001","name":"tablet"}"#,
+        r#"{"command":"remove-account","account":"+4915100000001","device":2}"#,
         "",
         r#"{"command":"remove-device","account":"+4915100000001"}"#,
         r#"{"command":"block","account":"+4915100000001","peer":"+4915100000002"}"#,

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::output::{self, Output, format_summary, format_throughput};
 use super::{SelectionArgs, to_failure, with_progress};
 use crate::exit_code::{Exit, Failure};
-use crate::user::message_output::{format_count, format_time};
 use crate::server::node::Settings;
+use crate::user::message_output::{format_count, format_time};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -40,6 +40,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let (config, started_at) = (args.settings.load()?, Instant::now());
+    node::reserve_for_restore(&config).map_err(to_failure)?;
     let mut replay = Replay::default();
     for path in &args.replay {
         let file = path.display().to_string();
@@ -105,10 +106,13 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         ", except those that were replayed"
     };
     let next_step = if config.cluster.restore {
-        "The nodes are now serving"
+        "The nodes are now serving".to_owned()
     } else {
-        "Start this node with the same settings, then start any other nodes with empty data \
-         directories"
+        format!(
+            "Start this node with the same settings (data_dir {}), then start any other nodes with \
+             empty data directories",
+            config.data_dir.display()
+        )
     };
     output.print_line(format!(
         "All changes since {} have been rolled back{replay_hint}: removed devices, erased \

@@ -42,7 +42,11 @@ impl Auditor {
         user: Option<&UserId>,
         name: &str,
     ) -> Result<(), Error> {
-        let result = self.write_line(self.record(command, user, name)).await;
+        self.write_request(self.record(command, user, name)).await
+    }
+
+    async fn write_request(&self, line: AuditRecord) -> Result<(), Error> {
+        let result = self.write_line(line).await;
         result.map_err(|reason| audit_log_error("was not executed", &reason))
     }
 
@@ -60,7 +64,11 @@ impl Auditor {
             let mut devices = self.account(user).await?.devices.into_iter();
             device = devices.find(|it| it.name == name).map(|it| it.device);
         }
-        self.audit(command, Some(user), name).await?;
+        let request = AuditRecord {
+            device,
+            ..self.record(command, Some(user), name)
+        };
+        self.write_request(request).await?;
         let result = change.await;
         let (outcome, revoked_tokens) = match &result {
             Ok(_) => (

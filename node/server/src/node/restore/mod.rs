@@ -22,7 +22,6 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use prost::Message as _;
-use roost_base::audit_log::Position;
 use roost_base::config::Config;
 use roost_base::ids::NodeId;
 use roost_cluster::context::system_wall_clock;
@@ -107,6 +106,25 @@ pub async fn restore(
     result.context("the restore is incomplete; fix the cause and run the command again")
 }
 
+/// Marks the local data directory, so that a node waits for the restore instead of creating an
+/// empty cluster. Call this before anything that can fail. Does nothing if `cluster.restore` is set.
+///
+/// # Errors
+/// Fails if the directory is not empty or not writable.
+pub fn reserve_for_restore(config: &Config) -> Result<()> {
+    if config.cluster.restore {
+        return Ok(());
+    }
+    let directory = config.data_dir.display();
+    ensure!(
+        Target::is_waiting_in(&config.data_dir)
+            || is_empty(&config.data_dir).with_context(|| format!("failed to read {directory}"))?,
+        "{directory} is not empty; a backup can only be restored into a new data directory"
+    );
+    super::create_data_dir(&config.data_dir)?;
+    Target::wait_in(&config.data_dir)
+}
+
 /// Checks that the backup can be restored into the local data directory.
 async fn check_before_writing(
     config: &Config,
@@ -114,12 +132,8 @@ async fn check_before_writing(
     options: &RestoreOptions,
 ) -> Result<()> {
     super::check_cpu_features()?;
-    let (directory, manifest) = (config.data_dir.display(), &backup.manifest);
-    ensure!(
-        Target::is_waiting_in(&config.data_dir)
-            || is_empty(&config.data_dir).with_context(|| format!("failed to read {directory}"))?,
-        "{directory} is not empty; a backup can only be restored into a new data directory"
-    );
+    reserve_for_restore(config)?;
+    let manifest = &backup.manifest;
     let shards = manifest.shards.len() as u32;
     target::check_compatible(
         config,
@@ -127,9 +141,6 @@ async fn check_before_writing(
         shards,
         manifest.replication_factor,
     )?;
-    // From here on, a node must not create an empty cluster in this directory.
-    super::create_data_dir(&config.data_dir)?;
-    Target::wait_in(&config.data_dir)?;
     let damage = backup.verify().await.context("nothing was restored")?;
     let file_count = damage.files.len();
     if let Some(first_error) = damage.snapshots.into_iter().next() {
@@ -233,14 +244,9 @@ fn shard_requests(
     options: &RestoreOptions,
 ) -> Result<(Vec<RestoreShard>, Vec<Vec<usize>>)> {
     let manifest = &backup.manifest;
+    let mut selected = replay.select(manifest);
     let requests = manifest.shards.iter().enumerate().map(|(number, shard)| {
-        let end = Position {
-            cluster: manifest.cluster_id.clone(),
-            shard: number as u32,
-            term: shard.term,
-            index: shard.index,
-        };
-        let indexes = replay.select(&end, manifest.shards.len() as u32);
+        let indexes = std::mem::take(&mut selected[number]);
         let lines = indexes.iter().map(|index| &replay.entries()[*index].line);
         let request = RestoreShard {
             cluster_id: String::new(),
@@ -275,6 +281,11 @@ fn existing_cluster(states: &[RestoreResponse], digest: &Bytes) -> Result<Option
              empty data directories",
             node.unwrap_or_default().name,
             plan.cluster_id
+        );
+        ensure!(
+            cluster_id.as_ref().is_none_or(|id| *id == plan.cluster_id),
+            "the nodes were restored separately, and have formed different clusters; stop them, \
+             empty their data directories, and start them with cluster.restore"
         );
         cluster_id = Some(plan.cluster_id);
     }
@@ -355,7 +366,7 @@ impl Node {
                     sleep(RETRY_INTERVAL).await;
                 }
                 Err(ConnectError::Rejected { reason, .. }) => bail!("{address}: {reason}"),
-                result => return Ok(result?),
+                result => return result.with_context(|| format!("node {address}")),
             }
         }
     }
