@@ -145,9 +145,17 @@ impl Health {
     /// Returns warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let disk_warning =
-            "free disk space or inodes are below the reserve; new messages are rejected";
-        let disk_warning = self.disk_low().then(|| disk_warning.to_owned());
+        let disk_warning = if self.disk_low() {
+            Some("free disk space or inodes are below the reserve; new messages are rejected")
+        } else if self.file_space_low() {
+            Some(
+                "free disk space or inodes are below twice storage.disk_reserve_percent; the node \
+                 stores no more user files, which blocks repairs and replica moves",
+            )
+        } else {
+            None
+        };
+        let disk_warning = disk_warning.map(str::to_owned);
         let (by_subject, rebuild) = (
             self.warnings_by_subject.lock(),
             self.rebuild_progress.lock(),

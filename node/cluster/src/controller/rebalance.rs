@@ -194,7 +194,14 @@ impl Rebalancer {
         } else {
             planner::next_moves(&input)
         };
+        // Replica counts are uneven halfway through a doubling, and a move would delay its shard's
+        // split. If a node is short of space, the doubling may need the moves, however.
+        let postpones_balancing = placement.target_shards > placement.shards
+            && view.nodes.iter().all(|node| node.accepts_replicas);
         for (planned_move, reason) in next_moves {
+            if postpones_balancing && reason == Reason::Balance {
+                continue;
+            }
             if let Some(start) = start_command(placement, &planned_move, reason) {
                 let (shard, node) = (planned_move.shard, planned_move.to);
                 self.submit_change(command::Command::StartMove(start))

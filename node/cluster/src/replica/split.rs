@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::peer::{PrepareSplit, PrepareSplitResponse};
 use roost_proto::storage::{LocalReplica, ReplicaState};
@@ -15,6 +16,30 @@ use super::{Error, Replicas};
 
 /// Time for which one request advances the copy.
 const COPY_TIME: Duration = Duration::from_millis(500);
+
+/// Interval at which a copy checks whether an earlier one has finished.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Gives the node's rate limit to the copy that is needed first. Shards split in order, so equal
+/// shares would leave the other nodes of the next shard idle.
+#[derive(Default)]
+pub(super) struct CopyOrder(Mutex<Option<(ShardId, Instant)>>);
+
+impl CopyOrder {
+    /// Whether no earlier child has been copied recently. If so, later ones wait for this one.
+    fn claim(&self, child: ShardId) -> bool {
+        let mut first = self.0.lock();
+        let is_first = first.is_none_or(|(id, at)| child <= id || at.elapsed() > COPY_TIME);
+        if is_first {
+            *first = Some((child, Instant::now()));
+        }
+        is_first
+    }
+
+    fn release(&self, child: ShardId) {
+        self.0.lock().take_if(|(id, _)| *id == child);
+    }
+}
 
 impl Replicas {
     /// Returns the number of user shards as far as this node knows. It exceeds the count in the
@@ -52,6 +77,7 @@ impl Replicas {
             }
             let step = replica.group().prepare_split(child);
             let Some(bytes) = step.map_err(|error| replica.handle_read_error(error))? else {
+                self.copy_order.release(child);
                 let (synced, wait) = oneshot::channel();
                 self.context
                     .syncer
@@ -61,6 +87,10 @@ impl Replicas {
             };
             self.snapshot_throttle().wait(bytes).await;
             tokio::task::yield_now().await;
+            // Each request takes at least one step, so that the copy is not discarded.
+            while !self.copy_order.claim(child) && started_at.elapsed() < COPY_TIME {
+                tokio::time::sleep(TURN_POLL_INTERVAL).await;
+            }
         }
         Ok(PrepareSplitResponse { is_complete: false })
     }
