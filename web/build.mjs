@@ -1,6 +1,6 @@
-// Builds the SDK and the web app: `node build.mjs OUTPUT-DIRECTORY`. Nodes serve both, so clients
-// get the SDK version that matches the cluster: `client.js` and `roost-chat.js` for pages, and
-// `roost-client-VERSION.tgz` for npm.
+// Builds the SDK and the web app. Run `node web/build.mjs OUTPUT-DIRECTORY` in the repository root.
+// Nodes serve both, so clients get the SDK version that matches the cluster: `client.js` and
+// `roost-chat.js` for pages, and `roost-sdk-js-VERSION.tgz` for npm.
 import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
@@ -9,19 +9,20 @@ import { brotliCompressSync, gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
 import { buildElement } from './build_element.mjs'
 
+const SDK = 'clients/typescript'
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 /** Chunks that are not precached, because few visits need them. */
 const ON_DEMAND = /^(history|qr_code|recorder|player|media_info|emoji_grid)-/
 
 const [, , outdir = 'node_modules/.chat'] = process.argv
-const binDirectory = join(import.meta.dirname, 'node_modules/.bin')
+const binDirectory = join(import.meta.dirname, '../node_modules/.bin')
 const env = { ...process.env, PATH: `${binDirectory}:${process.env.PATH}` }
 const run = (command, args, cwd = '.') =>
   execFileSync(join(binDirectory, command), args, { cwd, env, stdio: 'inherit' })
 
-run('buf', ['generate'], 'client')
-for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', project])
+run('buf', ['generate'], SDK)
+for (const project of [`${SDK}/src/core`, SDK, 'web']) run('tsc', ['-p', project])
 
 rmSync(outdir, { recursive: true, force: true })
 mkdirSync(outdir, { recursive: true })
@@ -36,20 +37,20 @@ const moduleOptions = {
   define,
 }
 await build({
-  entryPoints: { main: 'chat/src/main.tsx' },
+  entryPoints: { main: 'web/src/main.tsx' },
   outdir,
   ...moduleOptions,
   splitting: true,
 })
 await build({
-  entryPoints: { main: 'chat/src/style/main.css' },
+  entryPoints: { main: 'web/src/style/main.css' },
   outdir,
   bundle: true,
   minify: true,
   logLevel: 'warning',
 })
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest'])
-  cpSync(`chat/${file}`, join(outdir, file))
+  cpSync(`web/${file}`, join(outdir, file))
 const appFiles = readdirSync(outdir)
 const onDemand = appFiles.filter((file) => ON_DEMAND.test(file))
 const precached = appFiles.filter((file) => !onDemand.includes(file))
@@ -61,44 +62,44 @@ const files = Object.fromEntries(
   ]),
 )
 await build({
-  entryPoints: { worker: 'chat/src/cache_worker.ts' },
+  entryPoints: { worker: 'web/src/cache_worker.ts' },
   outdir,
   bundle: true,
   minify: true,
   define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files, onDemand }) },
   logLevel: 'warning',
 })
-await build({ entryPoints: { client: 'client/src/index.ts' }, outdir, ...moduleOptions })
+await build({ entryPoints: { client: `${SDK}/src/index.ts` }, outdir, ...moduleOptions })
 await build({
-  entryPoints: { push: 'chat/src/push_worker.ts' },
+  entryPoints: { push: 'web/src/push_worker.ts' },
   outdir,
   ...moduleOptions,
   format: 'iife',
 })
-rmSync('client/dist', { recursive: true, force: true })
-run('tsc', ['-p', 'tsconfig.dist.json'], 'client')
+rmSync(`${SDK}/dist`, { recursive: true, force: true })
+run('tsc', ['-p', 'tsconfig.dist.json'], SDK)
 // Bundle these two modules with their dependencies, because they use only a few functions from
 // them.
-const modulesToBundle = ['client/dist/app_ids.js', 'client/dist/core/image_headers.js']
+const modulesToBundle = [`${SDK}/dist/app_ids.js`, `${SDK}/dist/core/image_headers.js`]
 await build({
   entryPoints: modulesToBundle,
-  outdir: 'client/dist',
+  outdir: `${SDK}/dist`,
   allowOverwrite: true,
   bundle: true,
   format: 'esm',
   logLevel: 'warning',
 })
 await buildElement(join(outdir, 'roost-chat.js'))
-cpSync(join(outdir, 'roost-chat.js'), 'client/dist/roost-chat.js')
-cpSync('chat/src/element/roost-chat.d.ts', 'client/dist/roost-chat.d.ts')
+cpSync(join(outdir, 'roost-chat.js'), `${SDK}/dist/roost-chat.js`)
+cpSync('web/src/element/roost-chat.d.ts', `${SDK}/dist/roost-chat.d.ts`)
 const packOutput = execFileSync(
   'npm',
   ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(outdir)],
-  { cwd: 'client', env },
+  { cwd: SDK, env },
 )
 // Also publish under a fixed name. Lockfiles should use the versioned name, because the content
 // under that name never changes: a cluster upgrade either keeps the file or removes it.
-cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-client.tgz'))
+cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-sdk-js.tgz'))
 
 const firstLoadBytes = { br: 0, gz: 0 }
 for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz'))) {

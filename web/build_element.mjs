@@ -18,11 +18,11 @@ export async function buildElement(outfile) {
   const commonOptions = { bundle: true, minify: true, logLevel: 'warning' }
   const { outputFiles } = await build({
     ...commonOptions,
-    entryPoints: ['chat/src/element/element.css'],
+    entryPoints: ['web/src/element/element.css'],
     write: false,
   })
   const [, symbols] = /<svg width="0"[^>]*>(.*?)<\/svg>/s.exec(
-    readFileSync('chat/index.html', 'utf8'),
+    readFileSync('web/index.html', 'utf8'),
   )
   const define = {
     'process.env.NODE_ENV': '"production"',
@@ -32,7 +32,7 @@ export async function buildElement(outfile) {
   }
   await build({
     ...commonOptions,
-    entryPoints: ['chat/src/element/index.tsx'],
+    entryPoints: ['web/src/element/index.tsx'],
     outfile,
     format: 'iife',
     target: 'es2022',

@@ -20,8 +20,8 @@
 // after the "delivered" receipt. Exit codes: 0 success, 1 rejected or disconnected, 4 timeout,
 // 64 usage error.
 //
-// This example uses a single session. See send_and_listen.py for reconnection, and docs/reference/protocol.md
-// for the full rules.
+// This example uses a single session. See send_and_listen.py for reconnection, and
+// docs/reference/protocol.md for the full rules.
 
 import { randomBytes, randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";

@@ -8,7 +8,7 @@
 import { existsSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import tls from 'node:tls'
-import { getText, open, openSqlite, SYSTEM_CHAT } from 'roost-client/node'
+import { getText, open, openSqlite, SYSTEM_CHAT } from 'roost-sdk-js/node'
 
 const { path, nodes, credentials, chat } = JSON.parse(process.env.ROOST_DEVICE)
 

@@ -12,7 +12,7 @@ import path from 'node:path'
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { crc32, deflateSync } from 'node:zlib'
-import { getText, open } from 'roost-client/node'
+import { getText, open } from 'roost-sdk-js/node'
 import { launch } from './browser_driver.mjs'
 
 const [, , url, ANN, BOB, engine] = process.argv

@@ -1,6 +1,7 @@
 // biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
 
-// Runs the examples in docs/build/typescript-sdk.md verbatim. Usage: doc_examples.mjs URL PHONE PHONE DIRECTORY
+// Runs the examples in docs/build/typescript-sdk.md verbatim.
+// Usage: doc_examples.mjs URL PHONE PHONE DIRECTORY
 //
 // DIRECTORY is the static directory of the node at URL.
 
@@ -38,7 +39,7 @@ await runTest(async () => {
   const [ann, bob] = await signUpAnnAndBob()
 
   writeFileSync(path.join(botDirectory, 'bot.mjs'), exampleSource('bot.mjs'))
-  const [archive] = /roost-client-\d\S+\.tgz/.exec(markdown)
+  const [archive] = /roost-sdk-js-\d\S+\.tgz/.exec(markdown)
   const installArgs = [
     'install',
     '--no-audit',

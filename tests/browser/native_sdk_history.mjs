@@ -6,7 +6,7 @@
 import assert from 'node:assert/strict'
 import { readFileSync, writeFileSync } from 'node:fs'
 import { setTimeout } from 'node:timers/promises'
-import { getText, open } from 'roost-client/node'
+import { getText, open } from 'roost-sdk-js/node'
 
 const [, , url, store, ann, bob, code, secret, archive, passphrase] = process.argv
 const roost = await open(store, [url])

@@ -9,7 +9,7 @@ import assert from 'node:assert/strict'
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { getText, open } from 'roost-client/node'
+import { getText, open } from 'roost-sdk-js/node'
 
 /** Timeout for each wait. */
 const TIMEOUT_MS = 120_000

@@ -4,7 +4,7 @@
 
 import { readFile, writeFile } from 'node:fs/promises'
 import { createInterface } from 'node:readline'
-import { open, openSqlite } from 'roost-client/node'
+import { open, openSqlite } from 'roost-sdk-js/node'
 
 const [path, node, credentials] = process.argv.slice(2)
 if (credentials) {

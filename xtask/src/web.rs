@@ -11,8 +11,7 @@ use anyhow::Result;
 use crate::system_packages::path_with_node;
 use crate::workspace::{Profile, Workspace, run};
 
-/// Directory of the web app and the TypeScript SDK that it is built on.
-const WEB_DIR: &str = "web";
+/// Lockfile of the npm workspace, which contains the web app and the TypeScript SDK.
 const LOCKFILE: &str = "package-lock.json";
 
 /// Builds the web app, once per process, and returns its directory. Nodes find it through a link
@@ -26,11 +25,10 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     if let Some(output_dir) = OUTPUT_DIR.get() {
         return Ok(output_dir.clone());
     }
-    let web_dir = workspace.root.join(WEB_DIR);
     let output_dir = workspace.target.join("web");
     // npm takes any name without a leading dot for a package.
-    let installed_lockfile = web_dir.join("node_modules/.installed-lockfile");
-    let lockfile = web_dir.join(LOCKFILE);
+    let installed_lockfile = workspace.root.join("node_modules/.installed-lockfile");
+    let lockfile = workspace.root.join(LOCKFILE);
     if fs::read(&installed_lockfile).ok() != fs::read(&lockfile).ok() {
         let mut npm = command(workspace, "npm")?;
         let args = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
@@ -38,7 +36,7 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
         fs::copy(&lockfile, &installed_lockfile)?;
     }
     run(command(workspace, "node")?
-        .arg("build.mjs")
+        .arg("web/build.mjs")
         .arg(&output_dir))?;
     for profile in Profile::ALL {
         let link = workspace.target.join(profile.directory()).join("web");
@@ -59,13 +57,13 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
 /// Fails if [`build`] or a test fails.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     build(workspace)?;
-    run(command(workspace, "node")?.arg("test.mjs"))
+    run(command(workspace, "npm")?.arg("test"))
 }
 
-/// Returns a `node` or `npm` command that runs in the web directory with a supported Node.js.
+/// Returns a `node` or `npm` command that runs in the repository root with a supported Node.js.
 pub(crate) fn command(workspace: &Workspace, program: &str) -> Result<Command> {
     let mut command = Command::new(program);
     command.env("PATH", path_with_node(&workspace.target)?);
-    command.current_dir(workspace.root.join(WEB_DIR));
+    command.current_dir(&workspace.root);
     Ok(command)
 }

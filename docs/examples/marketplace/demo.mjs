@@ -2,7 +2,7 @@
 
 import { readFileSync } from 'node:fs'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { Code, open, toRoostId } from 'roost-client/node'
+import { Code, open, toRoostId } from 'roost-sdk-js/node'
 import { api, closeAccount, inbox, list, placeOrder, ROOST, signUp, uphold } from './backend.mjs'
 
 const photo = new File([readFileSync('cup.jpg')], 'cup.jpg', { type: 'image/jpeg' })

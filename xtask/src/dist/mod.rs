@@ -239,7 +239,7 @@ fn sdk_packages(dist: &Dist<'_>) -> Result<()> {
 
 /// Adds the license files to the npm package that the web build packs.
 fn npm_package(dist: &Dist<'_>) -> Result<()> {
-    let name = format!("roost-client-{VERSION}.tgz");
+    let name = format!("roost-sdk-js-{VERSION}.tgz");
     let archive = web::build(dist.workspace)?.join(&name);
     let staged = empty_dir(dist.workspace.target.join("tmp/npm-package"))?;
     run(tar(&staged, &archive).args(["--extract", "--strip-components=1"]))?;

@@ -37,6 +37,28 @@ pub(super) fn write(dist: &Dist<'_>) -> Result<()> {
     let sbom = output(npm.args(["sbom", "--workspaces", "--sbom-format=cyclonedx"]))?;
     Ok(fs::write(
         dist.out.join(format!("roost-web-{VERSION}.cdx.json")),
-        sbom,
+        fix_workspace_names(&sbom),
     )?)
+}
+
+/// Names each package of the npm workspace as its manifest does. npm uses the directory's name,
+/// which would list the SDK as `typescript`.
+fn fix_workspace_names(sbom: &str) -> String {
+    let mut fixed = String::new();
+    let mut package = None;
+    for line in sbom.lines() {
+        if let Some((_, reference)) = line.split_once("\"bom-ref\": \"roost-") {
+            package = reference.split('@').next();
+        }
+        let line = if let Some((indent, _)) = line.split_once("\"name\": ")
+            && let Some(suffix) = package.take()
+        {
+            format!("{indent}\"name\": \"roost-{suffix}\",")
+        } else {
+            line.to_owned()
+        };
+        fixed.push_str(&line);
+        fixed.push('\n');
+    }
+    fixed
 }

@@ -2,9 +2,9 @@
  * Sans-I/O state machine for one connection: frames and timestamps go in, effects come out.
  *
  * It preserves the order within each conversation, and retries each message with the same id until
- * it gets a final response. See docs/reference/protocol.md for the sending rules. Every connection generates
- * new producer ids; the protocol allows this at any time. Times are milliseconds since the Unix
- * epoch on the device's clock.
+ * it gets a final response. See docs/reference/protocol.md for the sending rules. Every connection
+ * generates new producer ids; the protocol allows this at any time. Times are milliseconds since
+ * the Unix epoch on the device's clock.
  */
 
 import { create } from '@bufbuild/protobuf'

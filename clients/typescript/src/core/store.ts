@@ -7,7 +7,7 @@
  */
 
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
-import type { HistorySignalRow, HistoryTransferRow } from './history_state.js'
+import type { HistorySignalRow, HistoryTransferRow } from './history_rows.js'
 import type { Cursor, OutgoingMessage } from './session.js'
 
 /** Local state of a conversation with a user or group. */

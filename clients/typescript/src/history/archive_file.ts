@@ -1,7 +1,9 @@
-/** Archive files: a header, followed by length-prefixed encrypted parts. See docs/build/history.md. */
+/**
+ * Archive files: a header, followed by length-prefixed encrypted parts. See docs/build/history.md.
+ */
 
 import { tryDecode } from '../core/body.js'
-import type { ExportPosition } from '../core/history_state.js'
+import type { ExportPosition } from '../core/history_rows.js'
 import type { Store } from '../core/store.js'
 import { type Part, PartSchema } from '../gen/roost/history/v1/history_pb.js'
 import { keyFromPassphrase, randomBytes, seal, unseal } from './crypto.js'

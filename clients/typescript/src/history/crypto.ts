@@ -1,7 +1,7 @@
 /** Key agreement and encryption for history archives, as specified in docs/build/history.md. */
 
 import { base64Encode } from '@bufbuild/protobuf/wire'
-import type { KeyPair } from '../core/history_state.js'
+import type { KeyPair } from '../core/history_rows.js'
 
 const CURVE = { name: 'ECDH', namedCurve: 'P-256' }
 const KEY_BYTES = 32

@@ -3,7 +3,7 @@
 import { create, toBinary } from '@bufbuild/protobuf'
 import { getText } from '../core/body.js'
 import { toWireState } from '../core/chat_state.js'
-import type { ExportPosition } from '../core/history_state.js'
+import type { ExportPosition } from '../core/history_rows.js'
 import { newestFirst } from '../core/messages.js'
 import { revert } from '../core/revisions.js'
 import {

@@ -4,7 +4,7 @@
  */
 
 import { changeState, fromWireState, hasCleared } from '../core/chat_state.js'
-import type { ImportPosition } from '../core/history_state.js'
+import type { ImportPosition } from '../core/history_rows.js'
 import { messageRefKey, sideOf } from '../core/messages.js'
 import { nextStatus, RECEIPT_ORDER } from '../core/receipts.js'
 import { JUMP_SEQS_MIN, rebase } from '../core/revisions.js'

@@ -1,7 +1,8 @@
 /** Moves chats to another device or to an encrypted file. This module is loaded on demand. */
 
 import { base64Decode, base64Encode } from '@bufbuild/protobuf/wire'
-import { type ImportPosition, isActive } from '../core/history_state.js'
+import type { ImportPosition } from '../core/history_rows.js'
+import { isActive } from '../core/history_state.js'
 import { setMetadata } from '../core/store.js'
 import { readArchive, writeArchive } from './archive_file.js'
 import { fingerprint, generateKeyPair, randomBytes, seal } from './crypto.js'

@@ -1,6 +1,7 @@
 /** Advances history transfers by handling signals and moving parts. Runs in the leader tab. */
 
-import { type ExportPosition, type HistoryTransferRow, isActive } from '../core/history_state.js'
+import type { ExportPosition, HistoryTransferRow } from '../core/history_rows.js'
+import { isActive } from '../core/history_state.js'
 import { isStoreFull } from '../core/store.js'
 import { isPermanent, type MediaClient } from '../media_client.js'
 import { PART_BYTES_MAX, sealPart, unsealPart } from './archive_file.js'

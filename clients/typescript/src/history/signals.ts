@@ -4,12 +4,8 @@
  */
 
 import { tryDecode } from '../core/body.js'
-import {
-  CONTEST_WINDOW_MS,
-  type HistorySignalRow,
-  type HistoryTransferRow,
-  isActive,
-} from '../core/history_state.js'
+import type { HistorySignalRow, HistoryTransferRow } from '../core/history_rows.js'
+import { CONTEST_WINDOW_MS, isActive } from '../core/history_state.js'
 import { getMetadata, setMetadata } from '../core/store.js'
 import {
   type Offer,

@@ -4,7 +4,8 @@
  */
 
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
-import { type HistoryTransferRow, SIGNAL_ID_PREFIX } from '../core/history_state.js'
+import type { HistoryTransferRow } from '../core/history_rows.js'
+import { SIGNAL_ID_PREFIX } from '../core/history_state.js'
 import { getOrCreateChat, nextSortKey } from '../core/messages.js'
 import { type Account, type Store, SYSTEM_CHAT, type WriteTransaction } from '../core/store.js'
 import { SignalSchema } from '../gen/roost/history/v1/history_pb.js'

@@ -1,0 +1,385 @@
+/** The conversation pane: header, timeline and composer. */
+
+import { type DragEvent, type ReactNode, useEffect, useRef, useState } from 'react'
+import {
+  type ChatView,
+  GroupRole,
+  isGroup,
+  isServiceAccount,
+  type MessageView,
+  type Roost,
+  SYSTEM_CHAT,
+} from 'roost-sdk-js'
+import { declineRequest, setBlocked } from '../chat_actions'
+import { TypingLabel } from '../chat_list/chat_list'
+import { ErrorMessage, useAsyncAction } from '../components/async_action'
+import { Avatar } from '../components/avatar'
+import { Banners, NotificationOffer } from '../components/banners'
+import { useFocusFallback } from '../components/focus_fallback'
+import { BackButton, Icon, IconButton } from '../components/icon'
+import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
+import {
+  affectsChat,
+  useChat,
+  useConnection,
+  useDisplayName,
+  useMembers,
+  useMuteEnd,
+  useQuery,
+  useRoost,
+} from '../hooks'
+import { formatMuteEnd, strings } from '../i18n'
+import { usePresenceLabel } from '../presence'
+import { chatInfoPath, navigate, navigateBack } from '../routes'
+import { type Attachments, useAttachments } from './attachment_tray'
+import { ChatSearch } from './chat_search'
+import { Composer } from './composer'
+import { CanSendContext, type ComposerMode } from './composer_mode'
+import { loadEditDraft, saveEditDraft } from './draft'
+import { SelectionBar, SelectionContext, useSelection } from './selection'
+import { Timeline } from './timeline'
+
+/** Interval at which the open chat's name and avatar are refetched. */
+const PROFILE_REFRESH_INTERVAL_MS = 50_000
+/**
+ * Number of extra messages to load when looking for the first unread one. Group events can be
+ * interleaved with the unread messages but are not included in the unread count.
+ */
+const SYSTEM_EVENTS_MAX = 200
+/** On a touch screen, focusing the composer would open the keyboard. */
+const FOCUS_FALLBACKS = matchMedia('(pointer: coarse)').matches
+  ? ['.scroller']
+  : ['textarea', '.scroller']
+
+export function Conversation({
+  chat,
+  focusSortKey,
+  typing,
+}: {
+  chat: string
+  focusSortKey?: number
+  typing?: string
+}): ReactNode {
+  const view = useChat(chat)
+  const [mode, setMode] = useComposerMode(chat)
+  const [firstUnread, setFirstUnread] = useState<{ count: number; sortKey: number }>()
+  const roost = useRoost()
+  // The unread divider stays until the chat is closed.
+  useEffect(() => {
+    if (!view || firstUnread) return
+    void roost
+      .getMessages(chat, view.unread > 0 ? view.unread + SYSTEM_EVENTS_MAX : 1)
+      .then((messages) => {
+        const first = messages.filter(({ content }) => content.type !== 'group').at(-view.unread)
+        setFirstUnread({ count: view.unread, sortKey: first?.sortKey ?? 0 })
+      })
+  }, [view, firstUnread, roost, chat])
+  useEffect(() => {
+    roost.refreshProfile(chat)
+    const timer = setInterval(
+      () => document.hidden || roost.refreshProfile(chat),
+      PROFILE_REFRESH_INTERVAL_MS,
+    )
+    return () => clearInterval(timer)
+  }, [roost, chat])
+  const name = displayName(chat, view?.profile)
+  const briefName = shortName(chat, view?.profile)
+  const attachments = useAttachments(chat)
+  const isSessionEnded = useConnection().type === 'ended'
+  const role = useMembers(view?.onlyAdminsPost ? chat : '')?.find(
+    ({ user }) => user === roost.account?.user,
+  )?.role
+  const muteEndsMs = useMuteEnd(chat)
+  const isReadOnly = role === GroupRole.MEMBER || muteEndsMs !== undefined
+  const canSend =
+    view !== undefined &&
+    !isReadOnly &&
+    !isSessionEnded &&
+    !view.hasLeft &&
+    !view.isMessageRequest &&
+    !view.profile?.isBlocked &&
+    chat !== SYSTEM_CHAT
+  const selection = useSelection()
+  const drop = useFileDrop(attachments, canSend)
+  const section = useRef<HTMLElement>(null)
+  useFocusFallback(section, FOCUS_FALLBACKS)
+  return (
+    <section ref={section} className="conversation" aria-label={name} {...drop.handlers}>
+      <CanSendContext value={canSend}>
+        <SelectionContext value={selection}>
+          {selection.sortKeys.length > 0 ? (
+            <SelectionBar chat={chat} />
+          ) : (
+            <Header chat={chat} view={view} typing={typing} />
+          )}
+          <Banners />
+          {!IS_EMBEDDED && canSend && view.hasSentMessage && <NotificationOffer />}
+          {view && firstUnread && (
+            <Timeline
+              chat={view}
+              name={briefName}
+              firstUnread={firstUnread}
+              isTyping={typing !== undefined}
+              focusSortKey={focusSortKey}
+              onComposerMode={setMode}
+            />
+          )}
+        </SelectionContext>
+      </CanSendContext>
+      {canSend && view.removals?.some(({ isInDoubt }) => isInDoubt) && (
+        <ReturnedMembers chat={view} />
+      )}
+      {view?.hasLeft ? (
+        <p className="hint">{strings.leftGroup}</p>
+      ) : isSessionEnded ? (
+        <p className="hint">{strings.signInToSend}</p>
+      ) : view?.profile?.isBlocked ? (
+        <BlockedPrompt chat={chat} name={briefName} />
+      ) : view?.isMessageRequest ? (
+        <MessageRequestPrompt chat={chat} addedBy={view.addedBy} />
+      ) : isReadOnly ? (
+        <p className="hint">
+          {muteEndsMs
+            ? strings.mutedByModerator(formatMuteEnd(muteEndsMs))
+            : strings.onlyAdminsPost}
+        </p>
+      ) : (
+        // Editing uses a separate composer instance, so that it does not overwrite the draft.
+        canSend && (
+          <Composer
+            key={mode?.type === 'edit' ? mode.message.sortKey : 0}
+            chat={view}
+            name={briefName}
+            attachments={attachments}
+            mode={mode}
+            onDone={() => setMode(undefined)}
+          />
+        )
+      )}
+      {drop.isDragOver && (
+        <p className="drop-zone">
+          <Icon name="photo" />
+          {strings.dropFiles(briefName)}
+        </p>
+      )}
+    </section>
+  )
+}
+
+/** Explains why messages are rejected after a restore has undone the removal of a member. */
+function ReturnedMembers({ chat: { id, removals = [] } }: { chat: ChatView }): ReactNode {
+  const members = useMembers(id) ?? []
+  const returned = removals.find(
+    ({ user, isInDoubt }) => isInDoubt && members.some((member) => member.user === user),
+  )
+  const name = useDisplayName(returned?.user ?? id)
+  return returned && <p className="hint">{strings.memberReturned(name)}</p>
+}
+
+function Header({
+  chat,
+  view,
+  typing,
+}: {
+  chat: string
+  view?: ChatView
+  typing?: string
+}): ReactNode {
+  const [isSearching, setSearching] = useState(false)
+  if (isSearching) return <ChatSearch chat={chat} onClose={() => setSearching(false)} />
+  return (
+    <header className="top-bar">
+      <BackButton to="#" variant="back" label={strings.backToChats} />
+      <div className="identity">
+        <Avatar id={chat} profile={view?.profile} />
+        <div>
+          <h1>
+            <button
+              type="button"
+              className="truncate"
+              dir="auto"
+              onClick={() => navigate(chatInfoPath(chat))}
+            >
+              {displayName(chat, view?.profile)}
+            </button>
+          </h1>
+          <small className={typing ? 'truncate highlight' : 'truncate'}>
+            {view && <Subtitle chat={view} typing={typing} />}
+          </small>
+        </div>
+      </div>
+      <span className="header-actions">
+        <IconButton icon="search" label={strings.searchChat} onPress={() => setSearching(true)} />
+        <IconButton
+          icon="more"
+          label={isGroup(chat) ? strings.groupInfo : strings.chatInfo}
+          onPress={() => navigate(chatInfoPath(chat))}
+        />
+      </span>
+    </header>
+  )
+}
+
+/**
+ * Holds the reply or edit in progress, starting with the chat's unsaved edit if there is one. It is
+ * cleared when its message is deleted.
+ */
+function useComposerMode(
+  chat: string,
+): [ComposerMode | undefined, (mode: ComposerMode | undefined) => void] {
+  const roost = useRoost()
+  const [mode, setMode] = useState<ComposerMode>()
+  useEffect(() => {
+    const draft = loadEditDraft(roost, chat)
+    if (!draft) return
+    void findMessage(roost, chat, draft.sortKey).then((message) =>
+      message ? setMode((mode) => mode ?? { type: 'edit', message }) : saveEditDraft(roost, chat),
+    )
+  }, [roost, chat])
+  const sortKey = mode?.message.sortKey ?? 0
+  const isDeleted = async (): Promise<boolean> => {
+    if (!mode || (await findMessage(roost, chat, sortKey))) return false
+    saveEditDraft(roost, chat)
+    return true
+  }
+  const changeMode = (newMode: ComposerMode | undefined): void => {
+    saveEditDraft(roost, chat)
+    setMode(newMode)
+  }
+  return [
+    useQuery(`${chat} ${sortKey}`, isDeleted, affectsChat(chat)) ? undefined : mode,
+    changeMode,
+  ]
+}
+
+/** Returns a message, unless it has been deleted. */
+async function findMessage(
+  roost: Roost,
+  chat: string,
+  sortKey: number,
+): Promise<MessageView | undefined> {
+  const [message] = await roost.getMessagesFrom(chat, sortKey, 1)
+  return message?.sortKey === sortKey && message.content.type !== 'deleted' ? message : undefined
+}
+
+/** Accepts files dropped onto the conversation. */
+function useFileDrop(
+  { add }: Attachments,
+  canSend: boolean,
+): { isDragOver: boolean; handlers: object } {
+  const [depth, setDepth] = useState(0)
+  const whenDraggingFiles = (handler: (event: DragEvent) => void) => (event: DragEvent) => {
+    if (!canSend || !event.dataTransfer.types.includes('Files')) return
+    event.preventDefault()
+    handler(event)
+  }
+  const handlers = {
+    // `dragenter` fires on the next element before `dragleave` fires on the previous one.
+    onDragEnter: whenDraggingFiles(() => setDepth((depth) => depth + 1)),
+    onDragLeave: whenDraggingFiles(() => setDepth((depth) => depth - 1)),
+    onDragOver: whenDraggingFiles(() => {}),
+    onDrop: whenDraggingFiles((event) => {
+      setDepth(0)
+      add(event.dataTransfer.files)
+    }),
+  }
+  return { isDragOver: depth > 0, handlers }
+}
+
+/** The header's subtitle: presence, phone number or group members. */
+function Subtitle({
+  chat: { id, profile },
+  typing,
+}: {
+  chat: ChatView
+  typing?: string
+}): ReactNode {
+  const me = useRoost().account?.user
+  const members = useMembers(id) ?? []
+  const presenceLabel = usePresenceLabel(id, Boolean(profile?.isSubscribed && !profile.isBlocked))
+  if (profile?.isBlocked) return strings.blocked
+  if (typing) return <TypingLabel chat={id} user={typing} />
+  if (id === SYSTEM_CHAT) return strings.aboutAccount
+  if (isServiceAccount(id)) return isOfficial(id, profile) && strings.officialAccount
+  if (!isGroup(id))
+    return isTrusted(id, profile)
+      ? presenceLabel ||
+          ((profile?.contactName || profile?.name) && <bdi>{formatPhoneNumber(id)}</bdi>)
+      : strings.notInContacts
+  if (members.length > MEMBER_NAMES_MAX) return strings.memberCount(members.length)
+  const otherMembers = members
+    .filter(({ user }) => user !== me)
+    .map(({ user }) => <MemberName key={user} id={user} />)
+  return members.length > 0 && [...otherMembers, strings.andYou]
+}
+
+/** Maximum number of member names in the subtitle. Larger groups show a member count instead. */
+const MEMBER_NAMES_MAX = 8
+
+function MemberName({ id }: { id: string }): ReactNode {
+  return (
+    <>
+      <bdi>{shortName(id, useChat(id)?.profile)}</bdi>,{' '}
+    </>
+  )
+}
+
+/** Prompt for a message request: a stranger sent a message or added this user to a group. */
+function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  const decline = (): Promise<void> => declineRequest(roost, chat).then(() => navigateBack('#'))
+  const blockAndLeave = (user: string): Promise<void> =>
+    setBlocked(roost, user, true).then(() => navigateBack('#'))
+  return (
+    <div className="prompt">
+      <p>
+        {!isGroup(chat)
+          ? strings.messageRequest
+          : addedBy
+            ? strings.groupRequest
+            : strings.existingGroupRequest}
+      </p>
+      <ErrorMessage text={action.error} />
+      <div>
+        <button type="button" className="button danger" onClick={() => action.run(decline)}>
+          {isGroup(chat) ? strings.leave : strings.block}
+        </button>
+        {addedBy && (
+          <button
+            type="button"
+            className="button danger"
+            onClick={() => action.run(() => blockAndLeave(addedBy))}
+          >
+            {strings.blockAndLeave}
+          </button>
+        )}
+        <button
+          type="button"
+          className="button primary"
+          onClick={() => void roost.updateChat(chat, { isMessageRequest: false })}
+        >
+          {strings.accept}
+        </button>
+      </div>
+    </div>
+  )
+}
+
+function BlockedPrompt({ chat, name }: { chat: string; name: string }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  return (
+    <div className="prompt">
+      <p>{strings.youBlocked(name)}</p>
+      <ErrorMessage text={action.error} />
+      <button
+        type="button"
+        className="button"
+        onClick={() => action.run(() => setBlocked(roost, chat, false))}
+      >
+        {strings.unblock}
+      </button>
+    </div>
+  )
+}

@@ -1,0 +1,52 @@
+import { type RefObject, use, useEffect, useState } from 'react'
+import type { ChatView } from 'roost-sdk-js'
+import { OnScreenContext, useRoost } from '../hooks'
+import { closeNotifications } from '../notifications'
+
+/**
+ * Marks the chat as read when the user opens it, and afterward whenever its newest message is
+ * visible. Nothing is marked while the tab is in the background or a panel covers the conversation.
+ */
+export function useReadReceipts(
+  chat: ChatView,
+  view: RefObject<HTMLElement | null>,
+  isAtEnd: boolean,
+): void {
+  const roost = useRoost()
+  const [lastSortKeyAtOpen] = useState(chat.lastSortKey)
+  const isVisible = useIsDisplayed(view) && (!IS_EMBEDDED || use(OnScreenContext))
+  const shouldMarkRead =
+    chat.unread > 0 &&
+    !chat.isMessageRequest &&
+    isVisible &&
+    (isAtEnd || chat.lastSortKey === lastSortKeyAtOpen)
+  const { id, lastSortKey } = chat
+  // If a message arrives right after a read mark, `shouldMarkRead` never renders as false.
+  // biome-ignore lint/correctness/useExhaustiveDependencies: runs again for each new message
+  useEffect(() => {
+    if (!shouldMarkRead) return
+    const markRead = (): void => {
+      if (document.hidden || !document.hasFocus()) return
+      void roost.markRead(id)
+      void closeNotifications(id)
+    }
+    markRead()
+    // Browsers fire these two events in either order when the user returns to the tab.
+    addEventListener('focus', markRead)
+    document.addEventListener('visibilitychange', markRead)
+    return () => {
+      removeEventListener('focus', markRead)
+      document.removeEventListener('visibilitychange', markRead)
+    }
+  }, [roost, id, shouldMarkRead, lastSortKey])
+}
+
+function useIsDisplayed(element: RefObject<HTMLElement | null>): boolean {
+  const [isDisplayed, setDisplayed] = useState(false)
+  useEffect(() => {
+    const observer = new ResizeObserver(() => setDisplayed(Boolean(element.current?.clientHeight)))
+    if (element.current) observer.observe(element.current)
+    return () => observer.disconnect()
+  }, [element])
+  return isDisplayed
+}

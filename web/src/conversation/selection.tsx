@@ -1,0 +1,114 @@
+/** Selecting several messages to forward or delete. */
+
+import { createContext, type ReactNode, use, useEffect, useState } from 'react'
+import { GroupRole, type MessageView } from 'roost-sdk-js'
+import { ConfirmDialog } from '../components/confirm_dialog'
+import { IconButton } from '../components/icon'
+import { useMembers, useMessagesByKey, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { forwardPath, navigate } from '../routes'
+import { CanSendContext } from './composer_mode'
+
+interface Selection {
+  /** In ascending order. Empty unless the user is selecting. */
+  sortKeys: number[]
+  toggle: (sortKey: number) => void
+  clear: () => void
+}
+
+export const SelectionContext = createContext<Selection>({ sortKeys: [], toggle() {}, clear() {} })
+
+export function useSelection(): Selection {
+  const [sortKeys, setSortKeys] = useState<number[]>([])
+  const toggle = (sortKey: number): void =>
+    setSortKeys((keys) =>
+      keys.includes(sortKey)
+        ? keys.filter((key) => key !== sortKey)
+        : [...keys, sortKey].sort((a, b) => a - b),
+    )
+  return { sortKeys, toggle, clear: () => setSortKeys([]) }
+}
+
+export const canForward = ({ content }: MessageView): boolean =>
+  content.type === 'text' ||
+  content.type === 'custom' ||
+  (content.type === 'file' && content.file.isDownloaded === true)
+
+/** Covers the conversation's header while messages are selected. */
+export function SelectionBar({ chat }: { chat: string }): ReactNode {
+  const roost = useRoost()
+  const { sortKeys, clear } = use(SelectionContext)
+  const messages = useMessagesByKey(chat, sortKeys) ?? []
+  const [isDeleting, setDeleting] = useState(false)
+  useEffect(() => {
+    const handleKeyDown = ({ key }: KeyboardEvent) => key === 'Escape' && !isDeleting && clear()
+    addEventListener('keydown', handleKeyDown)
+    return () => removeEventListener('keydown', handleKeyDown)
+  })
+  const forward = (): void => {
+    navigate(forwardPath(chat, sortKeys))
+    clear()
+  }
+  return (
+    <header className="top-bar tool-bar">
+      <IconButton icon="close" label={strings.cancel} onPress={clear} />
+      <h1 aria-live="polite">{strings.selectedCount(sortKeys.length)}</h1>
+      <IconButton
+        icon="share"
+        label={strings.forward}
+        isDisabled={roost.isRemoved || !messages.every(canForward)}
+        onPress={forward}
+      />
+      <IconButton icon="trash" label={strings.delete} onPress={() => setDeleting(true)} />
+      <DeleteDialog
+        chat={chat}
+        messages={messages}
+        isOpen={isDeleting && messages.length > 0}
+        onDeleted={clear}
+        onClose={() => setDeleting(false)}
+      />
+    </header>
+  )
+}
+
+/**
+ * The delete dialog. Mount it before it opens, to prefetch the user's role. Otherwise a button that
+ * depends on the role could appear just as the user taps.
+ */
+export function DeleteDialog(props: {
+  chat: string
+  messages: MessageView[]
+  isOpen: boolean
+  onDeleted?: () => void
+  onClose: () => void
+}): ReactNode {
+  const { chat, messages, isOpen, onDeleted, onClose } = props
+  const roost = useRoost()
+  const members = useMembers(chat)
+  const isAdmin = members?.some(
+    ({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER,
+  )
+  const canSend = use(CanSendContext)
+  // A member who cannot post can still delete their own messages.
+  const isMember = members?.some(({ user }) => user === roost.account?.user)
+  const canDelete = (message: MessageView) =>
+    canRevise(message) && (message.isOwn ? canSend || isMember : canSend && isAdmin)
+  if (!isOpen) return null
+  const action = (text: string, remove: (message: MessageView) => Promise<void>) => ({
+    text,
+    isDestructive: true,
+    onPress: () => void Promise.all(messages.map(remove)).then(onDeleted),
+  })
+  const actions = [action(strings.deleteLocally, (message) => roost.deleteLocally(message))]
+  if (messages.every(canDelete))
+    actions.unshift(
+      action(strings.deleteForEveryone, (target) => roost.send(chat, { type: 'deletion', target })),
+    )
+  const title =
+    messages.length > 1 ? strings.deleteSeveralQuestion(messages.length) : strings.deleteQuestion
+  return <ConfirmDialog title={title} actions={actions} onClose={onClose} />
+}
+
+/** Whether a message is in a state in which it can be edited or deleted for everyone. */
+export const canRevise = ({ messageRef, status, content }: MessageView): boolean =>
+  content.type !== 'deleted' && (messageRef !== undefined || status?.type === 'queued')

@@ -1,0 +1,205 @@
+/**
+ * Token login for `<roost-chat>`. Each user has their own store, so users who share a browser
+ * cannot see each other's chats.
+ */
+
+import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
+import { Code, open, type Roost, ServerError, userIdFromToken } from 'roost-sdk-js'
+import { MainLayout } from '../app'
+import { syncGroups } from '../chat_actions'
+import { ErrorBoundary } from '../components/error_boundary'
+import { Icon } from '../components/icon'
+import { browserName } from '../display_names'
+import { OnScreenContext, RoostContext, useConnection, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { elementStrings } from './strings'
+
+/** Minimum delay before retrying a login after a transient error. */
+const RETRY_DELAY_MS = 3_000
+const TRANSIENT_CODES = [Code.UNAVAILABLE, Code.OVERLOADED, Code.TOO_MANY_REQUESTS]
+
+interface Props {
+  token: string
+  onRejected: (error: ServerError) => void
+}
+
+export function tryUserIdFromToken(token: string | null): string | undefined {
+  try {
+    return userIdFromToken(token ?? '')
+  } catch {
+    return undefined
+  }
+}
+
+/**
+ * Opens the client for a user. `nodes` is a space-separated list of node URLs. If it has only one
+ * URL, the other nodes are discovered through it.
+ */
+export function openDevice(user: string, nodes: string): Promise<Roost> {
+  const urls = nodes
+    .trim()
+    .split(/\s+/)
+    .map((node) => node.replace(/\/$/, ''))
+  return open({
+    name: `roost ${user}`,
+    seedNode: urls[0],
+    nodes: urls.length > 1 ? urls : undefined,
+  })
+}
+
+export function Login({
+  nodes,
+  isOnScreen,
+  ...props
+}: Props & { nodes: string; isOnScreen: boolean }): ReactNode {
+  const user = tryUserIdFromToken(props.token)
+  if (!isSecureContext) return <StatusScreen icon="lock" title={strings.httpsRequired} />
+  if (!user) return <MalformedToken {...props} />
+  return (
+    <OnScreenContext value={isOnScreen}>
+      <ClientProvider key={`${user} ${nodes}`} user={user} nodes={nodes}>
+        <ErrorBoundary>
+          <LoginGate {...props} />
+        </ErrorBoundary>
+      </ClientProvider>
+    </OnScreenContext>
+  )
+}
+
+function MalformedToken({ token, onRejected }: Props): ReactNode {
+  // biome-ignore lint/correctness/useExhaustiveDependencies: reports each new token
+  useEffect(
+    () => onRejected(new ServerError(Code.UNAUTHENTICATED, 'the token has no valid subject', 0)),
+    [token, onRejected],
+  )
+  return <StatusScreen icon="lock" {...elementStrings.rejected} />
+}
+
+function ClientProvider({
+  user,
+  nodes,
+  children,
+}: {
+  user: string
+  nodes: string
+  children: ReactNode
+}): ReactNode {
+  const [roost, setRoost] = useState<Roost | 'failed'>()
+  useEffect(() => {
+    const clientPromise = openDevice(user, nodes)
+    clientPromise.then(setRoost, (error: unknown) => {
+      console.error(error)
+      setRoost('failed')
+    })
+    return () =>
+      void clientPromise.then(
+        (roost) => roost.close(),
+        () => {},
+      )
+  }, [user, nodes])
+  if (roost === 'failed') return <StatusScreen icon="alert" title={strings.storageBlocked} />
+  return roost ? <RoostContext value={roost}>{children}</RoostContext> : <Loading />
+}
+
+/** Renders the app, or the reason it is unavailable. */
+function LoginGate({ token, onRejected }: Props): ReactNode {
+  const roost = useRoost()
+  const connection = useConnection()
+  const account = useSyncExternalStore(
+    (onChange) => roost.subscribe(onChange),
+    () => roost.account,
+  )
+  const isSignedOut = useSignedOut(token)
+  const hasDevice = account !== undefined && !roost.isRemoved
+  const failure = useLogin(hasDevice || isSignedOut ? undefined : token, onRejected)
+  if (hasDevice)
+    return connection.type === 'ended' ? <AccessDenied code={connection.code} /> : <MainLayout />
+  if (isSignedOut) return <StatusScreen icon="sign-out" title={strings.signedOut} />
+  if (!failure) return <Loading />
+  if (!(failure instanceof ServerError))
+    return <StatusScreen icon="alert" title={strings.storageBlocked} />
+  return TRANSIENT_CODES.includes(failure.code) ? (
+    <StatusScreen icon="offline" {...elementStrings.offline} />
+  ) : (
+    <AccessDenied code={failure.code} />
+  )
+}
+
+/**
+ * Whether the user has signed out, in any tab. If so, the token that this tab still holds must not
+ * be used to register the browser again.
+ */
+function useSignedOut(token: string): boolean {
+  const roost = useRoost()
+  const [signedOutToken, setSignedOutToken] = useState<string>()
+  useEffect(
+    () =>
+      roost.subscribe(
+        (event) => event.type === 'account' && !roost.account && setSignedOutToken(token),
+      ),
+    [roost, token],
+  )
+  return signedOutToken === token
+}
+
+/** Keeps trying to log in while `token` is set. Returns the error of the last attempt. */
+function useLogin(token: string | undefined, onRejected: Props['onRejected']): unknown {
+  const roost = useRoost()
+  const [failure, setFailure] = useState<{ token: string; error: unknown }>()
+  useEffect(() => {
+    if (!token) return setFailure(undefined)
+    let isCancelled = false
+    const attempt = (): void => {
+      if (!isCancelled)
+        roost
+          .signInWithToken(token, browserName())
+          .then(() => syncGroups(roost).catch(console.warn), fail)
+    }
+    const fail = (error: unknown): void => {
+      if (isCancelled) return
+      setFailure({ token, error })
+      if (!(error instanceof ServerError)) console.error(error)
+      else if (TRANSIENT_CODES.includes(error.code))
+        setTimeout(attempt, Math.max(RETRY_DELAY_MS, error.retryAfterMs))
+      else onRejected(error)
+    }
+    attempt()
+    return () => {
+      isCancelled = true
+    }
+  }, [roost, token, onRejected])
+  return failure?.token === token ? failure?.error : undefined
+}
+
+const AccessDenied = ({ code }: { code: Code }): ReactNode => (
+  <StatusScreen
+    icon="lock"
+    {...(code === Code.SUSPENDED ? elementStrings.suspended : elementStrings.rejected)}
+  />
+)
+
+const Loading = (): ReactNode => (
+  <div className="empty-state status-screen delayed" role="status">
+    <p>{elementStrings.loading}</p>
+  </div>
+)
+
+function StatusScreen({
+  icon,
+  title,
+  text,
+}: {
+  icon: string
+  title: string
+  text?: string
+}): ReactNode {
+  return (
+    <div className="empty-state status-screen" role="alert">
+      <span className="icon-tile">
+        <Icon name={icon} />
+      </span>
+      <h2>{title}</h2>
+      {text && <p>{text}</p>}
+    </div>
+  )
+}
