@@ -26,6 +26,18 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! Each area has a longer example, which also runs as a test against a real node:
+//!
+//! | Area | Example |
+//! |---|---|
+//! | Account and devices | [`Roost::sign_up`] |
+//! | Chats and messages | [`Roost::send`] |
+//! | Files | [`Roost::send_file`] |
+//! | Contacts and presence | [`Roost::find_contacts`] |
+//! | Groups | [`Roost::create_group`] |
+//! | History | [`Roost::request_history`] |
+//! | Notifications | [`Roost::sync_notifications`] |
 
 mod api;
 mod body;

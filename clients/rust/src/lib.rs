@@ -86,6 +86,6 @@ pub mod wire {
     pub use crate::connection::{Connection, Dialer, Failure, failure_from_goodbye};
     pub use crate::media_connection::MediaConnection;
     pub use crate::suspend_aware_clock::uptime;
-    pub use roost_api::tls::crypto_provider;
     pub use crate::transport::Proxy;
+    pub use roost_api::tls::crypto_provider;
 }

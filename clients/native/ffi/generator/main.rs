@@ -79,15 +79,19 @@ fn parameters(method: &ImplItemFn) -> Vec<(String, &Type)> {
     parameters.collect()
 }
 
+/// Returns a doc comment up to its `# Examples` section, because the examples are in Rust.
 fn doc_lines(attributes: &[Attribute]) -> Vec<String> {
     let values = attributes
         .iter()
         .filter_map(|attribute| attribute.meta.require_name_value().ok());
     let lines =
         values.filter_map(|pair| syn::parse2::<syn::LitStr>(pair.value.to_token_stream()).ok());
-    lines
+    let mut lines: Vec<_> = lines
         .map(|line| line.value().replace("# Errors", "Errors:"))
-        .collect()
+        .take_while(|line| line.trim() != "# Examples")
+        .collect();
+    lines.pop_if(|line| line.is_empty());
+    lines
 }
 
 fn is_option(ty: &Type) -> bool {

@@ -52,6 +52,11 @@ impl Roost {
     /// # Errors
     /// `Server` with `WRONG_PIN`, `PIN_EXPIRED`, or `LOCKED` unless `lock_code` opens an active
     /// lock; `Invalid` if the device is signed in or the store belongs to another user.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/account.rs")]
+    /// ```
     pub async fn sign_up(
         &self,
         request: PinRequest,
@@ -125,8 +130,9 @@ impl Roost {
         .await
     }
 
-    /// Signs in one of your app's users with a JWT from your backend; see `docs/build/app-integration.md`. Does
-    /// nothing if that user is signed in. A suffix makes the device's name unique.
+    /// Signs in one of your app's users with a JWT from your backend; see
+    /// `docs/build/app-integration.md`. Does nothing if that user is signed in. A suffix makes the
+    /// device's name unique.
     ///
     /// # Errors
     /// `Server` if the token is rejected; `Invalid` if it is malformed or is another user's.

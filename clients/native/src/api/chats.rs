@@ -67,6 +67,11 @@ impl Roost {
     /// # Errors
     /// `DeviceRemoved`; `NotSentYet` for `reply_to`; `Invalid` if `chat` is not an id or
     /// `reply_to` is in another chat.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/messages.rs")]
+    /// ```
     pub async fn send(
         &self,
         chat: String,
@@ -111,6 +116,11 @@ impl Roost {
     /// # Errors
     /// As for `send`; `Invalid` if the file cannot be opened or is empty, or if a field of
     /// `attachment` is too long.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/files.rs")]
+    /// ```
     pub async fn send_file(
         &self,
         chat: String,

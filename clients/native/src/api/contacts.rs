@@ -78,6 +78,11 @@ impl Roost {
     /// `Server` with `TOO_MANY_REQUESTS` if the user's lookup budget is exhausted;
     /// `IncompleteLookup`, with the partial result, if any error occurs after the first 1,000
     /// numbers.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/contacts.rs")]
+    /// ```
     pub async fn find_contacts(
         &self,
         phones: Vec<String>,

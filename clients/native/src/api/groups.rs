@@ -13,6 +13,11 @@ impl Roost {
     ///
     /// # Errors
     /// `Server` with `INVALID` if the name is empty or too long, or a member's id is malformed.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/groups.rs")]
+    /// ```
     pub async fn create_group(&self, name: String, members: Vec<String>) -> Result<GroupInfo> {
         let request = wire::CreateGroupRequest {
             group: format!("group.{}", uuid::Uuid::new_v4()),

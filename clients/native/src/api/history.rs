@@ -42,6 +42,11 @@ impl Roost {
     ///
     /// # Errors
     /// `Invalid` if the secret is malformed.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/history.rs")]
+    /// ```
     pub async fn request_history(&self, link_secret: Option<String>) -> Result<()> {
         let decode = |text| Some(Key(URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok()?));
         let secret = link_secret

@@ -33,7 +33,7 @@ pub struct Roost {
 
 /// The earliest point at which a sync ends.
 #[derive(Clone, Copy, PartialEq)]
-enum Goal {
+pub(crate) enum Goal {
     Complete,
     NewNotification,
 }
@@ -128,6 +128,11 @@ impl Roost {
     ///
     /// # Errors
     /// As for `sync`.
+    ///
+    /// # Examples
+    /// ```
+    #[doc = include_str!("../../doc-examples/notifications.rs")]
+    /// ```
     pub async fn sync_notifications(&self, timeout_ms: u32) -> Result<SyncResult> {
         let is_complete = self.sync_until(timeout_ms, Goal::NewNotification).await?;
         self.read(move |tx| tx.take_notifications(is_complete))
@@ -144,8 +149,9 @@ impl Roost {
                 .send_modify(|control| control.sync_count += 1);
             context.set_state(ConnectionState::Connecting);
             let duration = Duration::from_millis(timeout_ms.into());
+            let work = timeout(duration, catch_up(&context, &login, goal));
             let result = tokio::select! {
-                result = timeout(duration, catch_up(&context, &login, goal)) => result.unwrap_or(Ok(false)),
+                result = work => result.unwrap_or(Ok(false)),
                 () = paused => Ok(false),
             };
             context.control.send_if_modified(|control| {
@@ -249,9 +255,10 @@ async fn wait_for_workers(context: &Context) -> Result<()> {
 }
 
 /// Time for which a new notification waits for the rest of the backlog.
-const NOTIFICATION_DELAY_MAX: std::time::Duration = std::time::Duration::from_secs(8);
+pub(crate) const NOTIFICATION_DELAY_MAX: Duration = Duration::from_secs(8);
 
-async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Result<bool> {
+/// Waits until a sync reaches its goal. Returns whether nothing is left to do.
+pub(crate) async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Result<bool> {
     let mut changes = context.is_caught_up.subscribe();
     // The position up to which the names in the notifications have been fetched.
     let mut named_cursor = None;

@@ -3,6 +3,7 @@
 mod conformance;
 mod files;
 mod history;
+mod notifications;
 mod store;
 
 use roost_api::v1::{self, Envelope, Kind};

@@ -11,6 +11,7 @@ use roost_api::v1::{self, EphemeralEvent, ephemeral_event};
 use roost_client::wire::{Connection, Dialer, Failure, uptime};
 use tokio::time::{sleep, timeout};
 
+use super::backlog_probe::BacklogProbe;
 use super::{BACKOFF, failure_state};
 use crate::context::{Context, Login};
 use crate::session::{self, Session};
@@ -28,13 +29,6 @@ const SLOW_PONG_TIMEOUT: Duration = Duration::from_secs(40);
 const TIMED_OUT: &str = "the server does not respond";
 /// A session that lasts this long counts as a success.
 const STABLE_SESSION: Duration = Duration::from_secs(3);
-/// Time that the server gets to push more entries before a [`Probe`].
-const PROBE_DELAY: Duration = Duration::from_secs(1);
-/// Entries of this total size, a quarter of the window, may be part of a backlog. Smaller amounts
-/// restart a [`Probe`] only this many times, so that steady traffic cannot delay a sync forever.
-const BACKLOG_BYTES_MIN: usize = 32 << 10;
-const BACKLOG_ENTRIES_MIN: usize = 16;
-const SMALL_FRAMES_MAX: u32 = 3;
 /// Maximum number of frames in one transaction.
 const BATCH_MAX: usize = 256;
 const PROFILE_TOPIC: &str = "roost:profile";
@@ -46,9 +40,7 @@ struct Driver<'a> {
     unsent: VecDeque<Request>,
     /// Whether the server has attached the session to the queue.
     is_attached: bool,
-    probe: Probe,
-    /// Number and total size of the frames with entries since the last sign of a backlog.
-    small_frames: (u32, usize),
+    probe: BacklogProbe,
     received_at: Duration,
     ping_at: Duration,
     is_ping_pending: bool,
@@ -56,16 +48,6 @@ struct Driver<'a> {
     step_at: Duration,
     /// The time at which to report the session as online.
     online_at: Option<Duration>,
-}
-
-/// Detects the end of a backlog, which the protocol does not mark. Silence alone could be a large
-/// frame on a slow network, so it is followed by a ping, whose pong would arrive after that frame.
-#[derive(Clone, Copy, PartialEq)]
-enum Probe {
-    Needed,
-    DueAt(Duration),
-    Sent(u64),
-    Answered,
 }
 
 /// Reconnects until the server ends the session for good or the account changes.
@@ -154,8 +136,7 @@ async fn connect(
         login,
         unsent: VecDeque::new(),
         is_attached: false,
-        probe: Probe::Needed,
-        small_frames: (0, 0),
+        probe: BacklogProbe::default(),
         received_at: now,
         // The server attaches the session when the first frame arrives.
         ping_at: now,
@@ -279,44 +260,21 @@ impl Driver<'_> {
         }
         let is_idle = is_settled && self.is_attached;
         if is_idle && self.context.control.borrow().sync_count > 0 {
-            self.advance_probe(now);
+            let ping = self.probe.advance(now);
+            self.unsent.extend(ping.map(Request::Ping));
+            let due_at = self.probe.due_at().unwrap_or(Duration::MAX);
+            self.step_at = self.step_at.min(due_at);
         }
         self.context
             .is_caught_up
-            .send_replace(is_idle && self.probe == Probe::Answered);
-    }
-
-    fn advance_probe(&mut self, now: Duration) {
-        if self.probe == Probe::Needed {
-            self.probe = Probe::DueAt(now + PROBE_DELAY);
-        }
-        match self.probe {
-            Probe::DueAt(time) if now < time => self.step_at = self.step_at.min(time),
-            Probe::DueAt(_) => {
-                let nonce = rand::random();
-                self.probe = Probe::Sent(nonce);
-                self.unsent.push_back(Request::Ping(v1::Ping { nonce }));
-            }
-            Probe::Needed | Probe::Sent(_) | Probe::Answered => {}
-        }
+            .send_replace(is_idle && self.probe.is_answered());
     }
 
     /// Handles the frames that are not stored.
     fn observe(&mut self, frame: &Frame) {
         use ephemeral_event::Event::{GroupTyping, Iq, Presence, Pubsub, Typing};
         self.is_attached |= matches!(frame, Frame::Watching(_));
-        if let Frame::Entries(entries) = frame {
-            let (count, bytes) = &mut self.small_frames;
-            (*count, *bytes) = (*count + 1, *bytes + prost::Message::encoded_len(entries));
-            if *bytes >= BACKLOG_BYTES_MIN || entries.entries.len() >= BACKLOG_ENTRIES_MIN {
-                (*count, *bytes) = (0, 0);
-            }
-            if *count <= SMALL_FRAMES_MAX {
-                self.probe = Probe::Needed;
-            }
-        } else if matches!(frame, Frame::Pong(pong) if self.probe == Probe::Sent(pong.nonce)) {
-            (self.probe, self.small_frames) = (Probe::Answered, (0, 0));
-        }
+        self.probe.observe(frame);
         let Frame::Ephemeral(EphemeralEvent {
             from,
             device,

@@ -1,6 +1,7 @@
 //! Background work. The workers take their tasks from the store and keep nothing else, so they can
 //! be dropped at any point. Pausing, reconnecting and changing the account all work that way.
 
+mod backlog_probe;
 mod chats;
 mod connection;
 mod files;

@@ -1,8 +1,8 @@
 //! The features that depend on the server's account and file APIs.
 
 use anyhow::{Result, ensure};
-use roost_test_harness::test_cluster::with_timeout;
 use roost_sdk::{Attachment, ConnectionState, DeliveryStatus, Error, GroupPatch, ProfilePatch};
+use roost_test_harness::test_cluster::with_timeout;
 
 use super::{ANN, BOB, Fixture, deliver, download, find, is_downloaded, texts, until};
 use crate::STEP_TIMEOUT;
@@ -85,6 +85,37 @@ async fn groups_contacts_and_presence_work() -> Result<()> {
             .find(|chat| chat.profile.name == "Hiking"))
     })
     .await?;
+    fixture.cluster.finish().await
+}
+
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn declining_a_presence_request_does_not_make_a_contact() -> Result<()> {
+    let (fixture, ann, bob) = Fixture::start("").await?;
+    let decline = async |requester: &str| {
+        bob.subscribe_to_presence(ANN.into()).await?;
+        until(&ann, "the request", async || {
+            let profile = ann.get_cached_profile(BOB.into()).await?;
+            Ok(profile.is_pending_in.then_some(()))
+        })
+        .await?;
+        ann.set_presence_shared(BOB.into(), false).await?;
+        // The server reports each change to the contact list in Ann's queue.
+        ensure!(ann.sync(60_000).await?);
+        let profile = ann.get_cached_profile(BOB.into()).await?;
+        ensure!(
+            !profile.is_pending_in && !profile.is_contact,
+            "{requester}: {profile:?}"
+        );
+        Ok(())
+    };
+    decline("a stranger").await?;
+
+    ann.set_contact_name(BOB.into(), "Bob".into()).await?;
+    ensure!(ann.sync(60_000).await?);
+    ann.remove_contact(BOB.into()).await?;
+    ensure!(ann.sync(60_000).await?);
+    decline("a former contact").await?;
     fixture.cluster.finish().await
 }
 

@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::test_cluster::with_timeout;
 use roost_sdk::{ArchiveProblem, ChatPatch, Error, HistoryState, HistoryTransfer, Roost};
+use roost_test_harness::test_cluster::with_timeout;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
@@ -118,7 +118,8 @@ async fn describe(roost: &Roost) -> Result<Vec<Value>> {
     Ok(items)
 }
 
-async fn transfer(roost: &Roost, state: HistoryState) -> Result<HistoryTransfer> {
+/// Waits for a transfer in this state.
+pub(super) async fn transfer(roost: &Roost, state: HistoryState) -> Result<HistoryTransfer> {
     until(roost, &format!("{state:?}"), async || {
         Ok(roost
             .get_history_transfers()

@@ -1,10 +1,10 @@
 //! Restarts, pauses, second processes and restores.
 
 use anyhow::{Result, ensure};
+use roost_sdk::{ConnectionState, Options, ProfilePatch, PushService, Roost};
 use roost_test_harness::backups::Backups;
 use roost_test_harness::cli_runner;
 use roost_test_harness::test_cluster::with_timeout;
-use roost_sdk::{ConnectionState, Options, ProfilePatch, PushService, Roost};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 

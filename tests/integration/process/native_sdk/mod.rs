@@ -1,14 +1,15 @@
 //! Tests for `roost-sdk` against real nodes.
 
+mod examples;
 mod features;
 mod history;
 mod lifecycle;
 mod moderation;
 
 use anyhow::{Context as _, Result};
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_dev_cluster::SmsSink;
 use roost_sdk::{Attachment, Content, DeliveryStatus, Message, Options, Roost};
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
 use crate::STEP_TIMEOUT;
 
@@ -23,8 +24,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a node with additional settings, and signs up Ann and Bob.
-    async fn start(settings: &str) -> Result<(Self, Roost, Roost)> {
+    /// Starts a node with additional settings.
+    async fn start_node(settings: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let sms = SmsSink::start(directory.path()).await?;
         let mut cluster =
@@ -33,11 +34,16 @@ impl Fixture {
             })?;
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
-        let mut fixture = Self {
+        Ok(Self {
             cluster,
             sms,
             directory,
-        };
+        })
+    }
+
+    /// Starts a node with additional settings, and signs up Ann and Bob.
+    async fn start(settings: &str) -> Result<(Self, Roost, Roost)> {
+        let mut fixture = Self::start_node(settings).await?;
         let (ann, bob) = (fixture.open(ANN).await?, fixture.open(BOB).await?);
         for (roost, phone) in [(&ann, ANN), (&bob, BOB)] {
             let request = roost.request_pin(phone.into(), None).await?;

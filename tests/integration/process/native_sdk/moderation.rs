@@ -1,10 +1,10 @@
 //! The effects of a backend's moderation on devices, and of a revocation across a restore.
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::backups::Backups;
-use roost_test_harness::cli_runner;
 use roost_proto::v1::Code;
 use roost_sdk::{Avatar, Content, Message, ProfilePatch, Roost};
+use roost_test_harness::backups::Backups;
+use roost_test_harness::cli_runner;
 use serde_json::{Value, json};
 
 use super::{Fixture, deliver, find, messages, until};
