@@ -17,7 +17,7 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{ChangeGroup, OutboxItem};
 use roost_proto::v1::client_frame::Frame;
 
-use crate::ids::{ShardId, UserId};
+use crate::ids::{OutboxId, UserId};
 use crate::rate_limiters::Quota;
 
 /// A per-user or per-network rate limit. The discriminants are part of the peer protocol.
@@ -415,7 +415,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
             Policy {
                 items: items.map(queue_count).sum(),
-                adds_messages: ShardId(inbound.source).is_copy_outbox(),
+                adds_messages: OutboxId(inbound.source).is_copy_outbox(),
                 ..Policy::INTERNAL
             }
         }

@@ -114,11 +114,118 @@ impl UserId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Borrows the id.
+    #[inline]
+    #[must_use]
+    pub fn to_ref(&self) -> UserRef<'_> {
+        UserRef(&self.0)
+    }
 }
 
 impl fmt::Display for UserId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// A borrowed id of an account or a group. Both kinds share one namespace, are assigned to shards
+/// in the same way, and have a user row.
+///
+/// Unlike a [`UserId`], it is not known to be well-formed, so creating one costs nothing. The state
+/// machine wraps the ids in commands, rows and keys, and checks [`UserRef::is_valid`] for those
+/// that come from outside.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct UserRef<'a>(&'a str);
+
+impl<'a> UserRef<'a> {
+    /// Wraps an id without validating it.
+    #[inline]
+    #[must_use]
+    pub const fn new(id: &'a str) -> Self {
+        Self(id)
+    }
+
+    /// Returns the id as a string.
+    #[inline]
+    #[must_use]
+    pub const fn as_str(self) -> &'a str {
+        self.0
+    }
+
+    /// Copies the id into a string, as rows and commands store it.
+    #[inline]
+    #[must_use]
+    pub fn to_owned(self) -> String {
+        self.0.to_owned()
+    }
+
+    /// See [`UserId::is_valid`].
+    #[inline]
+    #[must_use]
+    pub fn is_valid(self) -> bool {
+        UserId::is_valid(self.0)
+    }
+
+    /// See [`UserId::is_group`].
+    #[inline]
+    #[must_use]
+    pub fn is_group(self) -> bool {
+        UserId::is_group(self.0)
+    }
+
+    /// See [`UserId::is_app_user`].
+    #[inline]
+    #[must_use]
+    pub fn is_app_user(self) -> bool {
+        UserId::is_app_user(self.0)
+    }
+
+    /// See [`UserId::is_service`].
+    #[inline]
+    #[must_use]
+    pub fn is_service(self) -> bool {
+        UserId::is_service(self.0)
+    }
+
+    /// See [`UserId::is_phone_user`].
+    #[inline]
+    #[must_use]
+    pub fn is_phone_user(self) -> bool {
+        UserId::is_phone_user(self.0)
+    }
+
+    /// Whether this is an app group's address.
+    #[inline]
+    #[must_use]
+    pub fn is_app_group(self) -> bool {
+        self.0.starts_with(APP_GROUP_PREFIX)
+    }
+}
+
+impl<'a> From<&'a str> for UserRef<'a> {
+    #[inline]
+    fn from(id: &'a str) -> Self {
+        Self(id)
+    }
+}
+
+impl PartialEq<String> for UserRef<'_> {
+    #[inline]
+    fn eq(&self, other: &String) -> bool {
+        self.0 == other
+    }
+}
+
+impl fmt::Debug for UserRef<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self.0, f)
+    }
+}
+
+impl fmt::Display for UserRef<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
     }
 }
 
@@ -166,32 +273,16 @@ impl ShardId {
     /// Maximum number of user shards. Only the low 16 bits of a hash select a shard.
     pub const COUNT_MAX: u32 = 1 << 16;
 
-    /// Bit that marks the id of a copy outbox. User shard ids are never large enough to have this
-    /// bit set.
-    const COPY_OUTBOX_BIT: u32 = 1 << 31;
-
-    /// Returns the id of the outbox that holds message copies to or from this shard. The shard's
-    /// own id identifies the receipt outbox. The two outboxes are numbered, sent and limited
-    /// separately, so pending copies never delay receipts.
+    /// Returns the id of the outbox that holds receipts to or from this shard.
     #[must_use]
-    pub fn copy_outbox(self) -> Self {
-        Self(self.0 | Self::COPY_OUTBOX_BIT)
+    pub fn receipt_outbox(self) -> OutboxId {
+        OutboxId(self.0)
     }
 
-    /// Whether this id identifies a copy outbox.
+    /// Returns the id of the outbox that holds message copies to or from this shard.
     #[must_use]
-    pub fn is_copy_outbox(self) -> bool {
-        self.0 & Self::COPY_OUTBOX_BIT != 0 && self != Self::META
-    }
-
-    /// Returns the shard that an outbox id refers to.
-    #[must_use]
-    pub fn of_outbox(outbox: Self) -> Self {
-        if outbox.is_copy_outbox() {
-            Self(outbox.0 & !Self::COPY_OUTBOX_BIT)
-        } else {
-            outbox
-        }
+    pub fn copy_outbox(self) -> OutboxId {
+        OutboxId(self.0 | OutboxId::COPY_BIT)
     }
 
     /// Returns a user's shard in a cluster with this number of shards.
@@ -251,6 +342,43 @@ impl ShardId {
     #[must_use]
     pub fn next_child(self, shards: u32) -> Option<Self> {
         self.children().find(|child| child.0 >= shards)
+    }
+}
+
+/// Identifies an outbox by its kind and by the shard at its other end: the destination in the
+/// source's rows, and the source in the destination's.
+///
+/// Each pair of shards has a [receipt outbox](ShardId::receipt_outbox) and a
+/// [copy outbox](ShardId::copy_outbox). They are numbered, sent and limited separately, so pending
+/// copies never delay receipts. The field is the encoding used in keys and commands: the shard's
+/// number, with the highest bit set for a copy outbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OutboxId(pub u32);
+
+impl OutboxId {
+    /// Bit that marks a copy outbox. User shard ids are never large enough to have this bit set.
+    const COPY_BIT: u32 = 1 << 31;
+
+    /// Whether the outbox holds message copies rather than receipts.
+    #[must_use]
+    pub fn is_copy_outbox(self) -> bool {
+        self.0 & Self::COPY_BIT != 0 && self.0 != ShardId::META.0
+    }
+
+    /// Returns the shard at the other end.
+    #[must_use]
+    pub fn shard(self) -> ShardId {
+        if self.is_copy_outbox() {
+            ShardId(self.0 & !Self::COPY_BIT)
+        } else {
+            ShardId(self.0)
+        }
+    }
+}
+
+impl fmt::Display for OutboxId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 
@@ -398,6 +526,15 @@ mod tests {
         assert_eq!(user_hash("a"), 0xe6c6_32b6_1e96_4e1f);
         let shards_of_a = [2, 16, 31, 32, 64].map(|shards| shard("a", shards));
         assert_eq!(shards_of_a, [1, 15, 15, 31, 31]);
+    }
+
+    #[test]
+    fn outbox_encoding_is_stable() {
+        let shard = ShardId(5);
+        assert_eq!(shard.receipt_outbox(), OutboxId(5));
+        assert_eq!(shard.copy_outbox(), OutboxId(0x8000_0005));
+        assert_eq!(shard.receipt_outbox().shard(), shard);
+        assert_eq!(shard.copy_outbox().shard(), shard);
     }
 
     #[test]

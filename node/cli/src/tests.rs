@@ -15,11 +15,11 @@ use roost_proto::admin;
 use roost_proto::storage::NodeState;
 use serde_json::{Value, json};
 
-use crate::connection_args::{Identity, parse_user};
-use crate::user::device::Link;
-use crate::exit_code::{Exit, Failure};
-use crate::user::message_output::{SendOutput, TIMED_OUT};
 use crate::admin::{node_admin, top};
+use crate::connection_args::{Identity, parse_user};
+use crate::exit_code::{Exit, Failure};
+use crate::user::device::Link;
+use crate::user::message_output::{SendOutput, TIMED_OUT};
 use crate::user::{device, message_output};
 use crate::{Cli, Command};
 

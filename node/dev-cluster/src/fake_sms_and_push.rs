@@ -1,7 +1,8 @@
 //! A sink for the SMS messages and push notifications of a local cluster.
 //!
 //! It implements the webhook for `sms.url` and `push.webhook_url` described in
-//! `docs/operate/operations.md`. It listens on loopback and accepts only requests signed with its secret.
+//! `docs/operate/configuration.md`. It listens on loopback and accepts only requests signed with
+//! its secret.
 
 use std::collections::VecDeque;
 use std::fs::OpenOptions;

@@ -25,7 +25,7 @@
 //!   acknowledged.
 //! - [`receipt_tracker`] waits for receipts, and [`group_sequencer`] orders group messages.
 //!
-//! `docs/build/xmpp.md` lists the supported features.
+//! `docs/reference/xmpp-support.md` lists the supported features.
 
 mod context;
 mod data_forms;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, OutboxId, ReplicaId, UserHash};
 use roost_proto::storage::{
     AppliedState, BootstrapPlan, ClusterState, Device, Entry, LocalReplica, NodeIdentity,
     OutboxRow, ReceiptRow, Sender, User,
@@ -50,13 +50,13 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
         Key::Replica(ReplicaId(3)),
         Key::DeletedRange(Column::State, b"start"),
         Key::LogEntry(ReplicaId(3), 9),
-        Key::User(prefix, "alice"),
-        Key::Entry(prefix, "alice", 9),
-        Key::Expiry(prefix, 9, "alice"),
+        Key::User(prefix, "alice".into()),
+        Key::Entry(prefix, "alice".into(), 9),
+        Key::Expiry(prefix, 9, "alice".into()),
         Key::DedupEntry(prefix, dedup_key),
         Key::Sender(prefix, bob, alice, DeviceId(1)),
-        Key::ReceiptIndex(prefix, "alice", bob, Status::Read),
-        Key::OutboxIndex(prefix, ShardId(2), alice, bob, Status::Delivered),
+        Key::ReceiptIndex(prefix, "alice".into(), bob, Status::Read),
+        Key::OutboxIndex(prefix, OutboxId(2), alice, bob, Status::Delivered),
     ];
     let encoded = keys.map(|key| {
         let column = COLUMNS.iter().position(|column| *column == key.column());

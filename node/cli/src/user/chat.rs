@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::user::message_output::sanitize;
 use crate::signals::ShutdownSignal;
+use crate::user::message_output::sanitize;
 use crate::user::stdin::Line;
 use crate::user::{message_output, stdin};
 

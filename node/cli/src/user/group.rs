@@ -10,8 +10,8 @@ use roost_client::wire::accounts::{ChangeGroupRequest, Group, GroupAvatar};
 use roost_client::wire::v1::{GroupMember, GroupRole};
 
 use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
-use crate::user::contact::read_avatar;
 use crate::exit_code::{Exit, Failure};
+use crate::user::contact::read_avatar;
 use crate::user::message_output::sanitize;
 
 #[derive(Debug, clap::Args)]

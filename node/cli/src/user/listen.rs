@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::connection_args::{Identity, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
+use crate::signals::ShutdownSignal;
 use crate::user::message_output;
 use crate::user::saved_files::SavedFiles;
-use crate::signals::ShutdownSignal;
 
 /// Maximum number of entries to print before flushing and acknowledging.
 const BATCH_MAX: usize = 256;

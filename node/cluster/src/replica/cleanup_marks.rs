@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::ids::ShardId;
+use roost_base::ids::OutboxId;
 use roost_proto::storage::{Cleanup, OutboxTrim, ReceiptAck};
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ struct Marks {
 
 impl CleanupMarks {
     /// Records that the destination has committed an outbox's rows up to `number`.
-    pub(super) fn trim_outbox(&self, destination: ShardId, number: u64) {
+    pub(super) fn trim_outbox(&self, destination: OutboxId, number: u64) {
         let mut marks = self.0.lock();
         marks.outboxes.insert(destination.0, number);
         marks.waiting_since.get_or_insert_with(Instant::now);

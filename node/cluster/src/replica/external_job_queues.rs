@@ -2,15 +2,13 @@
 //! workers in higher layers run them.
 
 use roost_base::ids::ShardId;
+use roost_proto::accounts::PushService;
 use roost_proto::storage::{Job, JobId, job};
 use tokio::sync::mpsc;
 
 /// Maximum number of jobs queued for one service's worker, across all shards that this node leads.
 /// Additional jobs stay in their shards' timers.
 const QUEUED_JOBS_MAX: usize = 32;
-/// Number of queues. In order: one for the SMS provider, one per push service (by enum value), one
-/// for webhooks, and one for webhooks whose last call failed.
-const QUEUE_COUNT: usize = 7;
 
 /// A due job. It remains scheduled until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,36 +21,86 @@ pub struct ExternalJob {
     pub job: Job,
 }
 
-/// One queue per service, so that an outage of one service does not delay the others.
+/// One end of each worker's queue. Every service has its own queue, so that an outage of one
+/// service does not delay the others.
 #[derive(Clone, Debug)]
-pub struct JobQueues([mpsc::Sender<ExternalJob>; QUEUE_COUNT]);
+pub struct PerWorker<T> {
+    /// PINs for the SMS provider.
+    pub sms: T,
+    /// Notifications for Firebase Cloud Messaging.
+    pub push_fcm: T,
+    /// Notifications for the Apple Push Notification service.
+    pub push_apns: T,
+    /// Notifications for Web Push.
+    pub push_web: T,
+    /// Notifications for the operator's push webhook.
+    pub push_webhook: T,
+    /// Calls to the webhooks of service accounts.
+    pub webhooks: T,
+    /// Calls to webhooks whose last call failed. In a shared queue, unresponsive webhooks would
+    /// repeatedly use up all of the worker's concurrency.
+    pub failing_webhooks: T,
+}
+
+/// The sending ends of the queues.
+pub type JobQueues = PerWorker<mpsc::Sender<ExternalJob>>;
+
+/// The receiving ends of the queues.
+pub type JobReceivers = PerWorker<mpsc::Receiver<ExternalJob>>;
 
 impl JobQueues {
-    /// Creates the queues and their receivers, in the order documented on `QUEUE_COUNT`.
+    /// Creates the queues and their receivers.
     #[must_use]
-    pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
-        let mut receivers = Vec::with_capacity(QUEUE_COUNT);
-        let queues = std::array::from_fn(|_| {
-            let (sender, receiver) = mpsc::channel(QUEUED_JOBS_MAX);
-            receivers.push(receiver);
-            sender
-        });
-        (Self(queues), receivers)
+    pub fn new() -> (Self, JobReceivers) {
+        let (sms, sms_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (push_fcm, push_fcm_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (push_apns, push_apns_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (push_web, push_web_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (push_webhook, push_webhook_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (webhooks, webhooks_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let (failing_webhooks, failing_webhooks_receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+        let queues = Self {
+            sms,
+            push_fcm,
+            push_apns,
+            push_web,
+            push_webhook,
+            webhooks,
+            failing_webhooks,
+        };
+        let receivers = JobReceivers {
+            sms: sms_receiver,
+            push_fcm: push_fcm_receiver,
+            push_apns: push_apns_receiver,
+            push_web: push_web_receiver,
+            push_webhook: push_webhook_receiver,
+            webhooks: webhooks_receiver,
+            failing_webhooks: failing_webhooks_receiver,
+        };
+        (queues, receivers)
     }
 
     /// Returns the queue for a job, or `None` if no service handles it.
     pub(super) fn queue_for(&self, job: &Job) -> Option<&mpsc::Sender<ExternalJob>> {
-        match &job.job {
-            Some(job::Job::SendPin(_)) => self.0.first(),
-            Some(job::Job::SendPush(wake)) => {
-                let service = wake.target.as_ref().map_or(0, |target| target.service);
-                self.0.get(usize::try_from(service).ok()?)
-            }
-            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(QUEUE_COUNT - 2),
-            // Failing webhooks get a separate queue. Otherwise unresponsive webhooks would
-            // repeatedly use up all of the worker's concurrency.
-            Some(job::Job::CallWebhook(_)) => self.0.last(),
-            _ => None,
+        match job.job.as_ref()? {
+            job::Job::SendPin(_) => Some(&self.sms),
+            job::Job::SendPush(push) => match push.target.as_ref()?.service() {
+                PushService::Fcm => Some(&self.push_fcm),
+                PushService::Apns => Some(&self.push_apns),
+                PushService::Web => Some(&self.push_web),
+                PushService::Webhook => Some(&self.push_webhook),
+                // The state machine never stores a target without a service.
+                PushService::Unspecified => None,
+            },
+            job::Job::CallWebhook(_) if job.failures == 0 => Some(&self.webhooks),
+            job::Job::CallWebhook(_) => Some(&self.failing_webhooks),
+            job::Job::ExpireSignUp(_)
+            | job::Job::RemoveIdleDevices(_)
+            | job::Job::MaintainGroup(_)
+            | job::Job::ExpireFiles(_)
+            | job::Job::ExpireFileRecipients(_)
+            | job::Job::ForgetUpload(_)
+            | job::Job::Reconcile(_) => None,
         }
     }
 }

@@ -4,6 +4,7 @@
 //! exploit this, because they cannot trigger a leader change. Only the lookup budget is part of the
 //! replicated state.
 
+use roost_base::ids::UserRef;
 use roost_proto::peer::{ChargeBudget, ChargeBudgetResponse, LookupBudget, ReadLookupBudget};
 use roost_state::shard::lookup_wait_ms;
 use roost_state::shard::read::authorized_queries;
@@ -32,14 +33,14 @@ impl Replica {
 
     /// Whether a user's lookup budget is exhausted.
     pub(super) fn is_lookup_budget_exhausted(&self, user: &str) -> Result<bool, Error> {
-        let account = reader(&self.view()).account(user);
+        let account = reader(&self.view()).account(UserRef::new(user));
         let account = account.map_err(|error| self.handle_read_error(error))?;
         Ok(lookup_wait_ms(&account, self.clock.now_ms()) > 0)
     }
 
     /// Whether a user has an account.
     pub(super) fn has_account(&self, user: &str) -> Result<bool, Error> {
-        let row = reader(&self.view()).user(user);
+        let row = reader(&self.view()).user(UserRef::new(user));
         let row = row.map_err(|error| self.handle_read_error(error))?;
         Ok(row.is_some_and(|row| !row.removed))
     }

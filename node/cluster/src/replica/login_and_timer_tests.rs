@@ -78,7 +78,7 @@ async fn login_rejection_reason_requires_correct_key() {
     assert_eq!(log_in(&replica, 2, 2).await, Some(Code::Suspended));
     assert_eq!(log_in(&replica, 2, 1).await, Some(Code::Unauthenticated));
     let account = replica
-        .read(|rows| authorized_queries::account(rows, &Default::default(), PHONE))
+        .read(|rows| authorized_queries::account(rows, &Default::default(), PHONE.into()))
         .await
         .unwrap();
     assert!(account.suspended && account.devices.len() == 1);
@@ -88,13 +88,13 @@ async fn login_rejection_reason_requires_correct_key() {
 #[tokio::test(start_paused = true)]
 async fn job_is_redispatched_only_after_timeout() {
     let group = leader().await;
-    let (jobs, mut receiver) = JobQueues::new();
+    let (jobs, receivers) = JobQueues::new();
     let config = ReplicaConfig {
         external_jobs: jobs,
         ..replica_config(&group)
     };
     let replica = Replica::start(group.replica(), config);
-    let mut receiver = receiver.remove(0);
+    let mut receiver = receivers.sms;
     register(&replica, 1).await;
     let first = receiver.recv().await.unwrap();
     assert!(matches!(&first.job.job, Some(Job::SendPin(pin)) if pin.user == PHONE));
@@ -122,13 +122,13 @@ async fn offline_device_gets_push_notification() {
         token: "phone".to_owned(),
     });
     propose(&group, vec![add("bob"), set_push, messages("bob", 1..=1)]).await;
-    let (jobs, mut receiver) = JobQueues::new();
+    let (jobs, receivers) = JobQueues::new();
     let config = ReplicaConfig {
         external_jobs: jobs,
         ..replica_config(&group)
     };
     let replica = Replica::start(group.replica(), config);
-    let mut receiver = receiver.remove(PushService::Webhook as usize);
+    let mut receiver = receivers.push_webhook;
     tokio::time::sleep(std::time::Duration::from_secs(25)).await;
     assert!(
         receiver.try_recv().is_err(),

@@ -50,7 +50,7 @@ use delivery::Delivery;
 pub use delivery::{DeliveryTarget, body_bytes};
 use device_last_seen::LastSeenTracker;
 pub use error::Error;
-pub use external_job_queues::{ExternalJob, JobQueues};
+pub use external_job_queues::{ExternalJob, JobQueues, JobReceivers, PerWorker};
 pub use linger::Linger;
 pub use outbox_signals::OutboxSignals;
 use parking_lot::Mutex;
@@ -62,7 +62,7 @@ use reads::DeviceLookup;
 pub use registry::{Replicas, limits};
 use roost_base::admission_policy::Reveals;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{NodeId, ReplicaId, ShardId, UserId, user_hash};
+use roost_base::ids::{NodeId, OutboxId, ReplicaId, ShardId, UserId, UserRef, user_hash};
 use roost_base::rate_limiters::KeyedRateLimiter;
 use roost_base::{admission_policy, versions};
 use roost_proto::peer::{
@@ -292,8 +292,10 @@ impl Replica {
                 Box::new(self.read_cluster(request.known_epoch).await?),
             ),
             shard_request::Request::ReadAccount(request) => shard_response::Response::Account(
-                self.read(|rows| authorized_queries::account(rows, &self.secret, &request.user))
-                    .await?,
+                self.read(|rows| {
+                    authorized_queries::account(rows, &self.secret, UserRef::new(&request.user))
+                })
+                .await?,
             ),
             shard_request::Request::ExportUser(request) => shard_response::Response::Export(
                 self.read(|rows| Ok(read::export(rows, &request)?)).await?,
@@ -337,12 +339,14 @@ impl Replica {
             }
             shard_request::Request::ReadChatStates(request) => {
                 shard_response::Response::ChatStates(
-                    self.read(|rows| authorized_queries::chat_states(rows, &request.user))
-                        .await?,
+                    self.read(|rows| {
+                        authorized_queries::chat_states(rows, UserRef::new(&request.user))
+                    })
+                    .await?,
                 )
             }
             shard_request::Request::ReadGroups(request) => shard_response::Response::Groups(
-                self.read(|rows| authorized_queries::groups(rows, &request.user))
+                self.read(|rows| authorized_queries::groups(rows, UserRef::new(&request.user)))
                     .await?,
             ),
             shard_request::Request::ReadFileRecipients(request) => {
@@ -513,7 +517,7 @@ impl Replica {
 
     /// Deletes an outbox's rows up to `number` with the next log entry, unless a backup has paused
     /// trimming or leadership changes first. The destination must have committed them.
-    pub(crate) fn trim_outbox_later(&self, destination: ShardId, number: u64) {
+    pub(crate) fn trim_outbox_later(&self, destination: OutboxId, number: u64) {
         self.proposer.marks.trim_outbox(destination, number);
     }
 
@@ -566,7 +570,9 @@ impl Replica {
             }
             status::record_effect_metrics(&effects);
             // A split copies the rows that the shard has pending for itself.
-            let child_outboxes = effects.split.map(|child| [child, child.copy_outbox()]);
+            let child_outboxes = effects
+                .split
+                .map(|child| [child.receipt_outbox(), child.copy_outbox()]);
             for destination in effects
                 .outbox
                 .into_iter()

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
-use roost_base::ids::ShardId;
+use roost_base::ids::{OutboxId, ShardId};
 use roost_base::metrics;
 use tokio::sync::Notify;
 
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// shards.
 #[derive(Debug)]
 pub struct OutboxSignals {
-    raised: Mutex<BTreeSet<(ShardId, ShardId)>>,
+    raised: Mutex<BTreeSet<(ShardId, OutboxId)>>,
     notify: Notify,
     gauge: ::metrics::Gauge,
 }
@@ -31,7 +31,7 @@ impl Default for OutboxSignals {
 
 impl OutboxSignals {
     /// Signals that a shard that this node leads has outbox rows for a destination.
-    pub fn raise(&self, source: ShardId, destination: ShardId) {
+    pub fn raise(&self, source: ShardId, destination: OutboxId) {
         {
             let mut raised = self.raised.lock();
             raised.insert((source, destination));
@@ -41,7 +41,7 @@ impl OutboxSignals {
     }
 
     /// Waits for the next signal. Only one task may call this at a time.
-    pub async fn next(&self) -> (ShardId, ShardId) {
+    pub async fn next(&self) -> (ShardId, OutboxId) {
         loop {
             if let Some(pair) = self.take() {
                 return pair;
@@ -51,7 +51,7 @@ impl OutboxSignals {
         }
     }
 
-    fn take(&self) -> Option<(ShardId, ShardId)> {
+    fn take(&self) -> Option<(ShardId, OutboxId)> {
         let mut raised = self.raised.lock();
         let pair = raised.pop_first()?;
         self.gauge.set(raised.len() as f64);
@@ -77,16 +77,16 @@ mod tests {
             value.map(str::to_owned)
         };
         for _ in 0..3 {
-            signals.raise(ShardId(1), ShardId(2));
-            signals.raise(ShardId(1), ShardId(1));
+            signals.raise(ShardId(1), OutboxId(2));
+            signals.raise(ShardId(1), OutboxId(1));
         }
         assert_eq!(pending().as_deref(), Some("2"));
-        assert_eq!(signals.next().await, (ShardId(1), ShardId(1)));
+        assert_eq!(signals.next().await, (ShardId(1), OutboxId(1)));
         assert_eq!(pending().as_deref(), Some("1"));
-        assert_eq!(signals.next().await, (ShardId(1), ShardId(2)));
+        assert_eq!(signals.next().await, (ShardId(1), OutboxId(2)));
         assert_eq!(pending().as_deref(), Some("0"));
         assert_eq!(signals.next().now_or_never(), None);
-        signals.raise(ShardId(1), ShardId(2));
-        assert_eq!(signals.next().await, (ShardId(1), ShardId(2)));
+        signals.raise(ShardId(1), OutboxId(2));
+        assert_eq!(signals.next().await, (ShardId(1), OutboxId(2)));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::ids::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId, UserRef};
 use roost_proto::storage::{DeviceRef, WakeDevices, command};
 use roost_state::shard::required_push;
 use tokio::time::Instant;
@@ -108,7 +108,7 @@ impl PushScanner {
             .map_err(on_error)?;
         let mut candidates = Vec::new();
         for (_, name) in &queues {
-            let user = reader.user(name.as_str()).map_err(on_error)?;
+            let user = reader.user(name.to_ref()).map_err(on_error)?;
             let user = user.unwrap_or_default();
             let devices = user.devices.iter();
             let targets = devices.filter(|device| required_push(&user, device, now_ms).is_some());
@@ -135,7 +135,7 @@ fn filter_needing_push(
     let reader = reader(&view);
     let mut targets = Vec::new();
     for device in devices {
-        let user = reader.user(&device.user);
+        let user = reader.user(UserRef::new(&device.user));
         let user = user.map_err(|error| replica.handle_read_error(error))?;
         let user = user.unwrap_or_default();
         let mut rows = user.devices.iter();

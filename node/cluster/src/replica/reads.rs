@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 use roost_base::auth;
-use roost_base::ids::{DeviceId, ReplicaId, UserId};
+use roost_base::ids::{DeviceId, ReplicaId, UserId, UserRef};
 use roost_proto::peer::{
     Authenticate, AuthenticateResponse, CheckQuorumResponse, Contacts, EphemeralRequest,
     FindRequiredMedia, LogPosition, MediaLookupResponse, ReadContacts, ReadMedia,
@@ -116,7 +116,7 @@ impl Replica {
             return self.device(&request.user, request.device);
         }
         let view = self.view();
-        let row = reader(&view).user(&request.user);
+        let row = reader(&view).user(UserRef::new(&request.user));
         let row = row.map_err(|error| self.handle_read_error(error))?;
         let mut devices = row.iter().flat_map(|row| &row.devices);
         let stored_device = devices.find(|stored_device| {
@@ -138,7 +138,7 @@ impl Replica {
     fn read_device(&self, user: &str, device: u32) -> Result<DeviceLookup, storage::Error> {
         let view = self.view();
         let reader = reader(&view);
-        let Some(row) = reader.user(user)?.filter(|row| !row.removed) else {
+        let Some(row) = reader.user(UserRef::new(user))?.filter(|row| !row.removed) else {
             return Ok(DeviceLookup::NotFound);
         };
         if let Some(stored_device) = row
@@ -153,7 +153,7 @@ impl Replica {
                 DeviceLookup::Found(Box::new(row), stored_device)
             });
         }
-        let former_device = reader.former_device(user, device)?;
+        let former_device = reader.former_device(UserRef::new(user), device)?;
         Ok(
             former_device.map_or(DeviceLookup::NotFound, |former_device| {
                 let reason = former_device.reason();
@@ -177,7 +177,7 @@ impl Replica {
     /// Returns a user's contact list.
     pub(super) async fn read_contacts(&self, request: &ReadContacts) -> Result<Contacts, Error> {
         let user = parse_user(&request.user)?;
-        let contacts = self.read(|rows| Ok(rows.contacts(user.as_str())?)).await?;
+        let contacts = self.read(|rows| Ok(rows.contacts(user.to_ref())?)).await?;
         Ok(Contacts {
             contacts,
             is_attached: self.delivery.is_attached(&user, DeviceId(request.device)),

@@ -18,13 +18,14 @@ use roost_proto::storage::{Limits, LocalReplica};
 use roost_state::meta::MetaShard;
 use roost_state::shard::{Effects, Machine, UserShard};
 use roost_state::storage;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 use super::clock::{PeerHealth, ShardClock};
 use super::node_readiness::NodeFaults;
 use super::quorum_loss_recovery::RecoveryFuture;
+use super::split::CopyOrder;
 use super::{
-    BatchRules, Checkpoints, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals,
+    BatchRules, Checkpoints, DeliveryTarget, Error, JobQueues, JobReceivers, OutboxSignals,
     ProposerLimits, Replica, ReplicaConfig, RulesProvider,
 };
 use crate::context::NodeContext;
@@ -67,7 +68,8 @@ pub struct Replicas {
     pub peer_health: Arc<PeerHealth>,
     /// Wakes the outbox relay.
     pub outbox: Arc<OutboxSignals>,
-    external_jobs: (JobQueues, Mutex<Vec<mpsc::Receiver<ExternalJob>>>),
+    job_queues: JobQueues,
+    job_receivers: Mutex<Option<JobReceivers>>,
     pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
     /// The same replicas as `by_shard`.
     by_id: RwLock<BTreeMap<ReplicaId, Arc<Replica>>>,
@@ -94,6 +96,7 @@ pub struct Replicas {
     pub(super) seen_shard_count: Arc<AtomicU32>,
     /// Notified when a split has created a replica on this node.
     pub child_opened: Notify,
+    pub(super) copy_order: CopyOrder,
     /// The checkpoints of running backups.
     pub checkpoints: Checkpoints,
 }
@@ -121,7 +124,8 @@ impl Replicas {
             peers,
             peer_health: Arc::default(),
             outbox: Arc::default(),
-            external_jobs: (jobs, Mutex::new(receivers)),
+            job_queues: jobs,
+            job_receivers: Mutex::new(Some(receivers)),
             by_shard: RwLock::default(),
             by_id: RwLock::default(),
             generations: Mutex::default(),
@@ -133,19 +137,19 @@ impl Replicas {
             log_cache_limit: LogCacheLimit::default(),
             seen_shard_count: Arc::default(),
             child_opened: Notify::new(),
+            copy_order: CopyOrder::default(),
         }
     }
 
     /// Takes the receivers from which workers get the due external jobs of all shards that this
-    /// node leads. The order is SMS, then push notifications for each push service by number, then
-    /// webhooks. Returns an empty list if the receivers were already taken.
+    /// node leads. Returns `None` if the receivers were already taken.
     ///
     /// After each job, the worker proposes a `FinishJob` command to the job's shard. If it does
     /// not, the job is dispatched again after about a minute. The job is also dispatched again if
     /// the shard's leader changes in the meantime.
     #[must_use]
-    pub fn external_jobs(&self) -> Vec<mpsc::Receiver<ExternalJob>> {
-        std::mem::take(&mut self.external_jobs.1.lock())
+    pub fn external_jobs(&self) -> Option<JobReceivers> {
+        self.job_receivers.lock().take()
     }
 
     /// Returns the node's throttle for snapshots, splits and file repair.
@@ -213,7 +217,7 @@ impl Replicas {
                 limits: self.proposer_limits(),
                 attachments_max: config.session.sessions_max.max(ATTACHMENTS_MAX),
                 outbox: Arc::clone(&self.outbox),
-                external_jobs: self.external_jobs.0.clone(),
+                external_jobs: self.job_queues.clone(),
                 disk_low: self.disk_low(),
                 peer_health: Arc::clone(&self.peer_health),
                 disk_stalled: self.faults.disk_stalled.subscribe(),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Job, JobId, RunJob, command};
 use roost_state::shard::is_external;
 use roost_state::shard::read::Reader;
@@ -87,7 +88,7 @@ async fn run_due_jobs(
             {
                 continue;
             }
-            let load_user = |name: &str| reader.user(name);
+            let load_user = |name: UserRef<'_>| reader.user(name);
             if is_external(id, &job, now_ms, load_user).map_err(on_error)? {
                 dispatch(replica, dispatched, id, job)
             } else {

@@ -215,6 +215,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use roost_base::ids::ReplicaId;
+    use roost_base::ids::UserRef;
     use roost_state::storage::keys::StatePrefix;
     use roost_state::storage::memory::MemoryStore;
     use roost_state::storage::{Read as _, Store as _};
@@ -229,7 +230,7 @@ mod tests {
     }
 
     fn entry(user: usize) -> Bytes {
-        Key::Entry(prefix(user), &format!("{user:06}"), 7).encode()
+        Key::Entry(prefix(user), UserRef::new(&format!("{user:06}")), 7).encode()
     }
 
     fn delete(tracker: &DeletedRanges, store: &MemoryStore, user: usize) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
-use roost_base::ids::{DeviceId, ReplicaId, UserHash};
+use roost_base::ids::{DeviceId, ReplicaId, UserHash, UserRef};
 use roost_state::storage::keys::StatePrefix;
 use roost_state::storage::memory::MemoryStore;
 use tempfile::TempDir;
@@ -491,7 +491,12 @@ impl Bodies {
 
 /// Returns the key of an entry, with eight entries per user.
 fn entry(index: u64) -> Bytes {
-    Key::Entry(STATE_PREFIX, &format!("{:06}", index / 8), index % 8 + 1).encode()
+    Key::Entry(
+        STATE_PREFIX,
+        UserRef::new(&format!("{:06}", index / 8)),
+        index % 8 + 1,
+    )
+    .encode()
 }
 
 fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
@@ -779,7 +784,8 @@ fn short_lived_entries_do_not_cause_rewrites() {
     Bodies::random(6_000, 1_000).put(&store, Column::State, entry);
     compact_all(&store);
     let before = state_files(&store);
-    let short_lived = |index: u64| Key::Entry(STATE_PREFIX, &format!("{index:06}"), 9).encode();
+    let short_lived =
+        |index: u64| Key::Entry(STATE_PREFIX, UserRef::new(&format!("{index:06}")), 9).encode();
     let bodies = Bodies::random(750, 200);
     bodies.put(&store, Column::State, short_lived);
     store.sync().unwrap();

@@ -5,7 +5,7 @@
 //! watermark per source. Rows are removed at the source only after the destination has committed
 //! them. Each (source, destination) pair has its own relay, so a dead destination does not delay
 //! other destinations. Receipts and message copies also have separate relays
-//! ([`ShardId::copy_outbox`]), because a destination that is low on disk space accepts receipts but
+//! ([`OutboxId`]), because a destination that is low on disk space accepts receipts but
 //! not copies.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::failpoints::Failpoint;
-use roost_base::ids::ShardId;
+use roost_base::ids::{OutboxId, ShardId};
 use roost_base::{failpoints, metrics};
 use roost_proto::storage::{
     Done, Inbound, OutboxHead, OutboxTrim, Outcome, Proposal, command, outcome,
@@ -47,7 +47,7 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which the destination delays messages to batch them, in milliseconds.
 const MESSAGE_LINGER_MS: u32 = 10;
 
-type Route = (ShardId, ShardId);
+type Route = (ShardId, OutboxId);
 
 /// Spawns a task for each route that has rows. Runs until dropped.
 pub async fn run(router: Arc<Router>) {
@@ -128,7 +128,7 @@ struct OutboxRelay<'a> {
     pacer: &'a FanOutPacer,
     replica: &'a Replica,
     /// The destination, as identified in the outbox.
-    destination: ShardId,
+    destination: OutboxId,
     /// The number of the last row that the destination has committed.
     committed: u64,
 }
@@ -138,7 +138,7 @@ impl<'a> OutboxRelay<'a> {
         router: &'a Router,
         pacer: &'a FanOutPacer,
         replica: &'a Replica,
-        destination: ShardId,
+        destination: OutboxId,
     ) -> Self {
         Self {
             router,
@@ -317,9 +317,9 @@ impl<'a> OutboxRelay<'a> {
         } else {
             encode_lingering(command::Command::Inbound(inbound))
         };
-        let proposal =
-            self.router
-                .propose_encoded(ShardId::of_outbox(self.destination), inbound, timeout);
+        let proposal = self
+            .router
+            .propose_encoded(self.destination.shard(), inbound, timeout);
         proposal.await
     }
 }

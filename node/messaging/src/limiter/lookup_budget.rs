@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use roost_base::ids::UserId;
+use roost_base::ids::{UserId, UserRef};
 use roost_base::metrics;
 use roost_cluster::router::client_errors;
 use roost_proto::peer::{LookupBudget, ReadLookupBudget, shard_request, shard_response};
@@ -125,7 +125,8 @@ impl Limiter {
             return Ok(());
         }
         let placement = self.router.placement();
-        let hash = |peer: &String| lookup_hash(&placement.secret, user.as_str(), peer);
+        let hash =
+            |peer: &String| lookup_hash(&placement.secret, user.to_ref(), UserRef::new(peer));
         let command = Command::ChargeLookups(ChargeLookups {
             user: user.to_string(),
             recipient_hashes: peers.iter().map(hash).collect(),

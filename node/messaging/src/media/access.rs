@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roost_base::ids::UserId;
+use roost_base::ids::{UserId, UserRef};
 use roost_cluster::router::client_errors;
 use roost_proto::peer::{
     AccountState, ReadAccount, ReadFileRecipients, shard_request, shard_response,
@@ -179,7 +179,7 @@ impl Media {
     }
 
     fn hash(&self, user: &str) -> u64 {
-        recipient_hash(&self.router.placement().secret, user)
+        recipient_hash(&self.router.placement().secret, UserRef::new(user))
     }
 
     /// Whether the user sent or downloaded a file before their number was registered again. The

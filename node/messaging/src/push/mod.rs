@@ -1,4 +1,5 @@
-//! Wakes devices with push notifications. See `docs/operate/operations.md#push-notifications` for setup.
+//! Wakes devices with push notifications. For setup, see
+//! `docs/operate/configuration.md#push-notifications`.
 //!
 //! A notification carries no message content: the device connects and fetches its messages from the
 //! cluster. This module never logs user ids or tokens.
@@ -165,14 +166,6 @@ impl PushClients {
 fn require_configured<S>(service: Option<&S>) -> Result<&S, Error> {
     service.ok_or(Error::NotConfigured)
 }
-
-/// All push services, in numeric order.
-pub const ALL_SERVICES: [PushService; 4] = [
-    PushService::Fcm,
-    PushService::Apns,
-    PushService::Web,
-    PushService::Webhook,
-];
 
 /// Sends the notifications of a single push service, so that an outage of one service does not
 /// delay the others.

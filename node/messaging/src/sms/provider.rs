@@ -1,5 +1,5 @@
 //! HTTP providers that send SMS: Twilio's messaging API, and a webhook that any backend can
-//! implement. `docs/operate/operations.md#sms` describes the webhook.
+//! implement. `docs/operate/configuration.md#sms` describes the webhook.
 //!
 //! Errors never contain a URL, phone number or message text.
 

@@ -1,5 +1,6 @@
 //! Reads the messages of a webhook call from the service account's queue.
 
+use roost_base::ids::UserRef;
 use roost_state::shard::read::Reader;
 use roost_state::storage;
 
@@ -25,7 +26,12 @@ pub(super) fn read_batch(
         let Some(range) = call.seqs.iter().find(|range| range.end > next_seq) else {
             break;
         };
-        let mut slice = reader.entries(service, next_seq.max(range.start), 1, u64::MAX)?;
+        let mut slice = reader.entries(
+            UserRef::new(service),
+            next_seq.max(range.start),
+            1,
+            u64::MAX,
+        )?;
         let Some((seq, entry)) = slice.entries.pop().filter(|(seq, _)| *seq < range.end) else {
             if slice.next_seq < range.end {
                 return Ok(None);

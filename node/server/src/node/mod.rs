@@ -39,10 +39,12 @@ use roost_cluster::context::{
 };
 use roost_cluster::peer::grpc::Dialer;
 use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts};
+use roost_cluster::replica::JobReceivers;
 use roost_cluster::syncer::Syncer;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
 use roost_messaging::{push, sms};
+use roost_proto::accounts::PushService;
 use roost_proto::storage::{IdentityFile, NodeRecord};
 use roost_state::storage::Store;
 use rustix::fs::Mode;
@@ -54,7 +56,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::core::Core;
 pub use self::preflight::preflight;
 pub use self::reload::ConfigLoader;
-pub use self::restore::{RestoreOptions, RestoreSummary, restore};
+pub use self::restore::{RestoreOptions, RestoreSummary, reserve_for_restore, restore};
 use crate::canary::Canary;
 
 /// Name of the file, next to the admin token, that lists the admin addresses of the nodes on this
@@ -157,17 +159,30 @@ pub async fn run(
 /// Spawns the workers that send SMS PINs, push notifications and webhooks.
 fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: push::PushClients) {
     let (context, router) = (&node.router.context, || Arc::clone(&node.router));
-    let mut jobs = node.router.replicas.external_jobs().into_iter();
-    if let Some(sms_jobs) = jobs.next() {
-        let worker = Worker::new(router(), sms::SmsHandler::new(router(), provider));
-        context.spawn(worker.run(sms_jobs));
-    }
-    let workers = Webhooks::new(Arc::clone(&node.sessions), ["repeated", "first"]);
-    for (webhooks, webhook_jobs) in workers.into_iter().zip(jobs.by_ref().rev()) {
-        context.spawn(Worker::new(router(), webhooks).run(webhook_jobs));
-    }
+    let Some(JobReceivers {
+        sms,
+        push_fcm,
+        push_apns,
+        push_web,
+        push_webhook,
+        webhooks,
+        failing_webhooks,
+    }) = node.router.replicas.external_jobs()
+    else {
+        return;
+    };
+    let handler = sms::SmsHandler::new(router(), provider);
+    context.spawn(Worker::new(router(), handler).run(sms));
+    let [repeated, first] = Webhooks::new(Arc::clone(&node.sessions), ["repeated", "first"]);
+    context.spawn(Worker::new(router(), repeated).run(failing_webhooks));
+    context.spawn(Worker::new(router(), first).run(webhooks));
     let services = Arc::new(services);
-    for (service, push_jobs) in push::ALL_SERVICES.into_iter().zip(jobs) {
+    for (service, push_jobs) in [
+        (PushService::Fcm, push_fcm),
+        (PushService::Apns, push_apns),
+        (PushService::Web, push_web),
+        (PushService::Webhook, push_webhook),
+    ] {
         let handler = push::PushHandler::new(router(), Arc::clone(&services), service);
         context.spawn(Worker::new(router(), handler).run(push_jobs));
     }

@@ -14,7 +14,9 @@ impl Generator<'_> {
     pub(super) fn inbound(&mut self) -> Inbound {
         let items = 0..=self.byte() % 3;
         Inbound {
-            source: self.choose(&[ShardId(3), ShardId(3).copy_outbox()]).0,
+            source: self
+                .choose(&[ShardId(3).receipt_outbox(), ShardId(3).copy_outbox()])
+                .0,
             items: items.map(|_| self.inbound_item()).collect(),
             shards: 1,
         }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use meta::plan;
 use prost::Message;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::outbox_item::Content;
@@ -298,7 +298,7 @@ impl Generator<'_> {
 
     fn account(&mut self) -> String {
         let name = self.choose(&USERS[..USER_COUNT]);
-        let row = Reader::new(&self.state, STATE_PREFIX).user(name);
+        let row = Reader::new(&self.state, STATE_PREFIX).user(UserRef::new(name));
         self.user_row = row
             .expect("the store should not be corrupt")
             .unwrap_or_default();

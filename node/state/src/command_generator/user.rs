@@ -136,7 +136,9 @@ impl Generator<'_> {
     pub(super) fn outbox_trim(&mut self) -> OutboxTrim {
         let destination = ShardId(0);
         OutboxTrim {
-            destination: self.choose(&[destination, destination.copy_outbox()]).0,
+            destination: self
+                .choose(&[destination.receipt_outbox(), destination.copy_outbox()])
+                .0,
             number: self.number_below(self.message_count + 8),
         }
     }

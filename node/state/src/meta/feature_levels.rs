@@ -22,7 +22,7 @@ pub(super) fn check_supported(cluster: &ClusterState, node: &NodeRecord) -> Resu
 /// time.
 pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseFeatureLevel, now_ms: u64) -> Outcome {
     if raise.level <= cluster.active_level {
-        return done(false);
+        return done();
     }
     let lagging_names = lagging_nodes(cluster, raise.level);
     if !lagging_names.is_empty() {
@@ -46,7 +46,7 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseFeatureLevel, now_m
         cluster.all_upgraded_since_ms = 0;
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 /// Cancels the pending automatic activation if a node was downgraded or joined with an older

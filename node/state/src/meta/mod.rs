@@ -153,7 +153,7 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::RaiseFeatureLevel(command)) => feature_levels::raise(cluster, command, now_ms),
         Some(Kind::RecordBackup(command)) => record_backup(cluster, command.backup_ms),
         Some(Kind::RotateAdminToken(command)) => rotate_admin_token(cluster, command),
-        Some(Kind::CheckConsistency(_)) => done(false),
+        Some(Kind::CheckConsistency(_)) => done(),
         _ => rejected(Code::Internal, "user shard command sent to the meta shard"),
     }
 }
@@ -163,7 +163,7 @@ fn record_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
         cluster.backup_ms = backup_ms;
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 /// Rotates the admin token. If another rotation won the race, the old token is already revoked.
@@ -175,7 +175,7 @@ fn rotate_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> 
         set_admin_token(cluster, &token);
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
@@ -196,7 +196,7 @@ fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
     }
     // Nodes and placement may have changed since bootstrap, so only the cluster ids are compared.
     if cluster.cluster_id == plan.cluster_id {
-        done(false)
+        done()
     } else {
         rejected(
             Code::AlreadyExists,

@@ -112,7 +112,7 @@ pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome
         active_move.cancel_requested = true;
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome {
@@ -128,18 +128,18 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
     // Nothing to do: the move has finished, never started, was canceled after the report was sent,
     // or has switched to a different target replica.
     let Some(index) = index.filter(|index| matches_report(&cluster.moves[*index])) else {
-        return done(false);
+        return done();
     };
     let Move { node, to, .. } = cluster.moves.remove(index);
     cluster.epoch += 1;
     if finish.cancelled {
-        return done(false);
+        return done();
     }
     let new_replica = ReplicaPlacement { replica: to, node };
     if let Some(replicas) = replicas_mut(cluster, finish.shard) {
         replace_or_add(replicas, finish.from, new_replica);
     }
-    done(false)
+    done()
 }
 
 /// Moves a replica to the front of its shard's replica list. The replica must be a voter.
@@ -152,10 +152,10 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
         Some(index)
     });
     match old_index {
-        Some(0) => done(false),
+        Some(0) => done(),
         Some(_) => {
             cluster.epoch += 1;
-            done(false)
+            done()
         }
         None => rejected(Code::NotFound, "the shard has no such voting replica"),
     }
@@ -180,7 +180,7 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     if successor.is_none() && !old_placement.is_outdated {
         let mut reported_replicas = recover.replicas.iter();
         return if reported_replicas.any(|item| known_ids.contains(&item.replica)) {
-            done(false)
+            done()
         } else {
             rejected(Code::NotFound, "the shard has no such replica")
         };
@@ -218,7 +218,7 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
     }
     cluster.moves.retain(|item| item.shard != recover.shard);
     cluster.epoch += 1;
-    done(false)
+    done()
 }
 
 pub(super) fn pause(cluster: &mut ClusterState, pause: &PauseMoves) -> Outcome {
@@ -226,7 +226,7 @@ pub(super) fn pause(cluster: &mut ClusterState, pause: &PauseMoves) -> Outcome {
         cluster.moves_paused = pause.paused;
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 fn find_move(cluster: &ClusterState, shard: u32) -> Option<usize> {

@@ -46,7 +46,7 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     });
     feature_levels::reset_delay_if_lagging(cluster);
     cluster.epoch += 1;
-    done(false)
+    done()
 }
 
 /// Returns an error message if the node's name or peer address is in use by another node that is
@@ -86,7 +86,7 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
         feature_levels::reset_delay_if_lagging(cluster);
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 /// Changes a node's state. *Lost* is final: the node's replicas are rebuilt from other nodes, after
@@ -101,7 +101,7 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
         return unknown_node();
     };
     if old_state == state {
-        return done(false);
+        return done();
     }
     if old_state == NodeState::Lost {
         return rejected(Code::Forbidden, DISK_LOST);
@@ -121,14 +121,14 @@ pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outco
         member.set_state(state);
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 /// Permanently removes a leaving or lost node once all its replicas have moved away.
 pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome {
     let id = &retire.node;
     if is_retired(cluster, id) {
-        return done(false);
+        return done();
     }
     match member_mut(cluster, id).map(|item| item.state()) {
         None => return unknown_node(),
@@ -149,7 +149,7 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
         name: record.unwrap_or_default().name,
     });
     cluster.epoch += 1;
-    done(false)
+    done()
 }
 
 fn unknown_node() -> Outcome {

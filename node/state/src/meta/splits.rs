@@ -18,14 +18,14 @@ pub(super) fn set_target(cluster: &mut ClusterState, set: &SetShardTarget) -> Ou
         cluster.target_shards = set.shards;
         cluster.epoch += 1;
     }
-    done(false)
+    done()
 }
 
 /// Records a shard that has split from its parent. The shard is *new* until its first leader
 /// reports its replicas.
 pub(super) fn add_shard(cluster: &mut ClusterState, add: &AddShard) -> Outcome {
     if add.shard < cluster.shards {
-        return done(false);
+        return done();
     }
     let mut replicas = add.replicas.clone();
     replicas.retain(|replica| member_mut(cluster, &replica.node).is_some());
@@ -46,5 +46,5 @@ pub(super) fn add_shard(cluster: &mut ClusterState, add: &AddShard) -> Outcome {
     cluster.placement.insert(index, placement);
     cluster.shards += 1;
     cluster.epoch += 1;
-    done(false)
+    done()
 }

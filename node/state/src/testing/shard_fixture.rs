@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{OutboxId, ReplicaId, ShardId, UserRef};
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendResponse, Status};
 
@@ -137,7 +137,7 @@ impl Shard {
 
     /// Delivers all outbox rows back to this shard, as the leader's outbox relays would.
     pub fn relay_outbox(&mut self) {
-        self.relay_rows(ShardId(0));
+        self.relay_rows(ShardId(0).receipt_outbox());
         self.relay_rows(ShardId(0).copy_outbox());
     }
 
@@ -146,7 +146,8 @@ impl Shard {
     pub fn drain_outbox(&mut self) -> usize {
         let mut bytes = 0;
         loop {
-            let rows = [ShardId(0), ShardId(0).copy_outbox()].map(|outbox| self.outbox_of(outbox));
+            let rows = [ShardId(0).receipt_outbox(), ShardId(0).copy_outbox()]
+                .map(|outbox| self.outbox_of(outbox));
             let rows = rows.iter().flatten();
             let sizes = rows.map(|(_, item)| item.encoded_len());
             match sizes.sum() {
@@ -165,7 +166,7 @@ impl Shard {
         assert_eq!(self.execute(run), Ok(false));
     }
 
-    fn relay_rows(&mut self, outbox: ShardId) {
+    fn relay_rows(&mut self, outbox: OutboxId) {
         let items = self.outbox_of(outbox);
         let Some(last) = items.last().map(|(number, _)| *number) else {
             return;
@@ -192,16 +193,18 @@ impl Shard {
     }
 
     pub fn receipts(&self, name: &str) -> Vec<Receipt> {
-        let read = self.reader().receipts(name, 0, usize::MAX, u64::MAX);
+        let read = self
+            .reader()
+            .receipts(UserRef::new(name), 0, usize::MAX, u64::MAX);
         read.unwrap().receipts
     }
 
     /// Returns the receipts that are pending in the outbox.
     pub fn outbox(&self) -> Vec<(u64, OutboxItem)> {
-        self.outbox_of(ShardId(0))
+        self.outbox_of(ShardId(0).receipt_outbox())
     }
 
-    pub fn outbox_of(&self, outbox: ShardId) -> Vec<(u64, OutboxItem)> {
+    pub fn outbox_of(&self, outbox: OutboxId) -> Vec<(u64, OutboxItem)> {
         let items = self.reader().outbox(outbox, 1, usize::MAX, u64::MAX);
         items.unwrap()
     }
@@ -211,13 +214,13 @@ impl Shard {
     }
 
     pub fn user(&self, name: &str) -> User {
-        self.reader().user(name).unwrap().unwrap()
+        self.reader().user(UserRef::new(name)).unwrap().unwrap()
     }
 
     pub fn seqs(&self, name: &str) -> Vec<u64> {
         let slice = self
             .reader()
-            .entries(name, 1, usize::MAX, u64::MAX)
+            .entries(UserRef::new(name), 1, usize::MAX, u64::MAX)
             .unwrap();
         slice.entries.into_iter().map(|(seq, _)| seq).collect()
     }
@@ -270,7 +273,7 @@ impl Shard {
 }
 
 /// Builds the command that delivers outbox rows to their destination.
-pub fn inbound(outbox: ShardId, rows: Vec<(u64, OutboxItem)>) -> command::Command {
+pub fn inbound(outbox: OutboxId, rows: Vec<(u64, OutboxItem)>) -> command::Command {
     let items = rows.into_iter().map(|(number, item)| InboundItem {
         number,
         item: Some(item),

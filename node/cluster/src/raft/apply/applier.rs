@@ -18,14 +18,14 @@ use roost_base::ids::ReplicaId;
 use roost_base::{metrics, versions};
 use roost_proto::storage::Batch as Commands;
 use roost_state::shard::{Effects, Machine, RowCache, Txn};
-use roost_state::storage::keys::{Key, StatePrefix};
-use roost_state::storage::{Column, Error, Op, value};
+use roost_state::storage::Error;
+use roost_state::storage::keys::StatePrefix;
 
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
 use super::blocking::block_in_place;
-use super::generations::StateGenerations;
+use super::generations::{StateGenerations, progress_row};
 use super::split::ChildGroup;
 
 /// Maximum size of the deferred entries, in bytes.
@@ -270,10 +270,4 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
             newest_supported: versions::feature_level(),
         })
     }
-}
-
-pub(super) fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
-    let key = Key::RaftState(prefix).encode();
-    let value = value::encode_raw(&key, &codec::encode(progress));
-    Op::Put(Column::State, key, value)
 }

@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use parking_lot::{Mutex, RwLock};
 use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::shard::SplitCopy;
 use roost_state::shard::read::Reader;
 use roost_state::storage::keys::{Key, StatePrefix, generation_range, replica_state_range};
-use roost_state::storage::{Batch, Column, Error, Read, Store, value};
+use roost_state::storage::{Batch, Column, Error, Op, Read, Store, value};
+use tokio::time::Instant;
 
-use super::super::types::codec::read_row;
+use super::super::types::codec::{self, read_row};
 use super::super::types::{Progress, StateSnapshot};
-use super::split::PendingSplit;
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view
 /// exists, so hold a view only for the duration of one request.
@@ -78,6 +79,12 @@ impl View {
         let Generation { shard, shards, .. } = *self.generation;
         shards == 0 || ShardId::of_hash(user_hash, shards) == shard
     }
+}
+
+/// The copy for a split that has not been applied yet.
+pub(super) struct PendingSplit {
+    pub(super) copy: SplitCopy,
+    pub(super) requested_at: Instant,
 }
 
 /// The state generations of one replica.
@@ -257,6 +264,20 @@ impl StateGenerations {
         self.set_current(prefix)
     }
 
+    pub(super) fn discard_pending(&self, pending: &mut Option<PendingSplit>) -> Result<(), Error> {
+        pending
+            .take()
+            .map_or(Ok(()), |split| self.discard(&split.copy))
+    }
+
+    /// Deletes both halves of the copy for a split.
+    pub(super) fn discard(&self, copy: &SplitCopy) -> Result<(), Error> {
+        self.abandon(copy.parent_target())?;
+        copy.child_target().map_or(Ok(()), |target| {
+            self.while_open(|store| delete_if_unrecorded(store, target.replica))
+        })
+    }
+
     pub(super) fn set_current(&self, prefix: StatePrefix) -> Result<(), Error> {
         let generation = Generation::read(self.store.as_ref(), self.shard, prefix)?;
         let old = std::mem::replace(&mut *self.current.write(), generation);
@@ -294,4 +315,25 @@ pub(crate) fn read_progress(
     prefix: StatePrefix,
 ) -> Result<Progress, Error> {
     Ok(read_row(store, &Key::RaftState(prefix))?.unwrap_or_default())
+}
+
+/// Returns the write that stores a state's progress.
+pub(super) fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
+    let key = Key::RaftState(prefix).encode();
+    let value = value::encode_raw(&key, &codec::encode(progress));
+    Op::Put(Column::State, key, value)
+}
+
+/// Deletes the state of a replica that was never created.
+pub(super) fn delete_if_unrecorded(store: &dyn Store, replica: ReplicaId) -> Result<(), Error> {
+    let range = replica_state_range(replica);
+    let has_state = store.scan(Column::State, range.clone()).next().is_some();
+    if has_state
+        && store
+            .get(Column::Node, &Key::Replica(replica).encode())?
+            .is_none()
+    {
+        store.write(Batch(vec![Op::DeleteRange(Column::State, range)]))?;
+    }
+    Ok(())
 }

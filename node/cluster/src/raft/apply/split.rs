@@ -18,21 +18,14 @@ use tokio::time::Instant;
 
 use super::super::log;
 use super::super::types::{LogId, Membership, Progress, StoredMembership};
-use super::applier::progress_row;
 use super::blocking::block_in_place;
-use super::generations::StateGenerations;
+use super::generations::{PendingSplit, StateGenerations, delete_if_unrecorded, progress_row};
 
 /// Number of bytes copied per step. The applier waits while a step runs.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Time after which a copy is discarded if the leader has stopped asking for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The copy for a split that has not been applied yet.
-pub(super) struct PendingSplit {
-    copy: SplitCopy,
-    requested_at: Instant,
-}
 
 /// The initial Raft state of a child shard.
 pub(crate) struct ChildGroup {
@@ -214,12 +207,6 @@ impl StateGenerations {
         idle.map_or(Ok(()), |split| self.discard(&split.copy))
     }
 
-    pub(super) fn discard_pending(&self, pending: &mut Option<PendingSplit>) -> Result<(), Error> {
-        pending
-            .take()
-            .map_or(Ok(()), |split| self.discard(&split.copy))
-    }
-
     /// Returns the pending copy if it was made for `child`, and otherwise starts a new one.
     fn reuse_or_start(
         &self,
@@ -244,13 +231,6 @@ impl StateGenerations {
             target,
         ))
     }
-
-    fn discard(&self, copy: &SplitCopy) -> Result<(), Error> {
-        self.abandon(copy.parent_target())?;
-        copy.child_target().map_or(Ok(()), |target| {
-            self.while_open(|store| delete_if_unrecorded(store, target.replica))
-        })
-    }
 }
 
 /// Deletes the children's halves of splits that were interrupted by a crash. Call this before any
@@ -270,20 +250,6 @@ pub fn discard_interrupted_splits(store: &dyn Store) -> Result<(), Error> {
         delete_if_unrecorded(store, replica)?;
         ids.start = replica.0 + 1;
     }
-}
-
-/// Deletes the state of a replica that was never created.
-fn delete_if_unrecorded(store: &dyn Store, replica: ReplicaId) -> Result<(), Error> {
-    let range = keys::replica_state_range(replica);
-    let has_state = store.scan(Column::State, range.clone()).next().is_some();
-    if has_state
-        && store
-            .get(Column::Node, &Key::Replica(replica).encode())?
-            .is_none()
-    {
-        store.write(Batch(vec![Op::DeleteRange(Column::State, range)]))?;
-    }
-    Ok(())
 }
 
 /// Adds the Raft state of a new group's replica to `batch`. All members must have the same state.

@@ -44,7 +44,7 @@ fn create_state(sizes: &[usize]) -> (MemoryStore, StateSnapshot) {
     );
     for (seq, size) in sizes.iter().enumerate() {
         let payload = (seq % 3 != 2).then(|| vec![u8::try_from(seq % 251).unwrap(); *size]);
-        put(Key::Entry(SOURCE, "user", seq as u64), payload);
+        put(Key::Entry(SOURCE, "user".into(), seq as u64), payload);
     }
     store.write(batch).unwrap();
     let generations =
@@ -131,7 +131,10 @@ proptest! {
 #[test]
 fn corrupt_row_is_not_sent() {
     let (store, _) = create_state(&[10; 3]);
-    store.flip_bit(Column::State, &Key::Entry(SOURCE, "user", 1).encode());
+    store.flip_bit(
+        Column::State,
+        &Key::Entry(SOURCE, "user".into(), 1).encode(),
+    );
     let generations =
         StateGenerations::open(Arc::new(store.clone()), ShardId(0), SOURCE.replica).unwrap();
     let SnapshotData::Local(snapshot) = *current(&generations).unwrap().snapshot else {

@@ -54,11 +54,14 @@ impl Machine for Counter {
         let updated = value::encode(&total_key, &updated);
         txn.put(total_key, updated);
         // Make the rows large enough for a snapshot to span several chunks.
-        let row = Key::Entry(txn.prefix(), "counter", batch.time_ms).encode();
+        let row = Key::Entry(txn.prefix(), "counter".into(), batch.time_ms).encode();
         let value = value::encode_raw(&row, &vec![7; 3_000]);
         txn.put(row, value);
         // Also add a key-only row.
-        txn.put(Key::Trim(txn.prefix(), "counter").encode(), Bytes::new());
+        txn.put(
+            Key::Trim(txn.prefix(), "counter".into()).encode(),
+            Bytes::new(),
+        );
         let outcome = Outcome::from(outcome::Outcome::Device(DeviceOutcome {
             is_pin_verified: false,
             device: u32::try_from(accounts).unwrap(),
@@ -502,7 +505,7 @@ impl Cluster {
     /// Returns the numbers of the batches in a node's applied state.
     pub(super) fn applied_batches(&self, number: u64) -> BTreeSet<u64> {
         let view = self.group(number).view();
-        let range = roost_state::storage::keys::entries_of_user(view.prefix(), "counter");
+        let range = roost_state::storage::keys::entries_of_user(view.prefix(), "counter".into());
         let rows: Vec<_> = view
             .store()
             .scan(Column::State, range)

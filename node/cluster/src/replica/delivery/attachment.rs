@@ -156,7 +156,7 @@ impl Attachment {
         let max_entries =
             ENTRIES_PER_PAGE.min(usize::try_from(queue.entry_credits).unwrap_or(ENTRIES_PER_PAGE));
         let max_bytes = BYTES_PER_PAGE.min(queue.byte_credits.unsigned_abs());
-        let mut page = reader.entries(user.as_str(), queue.next_seq, max_entries, max_bytes)?;
+        let mut page = reader.entries(user.to_ref(), queue.next_seq, max_entries, max_bytes)?;
         let mut own_ranges = queue.own_ranges.clone();
         page.remove_own_copies(self.device, &mut own_ranges);
         let should_report_own = queue.is_catching_up && !page.hit_limit && !own_ranges.is_empty();
@@ -206,7 +206,7 @@ impl Attachment {
         if receipts_max == 0 {
             return Ok(false);
         }
-        let page = reader.receipts(user.as_str(), after, receipts_max, BYTES_PER_PAGE)?;
+        let page = reader.receipts(user.to_ref(), after, receipts_max, BYTES_PER_PAGE)?;
         let last = page.receipts.last().map(|receipt| receipt.revision);
         let revision_reached = last.unwrap_or(page.missed_up_to);
         if revision_reached <= after {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_base::metrics;
 use roost_proto::peer::FileReport;
 use roost_state::storage::keys::StatePrefix;
@@ -189,7 +189,9 @@ impl Inventory {
     async fn check_new_files(&self, scanner: &mut Scanner<'_>, replica: &Replica) -> Option<()> {
         let mut page = Vec::new();
         for (owner, id) in replica.take_completed_files()? {
-            let row = reader(&replica.view()).media(&owner, &id).ok()?;
+            let row = reader(&replica.view())
+                .media(UserRef::new(&owner), &id)
+                .ok()?;
             page.extend(row.map(|row| (owner, id, row)));
         }
         if !page.is_empty() {

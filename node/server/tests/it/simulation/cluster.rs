@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::config::Config;
-use roost_base::ids::{NodeId, ReplicaId, ShardId};
+use roost_base::ids::{NodeId, ReplicaId, ShardId, UserRef};
 use roost_cluster::blobs::{Blobs, MemoryVolume};
 use roost_cluster::context::{Health, JoinRequests, NodeContext, Placement, WallClock};
 use roost_cluster::controller::join_requests::propose_change;
@@ -346,7 +346,10 @@ impl Cluster {
             .get(shard)
             .expect("every node has a replica");
         let (view, mut batch) = (replica.view(), roost_state::storage::Batch::default());
-        batch.put_row(&Key::Block(view.prefix(), user, user), &());
+        batch.put_row(
+            &Key::Block(view.prefix(), UserRef::new(user), UserRef::new(user)),
+            &(),
+        );
         view.store().write(batch).expect("the store is healthy");
         replica
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::MembershipRow;
 use roost_state::shard::read::Reader;
 use roost_state::storage::keys::{Key, StatePrefix};
@@ -21,7 +22,7 @@ pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> 
             .expect("the store is readable")
         {
             let name = user.as_str();
-            let (group, members) = reader.group(name).expect("the store is readable");
+            let (group, members) = reader.group(user.to_ref()).expect("the store is readable");
             for (number, member) in members {
                 first_side.insert(describe_membership(
                     &member.user,
@@ -30,8 +31,14 @@ pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> 
                     &group.name,
                 ));
             }
-            for (group, _) in reader.memberships(name).expect("the store is readable") {
-                let row = value::get(store, &Key::Membership(prefix, name, &group));
+            for (group, _) in reader
+                .memberships(user.to_ref())
+                .expect("the store is readable")
+            {
+                let row = value::get(
+                    store,
+                    &Key::Membership(prefix, user.to_ref(), UserRef::new(&group)),
+                );
                 let row: MembershipRow = row
                     .expect("the store is readable")
                     .expect("a listed membership has a row");
@@ -43,7 +50,7 @@ pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> 
                 ));
             }
             let contacts = reader
-                .contacts(name)
+                .contacts(user.to_ref())
                 .expect("the store is readable")
                 .into_iter();
             subscriptions.extend(contacts.map(|contact| (name.to_owned(), contact)));

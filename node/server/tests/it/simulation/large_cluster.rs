@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserRef};
 use roost_cluster::replica::reader;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outcome::Outcome;
@@ -79,7 +79,7 @@ async fn large_cluster_bootstraps_loses_a_zone_and_grows() {
         let leader = cluster.leader(shard).and_then(|node| cluster.router(node));
         let replica = leader.and_then(|router| router.replicas.get(shard));
         let view = replica.expect("every shard has a leader").view();
-        let queue = reader(&view).entries(user, 1, 10, u64::MAX);
+        let queue = reader(&view).entries(UserRef::new(user), 1, 10, u64::MAX);
         assert_eq!(queue.expect("the store is healthy").entries.len(), 4);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserRef};
 use roost_cluster::blobs::BlobId;
 use roost_cluster::controller::disk_loss_impact::{Loss, analyze_loss};
 use roost_cluster::replica::reader;
@@ -239,7 +239,7 @@ impl Operator<'_> {
             let Some(replica) = router.replicas.get(shard) else {
                 return copy.is_some();
             };
-            let row = reader(&replica.view()).media(upload.owner, &upload.id);
+            let row = reader(&replica.view()).media(UserRef::new(upload.owner), &upload.id);
             row.is_ok_and(|row| row.is_some())
                 && !upload.expected.may_be_gone
                 && !copy.is_some_and(|copy| copy.starts_with(&upload.expected.content))

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Config;
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
@@ -147,7 +147,9 @@ impl World {
                 .iter()
                 .filter(|item| item.0 == group && item.1 != from)
             {
-                let queue = self.reader(user).entries(user, 1, usize::MAX, u64::MAX);
+                let queue = self
+                    .reader(user)
+                    .entries(UserRef::new(user), 1, usize::MAX, u64::MAX);
                 let mut envelopes = queue
                     .expect("the store is readable")
                     .entries
@@ -263,9 +265,10 @@ impl World {
     fn forward_outboxes(&mut self, source: ShardId) -> bool {
         let mut has_forwarded = false;
         for shard in (0..SHARDS).map(ShardId) {
-            for (outbox, source_id) in
-                [(shard, source), (shard.copy_outbox(), source.copy_outbox())]
-            {
+            for (outbox, source_id) in [
+                (shard.receipt_outbox(), source.receipt_outbox()),
+                (shard.copy_outbox(), source.copy_outbox()),
+            ] {
                 let reader = Reader::new(&self.stores[source.0 as usize], STATE_PREFIX);
                 let rows = reader
                     .outbox(outbox, 1, usize::MAX, u64::MAX)
@@ -339,7 +342,7 @@ impl World {
     fn owner(&self, group: &str) -> Option<String> {
         let (_, members) = self
             .reader(group)
-            .group(group)
+            .group(UserRef::new(group))
             .expect("the store is readable");
         let members = members.into_iter().map(|(_, member)| member);
         members
@@ -352,7 +355,7 @@ impl World {
         let members = GROUPS.into_iter().flat_map(|group| {
             let (_, members) = self
                 .reader(group)
-                .group(group)
+                .group(UserRef::new(group))
                 .expect("the store is readable");
             members
                 .into_iter()

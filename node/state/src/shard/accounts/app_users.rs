@@ -4,7 +4,9 @@
 //! valid, and records it as used for as long as it could remain valid. A token therefore adds only
 //! one device, no matter how many nodes it is presented to.
 
-use roost_base::ids::APP_USER_PREFIX;
+use std::ops::ControlFlow;
+
+use roost_base::ids::{APP_USER_PREFIX, UserRef};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -28,25 +30,26 @@ const USED_TOKENS_MAX: usize = 32;
 
 /// Creates the account if needed, adds the device if one is given, and changes the profile.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
+    let user_id = UserRef::new(&add.user);
     if !add.user.starts_with(APP_USER_PREFIX) {
         return Ok(rejected(Code::Invalid, "not an app user"));
     }
-    if add.removes_avatar && add.name.is_empty() && ctx.account(&add.user)?.is_none() {
+    if add.removes_avatar && add.name.is_empty() && ctx.account(user_id)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
-    let user = match lifecycle::get_or_create(ctx, &add.user)? {
-        Ok(user) => user,
-        Err(rejection) => return Ok(rejection),
+    let user = match lifecycle::get_or_create(ctx, user_id)? {
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
     let outcome = match &add.device {
-        Some(device) => match log_in(ctx, &add.user, user, device)? {
-            Ok(added_outcome) => added_outcome,
-            Err(early_outcome) => return Ok(early_outcome),
+        Some(device) => match log_in(ctx, user_id, user, device)? {
+            ControlFlow::Continue(added_outcome) => added_outcome,
+            ControlFlow::Break(early_outcome) => return Ok(early_outcome),
         },
-        None => devices::store(ctx, &add.user, user).map(|()| done(false))?,
+        None => devices::store(ctx, user_id, user).map(|()| done())?,
     };
     if !add.name.is_empty() || add.removes_avatar {
-        let key = Key::Profile(ctx.prefix(), &add.user);
+        let key = Key::Profile(ctx.prefix(), user_id);
         let mut profile: Profile = ctx.txn.row(&key)?.unwrap_or_default();
         if !add.name.is_empty() {
             profile.name.clone_from(&add.name);
@@ -72,23 +75,26 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Adds the token's device. The inner `Err` holds the outcome to return if the login does not
-/// change anything.
+/// Adds the token's device. Breaks with the outcome to return if the login does not change
+/// anything.
 fn log_in(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: User,
     token_device: &TokenDevice,
-) -> Result<Result<Outcome, Outcome>, Error> {
+) -> Result<ControlFlow<Outcome, Outcome>, Error> {
     if user.suspended {
-        return Ok(Err(rejected(Code::Suspended, "the account is suspended")));
+        return Ok(ControlFlow::Break(rejected(
+            Code::Suspended,
+            "the account is suspended",
+        )));
     }
     if let Err(rejection) = check_expiry(token_device.expires_ms, ctx.client_now()) {
-        return Ok(Err(rejected_with(rejection)));
+        return Ok(ControlFlow::Break(rejected_with(rejection)));
     }
     if token_revocation::is_revoked(ctx, user_id, token_device)? {
         let reason = "the user was signed out or erased; log in with a new token that has `iat`";
-        return Ok(Err(rejected(Code::Unauthenticated, reason)));
+        return Ok(ControlFlow::Break(rejected(Code::Unauthenticated, reason)));
     }
     let now_ms = ctx.now();
     let mut used_tokens = settings::load(ctx, user_id)?.used_tokens;
@@ -106,13 +112,13 @@ fn log_in(
     {
         let reason = "the token was already used for another device; each login needs a new token";
         let duplicate = existing_outcome.filter(|_| used_token.key_hash == token_device.key_hash);
-        return Ok(Err(
-            duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason))
+        return Ok(ControlFlow::Break(
+            duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason)),
         ));
     }
     if used_tokens.len() >= USED_TOKENS_MAX {
         let reason = "too many recent logins for this user";
-        return Ok(Err(rejected_with(retry_later(
+        return Ok(ControlFlow::Break(rejected_with(retry_later(
             Code::TooManyRequests,
             reason,
         ))));
@@ -126,7 +132,7 @@ fn log_in(
     let outcome =
         existing_outcome.map_or_else(|| devices::add_to_account(ctx, user, &add, true), Ok)?;
     if let Some(outcome::Outcome::Rejected(_)) = outcome.outcome {
-        return Ok(Err(outcome));
+        return Ok(ControlFlow::Break(outcome));
     }
     used_tokens.push(UsedToken {
         token_hash: token_device.token_hash.clone(),
@@ -136,5 +142,5 @@ fn log_in(
     let mut row = settings::load(ctx, user_id)?;
     row.used_tokens = used_tokens;
     settings::put(ctx, user_id, &row);
-    Ok(Ok(outcome))
+    Ok(ControlFlow::Continue(outcome))
 }

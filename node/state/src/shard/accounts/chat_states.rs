@@ -1,7 +1,9 @@
 //! The state of a user's chats, which their devices share: pinned, muted, archived, accepted and
 //! cleared. The shard merges what each device reports, and passes changes on to the other devices.
 
-use roost_base::ids::UserId;
+use std::ops::ControlFlow;
+
+use roost_base::ids::{UserId, UserRef};
 use roost_proto::chat_state::BATCH_MAX;
 use roost_proto::storage::{MergeChatStates, Outcome};
 use roost_proto::v1::{ChatState, ChatStates, Code, Contact, Envelope, notice};
@@ -22,20 +24,21 @@ pub(crate) fn merge(
     ctx: &mut ApplyContext<'_, '_>,
     merge: &MergeChatStates,
 ) -> Result<Outcome, Error> {
-    let mut user = match settings::authorize_device(ctx, &merge.user, merge.by_device)? {
-        Ok(user) => user,
-        Err(rejection) => return Ok(rejection),
+    let user_id = UserRef::new(&merge.user);
+    let mut user = match settings::authorize_device(ctx, user_id, merge.by_device)? {
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
     let is_valid = |state: &ChatState| UserId::is_valid(&state.chat) && state.is_in_range();
     if merge.chats.len() > BATCH_MAX || !merge.chats.iter().all(is_valid) {
         let reason = "a chat state is malformed, or there are more than 100";
         return Ok(rejected(Code::Invalid, reason));
     }
-    let mut account = settings::load(ctx, &merge.user)?;
+    let mut account = settings::load(ctx, user_id)?;
     let mut changed = Vec::new();
-    let mut outcome = done(false);
+    let mut outcome = done();
     for update in &merge.chats {
-        let key = Key::ChatState(ctx.prefix(), &merge.user, &update.chat);
+        let key = Key::ChatState(ctx.prefix(), user_id, UserRef::new(&update.chat));
         let stored: Option<ChatState> = ctx.txn.row(&key)?;
         let is_new = stored.is_none();
         let mut state = stored.unwrap_or_default();
@@ -45,9 +48,14 @@ pub(crate) fn merge(
             account.chat_states += u32::from(is_new);
             ctx.txn.put_row(&key, &state);
             if state.is_muted()
-                && push_eligibility::withdraw_alert(ctx, &mut user, &update.chat, u64::MAX)
+                && push_eligibility::withdraw_alert(
+                    ctx,
+                    &mut user,
+                    UserRef::new(&update.chat),
+                    u64::MAX,
+                )
             {
-                ctx.txn.put_user(&merge.user, user.clone());
+                ctx.txn.put_user(user_id, user.clone());
             }
             state.chat.clone_from(&update.chat);
             changed.push(state);
@@ -56,7 +64,7 @@ pub(crate) fn merge(
     if changed.is_empty() {
         return Ok(outcome);
     }
-    settings::put(ctx, &merge.user, &account);
+    settings::put(ctx, user_id, &account);
     // A device that is added later fetches the states.
     if user.devices.len() > 1 {
         let notice = notice::Notice::ChatsChanged(ChatStates { chats: changed });
@@ -66,8 +74,8 @@ pub(crate) fn merge(
             to: merge.user.clone(),
             ..notices::envelope(ctx, notice)
         };
-        sent_copies::append(ctx, &merge.user, &mut user, envelope, notices::TTL_MS)?;
-        ctx.txn.put_user(&merge.user, user);
+        sent_copies::append(ctx, user_id, &mut user, envelope, notices::TTL_MS)?;
+        ctx.txn.put_user(user_id, user);
     }
     Ok(outcome)
 }
@@ -75,8 +83,8 @@ pub(crate) fn merge(
 /// Returns a user's state of a chat, without its id.
 pub(crate) fn load(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
-    chat: &str,
+    user_id: UserRef<'_>,
+    chat: UserRef<'_>,
 ) -> Result<ChatState, Error> {
     let state = ctx.txn.row(&Key::ChatState(ctx.prefix(), user_id, chat))?;
     Ok(state.unwrap_or_default())
@@ -85,8 +93,8 @@ pub(crate) fn load(
 /// Whether a user has accepted `peer`'s chat or has them in the contact list.
 pub(crate) fn has_accepted(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
-    peer: &str,
+    user_id: UserRef<'_>,
+    peer: UserRef<'_>,
 ) -> Result<bool, Error> {
     if load(ctx, user_id, peer)?.is_accepted() {
         return Ok(true);
@@ -96,7 +104,10 @@ pub(crate) fn has_accepted(
 }
 
 /// Deletes all of a user's chat states, without notifying their devices.
-pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn remove_all(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<(), Error> {
     let mut account = settings::load(ctx, user_id)?;
     if std::mem::take(&mut account.chat_states) > 0 {
         settings::put(ctx, user_id, &account);

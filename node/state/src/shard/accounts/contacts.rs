@@ -5,8 +5,9 @@
 //! travels through the outbox, and then updates the peer's entry.
 
 use std::mem::take;
+use std::ops::ControlFlow;
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
     AccountSettings, Outcome, SetContact, SetProfile, Subscribe, SubscriptionChange, User,
@@ -17,6 +18,7 @@ use super::{peers, settings};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::Disposition;
 use crate::shard::queue::notices;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -30,18 +32,23 @@ const SUBSCRIPTION_REQUESTS_MAX: u32 = 500;
 
 /// A change to a user's entry for a peer.
 struct ContactChange<'a> {
-    user_id: &'a str,
+    user_id: UserRef<'a>,
     user: User,
-    peer: &'a str,
+    peer: UserRef<'a>,
     before: Contact,
     after: Contact,
 }
 
 /// Adds, updates or removes a contact.
 pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Outcome, Error> {
-    let mut change = match begin_change(ctx, &set.user, set.by_device, &set.peer)? {
-        Ok(change) => change,
-        Err(rejection) => return Ok(rejection),
+    let mut change = match begin_change(
+        ctx,
+        UserRef::new(&set.user),
+        set.by_device,
+        UserRef::new(&set.peer),
+    )? {
+        ControlFlow::Continue(change) => change,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
     if !set.removed {
         let contact = &mut change.after;
@@ -56,7 +63,10 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Ou
 
 /// Removes all of a user's entries and ends their subscriptions, without notifying the user's
 /// devices. The limits on the entries bound the number of outbox rows.
-pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn remove_all(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<(), Error> {
     let mut row = settings::load(ctx, user_id)?;
     if take(&mut row.contacts) + take(&mut row.subscription_requests) == 0 {
         return Ok(());
@@ -87,35 +97,41 @@ pub(crate) fn subscribe(
     ctx: &mut ApplyContext<'_, '_>,
     subscribe: &Subscribe,
 ) -> Result<Outcome, Error> {
-    let (action, peer) = (subscribe.action(), &subscribe.peer);
-    let mut change = match begin_change(ctx, &subscribe.user, subscribe.by_device, peer)? {
-        Ok(change) => change,
-        Err(rejection) => return Ok(rejection),
+    let action = subscribe.action();
+    let peer = UserRef::new(&subscribe.peer);
+    let mut change = match begin_change(
+        ctx,
+        UserRef::new(&subscribe.user),
+        subscribe.by_device,
+        peer,
+    )? {
+        ControlFlow::Continue(change) => change,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
     if apply_outbound(&mut change.after, action) {
         commit_change(ctx, change, &[action])
     } else {
-        Ok(done(false))
+        Ok(done())
     }
 }
 
-/// Handles a subscription action from a peer. Returns false if the account does not exist.
+/// Handles a subscription action from a peer. Returns `Dropped` if the account does not exist.
 pub(crate) fn handle_subscription(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     update: &SubscriptionChange,
-) -> Result<bool, Error> {
-    let peer = &update.from;
-    if !ctx.owns(user_id) || !UserId::is_valid(peer) {
-        return Ok(false);
+) -> Result<Disposition, Error> {
+    let peer = UserRef::new(&update.from);
+    if !ctx.owns(user_id) || !peer.is_valid() {
+        return Ok(Disposition::Dropped);
     }
     let Some(user) = ctx.account(user_id)? else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     let is_forbidden =
         update.action() == Subscription::Subscribe && !peers::may_contact(ctx, peer, user_id)?;
     if is_forbidden || settings::has_blocked(ctx, user_id, &user, peer)? {
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     let before = load_contact(ctx, user_id, peer)?;
     let mut after = before.clone();
@@ -124,7 +140,7 @@ pub(crate) fn handle_subscription(
         // The peer is already approved, but has lost the approval or has a new account, so resend
         // it. If the outbox is full, the peer has to repeat the request.
         outbox::enqueue_subscription(ctx, user_id, peer, &[Subscription::Subscribed])?;
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     apply_inbound(&mut after, action);
     if action == Subscription::Unsubscribed && after != before {
@@ -142,26 +158,26 @@ pub(crate) fn handle_subscription(
     if let Some(counts) = updated_counts(ctx, &change)? {
         store(ctx, change, &counts, action)?;
     }
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Reconciles a user's entry with the entry that the peer (`peer_entry.user`) has for the user. The
 /// peer is instructed to drop any subscription or request that the user's entry lacks, and the
-/// peer's pending request is replayed. Returns false if the account does not exist.
+/// peer's pending request is replayed. Returns `Dropped` if the account does not exist.
 pub(crate) fn reconcile(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     peer_entry: &Contact,
-) -> Result<bool, Error> {
-    let peer = &peer_entry.user;
-    if !ctx.owns(user_id) || !UserId::is_valid(peer) {
-        return Ok(false);
+) -> Result<Disposition, Error> {
+    let peer = UserRef::new(&peer_entry.user);
+    if !ctx.owns(user_id) || !peer.is_valid() {
+        return Ok(Disposition::Dropped);
     }
     let Some(user) = ctx.account(user_id)? else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     if settings::has_blocked(ctx, user_id, &user, peer)? {
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     let own_entry = load_contact(ctx, user_id, peer)?;
     let mut replies = Vec::new();
@@ -176,10 +192,10 @@ pub(crate) fn reconcile(
     // If the outbox is full, the entries stay inconsistent until either user changes their entry.
     outbox::enqueue_subscription(ctx, user_id, peer, &replies)?;
     if !peer_entry.is_pending_out {
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     let request = SubscriptionChange {
-        from: peer.clone(),
+        from: peer.to_owned(),
         action: Subscription::Subscribe.into(),
     };
     handle_subscription(ctx, user_id, &request)
@@ -190,34 +206,36 @@ pub(crate) fn set_profile(
     ctx: &mut ApplyContext<'_, '_>,
     set: &SetProfile,
 ) -> Result<Outcome, Error> {
-    if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
+    let user_id = UserRef::new(&set.user);
+    if let ControlFlow::Break(rejection) = settings::authorize_device(ctx, user_id, set.by_device)?
+    {
         return Ok(rejection);
     }
-    let key = Key::Profile(ctx.prefix(), &set.user);
+    let key = Key::Profile(ctx.prefix(), user_id);
     match &set.profile {
         Some(profile) if *profile != Profile::default() => ctx.txn.put_row(&key, profile),
         _ => ctx.txn.delete_row(&key),
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Loads an entry for modification by a device, or returns the rejection.
 fn begin_change<'a>(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &'a str,
+    user_id: UserRef<'a>,
     by_device: u32,
-    peer: &'a str,
-) -> Result<Result<ContactChange<'a>, Outcome>, Error> {
+    peer: UserRef<'a>,
+) -> Result<ControlFlow<Outcome, ContactChange<'a>>, Error> {
     let user = match settings::authorize_device(ctx, user_id, by_device)? {
-        Ok(user) => user,
-        Err(rejection) => return Ok(Err(rejection)),
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection) => return Ok(ControlFlow::Break(rejection)),
     };
-    if !UserId::is_valid(peer) || peer == user_id {
+    if !peer.is_valid() || peer == user_id {
         let reason = "this user cannot be a contact";
-        return Ok(Err(rejected(Code::Invalid, reason)));
+        return Ok(ControlFlow::Break(rejected(Code::Invalid, reason)));
     }
     let before = load_contact(ctx, user_id, peer)?;
-    Ok(Ok(ContactChange {
+    Ok(ControlFlow::Continue(ContactChange {
         user_id,
         user,
         peer,
@@ -236,15 +254,19 @@ fn commit_change(
         return Ok(rejected(Code::QueueFull, "the contact list is full"));
     };
     if !actions.is_empty()
-        && !outbox::enqueue_subscription(ctx, change.user_id, change.peer, actions)?
+        && outbox::enqueue_subscription(ctx, change.user_id, change.peer, actions)?.is_outbox_full()
     {
         return Ok(outbox::overloaded());
     }
     store(ctx, change, &counts, Subscription::Unspecified)?;
-    Ok(done(false))
+    Ok(done())
 }
 
-fn load_contact(ctx: &ApplyContext<'_, '_>, user_id: &str, peer: &str) -> Result<Contact, Error> {
+fn load_contact(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+    peer: UserRef<'_>,
+) -> Result<Contact, Error> {
     let contact = ctx.txn.row(&Key::Contact(ctx.prefix(), user_id, peer))?;
     Ok(contact.unwrap_or_default())
 }

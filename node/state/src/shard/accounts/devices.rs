@@ -7,7 +7,9 @@
 //! While a user has multiple devices, a job removes devices that have been offline for a long time.
 //! Without it, entries would be retained for those devices until the entries expire.
 
-use roost_base::ids::UserId;
+use std::ops::ControlFlow;
+
+use roost_base::ids::UserRef;
 use roost_proto::storage::{
     AccountSettings, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice,
     RenameDevice, TouchDevice, User, job, outcome,
@@ -30,16 +32,16 @@ pub(crate) const SERVICE_DEVICE_NAME: &str = "service";
 
 /// Whether an account is used only through the HTTP API and its webhook. Neither reads history or
 /// stored receipts, which would keep the data of users even after their erasure.
-pub(crate) fn is_api_only(user_id: &str, user: &User) -> bool {
+pub(crate) fn is_api_only(user_id: UserRef<'_>, user: &User) -> bool {
     matches!(&user.devices[..], [device] if device.name == SERVICE_DEVICE_NAME)
-        && UserId::is_service(user_id)
+        && user_id.is_service()
 }
 
 /// Adds a device. Retrying with the same key returns the same outcome.
 pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddDevice) -> Result<Outcome, Error> {
     match resolve_account(ctx, add)? {
-        Ok(user) => add_to_account(ctx, user, add, false),
-        Err(outcome) => Ok(outcome),
+        ControlFlow::Continue(user) => add_to_account(ctx, user, add, false),
+        ControlFlow::Break(outcome) => Ok(outcome),
     }
 }
 
@@ -52,6 +54,7 @@ pub(crate) fn add_to_account(
     add: &AddDevice,
     by_token: bool,
 ) -> Result<Outcome, Error> {
+    let user_id = UserRef::new(&add.user);
     if user
         .devices
         .iter()
@@ -70,17 +73,17 @@ pub(crate) fn add_to_account(
         ));
     }
     if is_full {
-        user = remove_least_recently_seen(ctx, &add.user, user)?;
+        user = remove_least_recently_seen(ctx, user_id, user)?;
     }
     let mut device = new_device(ctx, &mut user, &add.name, &add.key_hash);
     device.has_password = add.has_password;
     device.server_key.clone_from(&add.server_key);
     if !add.link_hash.is_empty() {
-        settings::revoke_link_code(ctx, &add.user)?;
+        settings::revoke_link_code(ctx, user_id)?;
     }
     if !add.link_hash.is_empty() || add.by_device != 0 || by_token {
         let seq = user.next_seq;
-        notices::notify_device_change(ctx, &add.user, &mut user, &device, DeviceChange::Added)?;
+        notices::notify_device_change(ctx, user_id, &mut user, &device, DeviceChange::Added)?;
         if user.next_seq > seq {
             delivery_tracking::mark_newest_delivered(&mut user, seq);
         }
@@ -92,17 +95,17 @@ pub(crate) fn add_to_account(
         device.receipt_revision = user.next_revision - 1;
     }
     // XMPP clients and webhooks would take old messages for new ones.
-    let is_service = UserId::is_service(&add.user) && add.name == SERVICE_DEVICE_NAME;
+    let is_service = user_id.is_service() && add.name == SERVICE_DEVICE_NAME;
     position_in_history(
         ctx,
-        &add.user,
+        user_id,
         &user,
         &mut device,
         !add.has_password && !is_service,
     )?;
     let outcome = device_outcome(&user, &device);
     user.devices.push(device);
-    store(ctx, &add.user, user)?;
+    store(ctx, user_id, user)?;
     Ok(outcome)
 }
 
@@ -114,7 +117,7 @@ pub(crate) fn replace_all(
     register: &Register,
     mut user: User,
 ) -> Result<Outcome, Error> {
-    let user_id = &register.user;
+    let user_id = UserRef::new(&register.user);
     let old_devices = std::mem::take(&mut user.devices);
     for device in &old_devices {
         ctx.close_sessions(user_id, device.device, Code::RegisteredElsewhere);
@@ -160,7 +163,8 @@ pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
     remove: &RemoveDevice,
 ) -> Result<Outcome, Error> {
-    let Some(mut user) = ctx.txn.user(&remove.user)? else {
+    let user_id = UserRef::new(&remove.user);
+    let Some(mut user) = ctx.txn.user(user_id)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
     };
     // Check this before `by_device`, because a device that has removed itself may retry the
@@ -170,33 +174,31 @@ pub(crate) fn remove(
         number => device.device == number,
     };
     let Some(index) = user.devices.iter().position(is_target) else {
-        return Ok(done(false));
+        return Ok(done());
     };
     if let Err(rejection) = settings::check_can_manage(&user, remove.by_device) {
         return Ok(rejected_with(rejection));
     }
     let device = user.devices.remove(index);
     let change = (remove.by_device != 0).then_some(DeviceChange::Removed);
-    finish_removal(ctx, &remove.user, user, &[device], change)?;
-    Ok(done(false))
+    finish_removal(ctx, user_id, user, &[device], change)?;
+    Ok(done())
 }
 
 /// Removes all devices, and revokes the app tokens with which they could log in again.
-pub(crate) fn remove_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<Outcome, Error> {
+pub(crate) fn remove_all(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<Outcome, Error> {
     let Some(mut user) = ctx.account(user_id)? else {
-        return Ok(
-            match super::token_revocation::revoke_after_erasure(ctx, user_id)? {
-                true => done(false),
-                false => rejected(Code::NotFound, "no such account"),
-            },
-        );
+        return super::token_revocation::revoke_after_erasure(ctx, user_id);
     };
     let devices = std::mem::take(&mut user.devices);
     finish_removal(ctx, user_id, user, &devices, None)?;
     let mut account = settings::load(ctx, user_id)?;
     super::token_revocation::revoke_all(ctx, user_id, &mut account);
     settings::put(ctx, user_id, &account);
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Renames a device.
@@ -204,23 +206,24 @@ pub(crate) fn rename(
     ctx: &mut ApplyContext<'_, '_>,
     rename: &RenameDevice,
 ) -> Result<Outcome, Error> {
-    let mut user = match settings::authorize_management(ctx, &rename.user, rename.by_device)? {
-        Ok(user) => user,
-        Err(rejection) => return Ok(rejection),
+    let user_id = UserRef::new(&rename.user);
+    let mut user = match settings::authorize_management(ctx, user_id, rename.by_device)? {
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
     let find = |name: &str| user.devices.iter().position(|device| device.name == name);
     match (find(&rename.name), find(&rename.new_name)) {
         (Some(index), None) => {
             user.devices[index].name.clone_from(&rename.new_name);
-            ctx.txn.put_user(&rename.user, user);
-            Ok(done(false))
+            ctx.txn.put_user(user_id, user);
+            Ok(done())
         }
         (Some(index), Some(other)) if index != other => Ok(rejected(
             Code::AlreadyExists,
             "another device has this name",
         )),
         // The command was already applied, or the name is unchanged.
-        (_, Some(_)) => Ok(done(false)),
+        (_, Some(_)) => Ok(done()),
         (None, None) => Ok(rejected(Code::NotFound, "no such device")),
     }
 }
@@ -228,16 +231,17 @@ pub(crate) fn rename(
 /// Records that a device connected today, that it reconnected after a push notification, or that
 /// its user just went offline.
 pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Result<Outcome, Error> {
-    if touch.went_offline && ctx.device(&touch.user, touch.device)?.is_some() {
+    let user_id = UserRef::new(&touch.user);
+    if touch.went_offline && ctx.device(user_id, touch.device)?.is_some() {
         let row = AccountSettings {
             last_seen_ms: ctx.now(),
-            ..settings::load(ctx, &touch.user)?
+            ..settings::load(ctx, user_id)?
         };
-        settings::put(ctx, &touch.user, &row);
+        settings::put(ctx, user_id, &row);
     }
     let today = ctx.today();
-    let Some((mut user, index)) = ctx.device(&touch.user, touch.device)? else {
-        return Ok(done(false));
+    let Some((mut user, index)) = ctx.device(user_id, touch.device)? else {
+        return Ok(done());
     };
     let device = &mut user.devices[index];
     // A job keeps its number when it is rescheduled.
@@ -248,14 +252,17 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
     }
     if cancels_push || device.last_seen_day < today {
         device.last_seen_day = today;
-        ctx.txn.put_user(&touch.user, user);
+        ctx.txn.put_user(user_id, user);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Removes devices that have been offline for `limits.device_idle_max_ms`, except the most recently
 /// seen one. Runs as the user's `remove_idle_devices` job, whose row has already been deleted.
-pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn remove_idle(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<(), Error> {
     let Some(mut user) = ctx.account(user_id)? else {
         return Ok(());
     };
@@ -285,7 +292,7 @@ pub(crate) fn remove_idle(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Resu
 /// Removes the least recently seen device and returns the updated user.
 fn remove_least_recently_seen(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     mut user: User,
 ) -> Result<User, Error> {
     let recency = |device: &Device| (device.last_seen_day, device.device);
@@ -309,27 +316,30 @@ fn remove_least_recently_seen(
 fn resolve_account(
     ctx: &mut ApplyContext<'_, '_>,
     add: &AddDevice,
-) -> Result<Result<User, Outcome>, Error> {
-    let account = ctx.account(&add.user)?;
+) -> Result<ControlFlow<Outcome, User>, Error> {
+    let user_id = UserRef::new(&add.user);
+    let account = ctx.account(user_id)?;
     let existing_outcome = account.as_ref().and_then(|user| {
         let is_same = |device: &&Device| device.name == add.name && device.key_hash == add.key_hash;
         Some(device_outcome(user, user.devices.iter().find(is_same)?))
     });
     if let Some(existing_outcome) = existing_outcome {
-        return Ok(Err(existing_outcome));
+        return Ok(ControlFlow::Break(existing_outcome));
     }
     if add.by_device != 0 {
-        return settings::authorize_management(ctx, &add.user, add.by_device);
+        return settings::authorize_management(ctx, user_id, add.by_device);
     }
     if add.link_hash.is_empty() {
-        return lifecycle::get_or_create(ctx, &add.user);
+        return lifecycle::get_or_create(ctx, user_id);
     }
     // The response must not reveal whether the account exists.
-    let is_valid = settings::is_link_code_valid(ctx, &add.user, &add.link_hash)?;
+    let is_valid = settings::is_link_code_valid(ctx, user_id, &add.link_hash)?;
     Ok(match account.filter(|_| is_valid) {
-        Some(user) if user.suspended => Err(rejected(Code::Suspended, "the account is suspended")),
-        Some(user) => Ok(user),
-        None => Err(rejected(
+        Some(user) if user.suspended => {
+            ControlFlow::Break(rejected(Code::Suspended, "the account is suspended"))
+        }
+        Some(user) => ControlFlow::Continue(user),
+        None => ControlFlow::Break(rejected(
             Code::WrongPin,
             "wrong user id, or wrong or expired code",
         )),
@@ -340,7 +350,7 @@ fn resolve_account(
 /// the remaining devices.
 fn finish_removal(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     mut user: User,
     removed_devices: &[Device],
     change: Option<DeviceChange>,
@@ -369,7 +379,7 @@ fn finish_removal(
 /// `receives_history` is set, moves them past it instead.
 fn position_in_history(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     device: &mut Device,
     receives_history: bool,
@@ -425,7 +435,7 @@ fn new_device(
 /// depends on the device count.
 pub(crate) fn store(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     mut user: User,
 ) -> Result<(), Error> {
     let previous = ctx.account(user_id)?;
@@ -447,7 +457,7 @@ pub(crate) fn store(
 }
 
 /// Schedules the idle device check if the user has multiple devices. The caller stores `user`.
-fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     let is_needed = user.devices.len() > 1;
     match user.idle_device_job {
         Some(job) if !is_needed => {

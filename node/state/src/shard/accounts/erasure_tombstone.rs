@@ -5,7 +5,7 @@
 //! hash and are deleted when they expire. The user id itself remains only in messages and receipts
 //! that other users have not fetched yet.
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{AccountSettings, FormerAccount, User};
 
 use super::{settings, token_revocation};
@@ -17,7 +17,7 @@ use crate::storage::keys::{self, Key};
 /// separately, because they are counted and their senders must be notified.
 pub(crate) fn erase(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
@@ -46,7 +46,7 @@ pub(crate) fn erase(
 }
 
 /// Whether an account with this user id was erased and has not been recreated.
-pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<bool, Error> {
+pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, user_id: UserRef<'_>) -> Result<bool, Error> {
     Ok(load_tombstone(ctx, user_id)?.is_some())
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn was_erased(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<bo
 /// id. Call [`clear_tombstone`] when storing the row. Numbers skipped by recoveries are also
 /// avoided, because an account lost in a recovery may have used the numbers that follow those in
 /// the tombstone.
-pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<User, Error> {
+pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: UserRef<'_>) -> Result<User, Error> {
     let tombstone = load_tombstone(ctx, user_id)?.unwrap_or_default();
     let skipped_numbers = ctx.applied.skipped_seq_count;
     Ok(User {
@@ -74,11 +74,11 @@ pub(crate) fn new_user(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<User
 /// Deletes the previous account's tombstone, now that the new account's row holds its numbers.
 pub(crate) fn clear_tombstone(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
 ) -> Result<(), Error> {
     // A replayed revocation leaves a tombstone even for an app user who had no account.
-    if user.incarnation == 1 && !UserId::is_app_user(user_id) {
+    if user.incarnation == 1 && !user_id.is_app_user() {
         return Ok(());
     }
     if let Some(tombstone) = load_tombstone(ctx, user_id)? {
@@ -98,7 +98,7 @@ pub(crate) fn clear_tombstone(
 
 pub(crate) fn load_tombstone(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
 ) -> Result<Option<FormerAccount>, Error> {
     ctx.txn
         .row(&Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id)))

@@ -5,14 +5,17 @@
 //! deleted in bounded steps. After that, only a tombstone with these numbers remains, under a hash
 //! of the user id ([`erasure_tombstone`]), and the account can be recreated.
 
-use roost_base::ids::UserId;
+use std::ops::ControlFlow;
+
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Outcome, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::LockPurpose;
 use super::{erasure_tombstone, peers, push_eligibility, settings, token_revocation, webhooks};
 use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected, rejected_with};
+use crate::shard::engine::rejection::{done, partly_done, rejected, rejected_with};
+use crate::shard::engine::results::{Progress, Verdict};
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::user_group_list;
 use crate::shard::queue::{acks, cleanup_schedule, delivery_tracking, eviction, receipt_inbox};
@@ -23,18 +26,18 @@ use crate::storage::Error;
 /// fully deleted first.
 pub(crate) fn get_or_create(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
-) -> Result<Result<User, Outcome>, Error> {
+    user_id: UserRef<'_>,
+) -> Result<ControlFlow<Outcome, User>, Error> {
     Ok(match ctx.txn.user(user_id)? {
-        _ if UserId::is_group(user_id) => {
-            Err(rejected(Code::Invalid, "this id is reserved for groups"))
+        _ if user_id.is_group() => {
+            ControlFlow::Break(rejected(Code::Invalid, "this id is reserved for groups"))
         }
-        Some(user) if !user.removed => Ok(user),
-        Some(_) => Err(rejected(
+        Some(user) if !user.removed => ControlFlow::Continue(user),
+        Some(_) => ControlFlow::Break(rejected(
             Code::Overloaded,
             "the account is still being removed",
         )),
-        None => Ok(erasure_tombstone::new_user(ctx, user_id)?),
+        None => ControlFlow::Continue(erasure_tombstone::new_user(ctx, user_id)?),
     })
 }
 
@@ -44,34 +47,29 @@ pub(crate) fn remove_account(
     ctx: &mut ApplyContext<'_, '_>,
     remove: &RemoveAccount,
 ) -> Result<Outcome, Error> {
-    let user = ctx.txn.user(&remove.user)?;
+    let user_id = UserRef::new(&remove.user);
+    let user = ctx.txn.user(user_id)?;
     let Some(user) = user.filter(|user| !user.is_group && !user.removed) else {
         // The user may have erased the account themselves, and kept a newer token.
-        return Ok(
-            match token_revocation::revoke_after_erasure(ctx, &remove.user)? {
-                true => done(false),
-                false => rejected(Code::NotFound, "no such account"),
-            },
-        );
+        return token_revocation::revoke_after_erasure(ctx, user_id);
     };
     if let Err(rejection) = settings::check_can_manage(&user, remove.by_device) {
         return Ok(rejected_with(rejection));
     }
     if remove.by_device != 0 {
         let code = &remove.current_lock_hash;
-        let verification =
-            settings::verify_lock(ctx, &remove.user, &user, code, LockPurpose::Change)?;
-        if let Err(rejection) = verification {
+        let verification = settings::verify_lock(ctx, user_id, &user, code, LockPurpose::Change)?;
+        if let Verdict::Rejected(rejection) = verification {
             return Ok(rejected_with(rejection));
         }
     }
-    self::remove(ctx, &remove.user, user)
+    self::remove(ctx, user_id, user)
 }
 
 /// Removes an account without checking authorization.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     mut user: User,
 ) -> Result<Outcome, Error> {
     user_group_list::leave_all(ctx, user_id)?;
@@ -100,26 +98,27 @@ pub(crate) fn remove(
         cleanup_schedule::schedule_trim(ctx, user_id, &mut user);
         ctx.txn.put_user(user_id, user);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Deletes the next batch of rows that are no longer needed.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &Trim) -> Result<Outcome, Error> {
-    let Some(mut user) = ctx.txn.user(&trim.user)?.filter(|user| user.trimming) else {
-        return Ok(done(false));
+    let user_id = UserRef::new(&trim.user);
+    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| user.trimming) else {
+        return Ok(done());
     };
-    let status = run_cleanup(ctx, &trim.user, &mut user)?;
+    let status = run_cleanup(ctx, user_id, &mut user)?;
     if status == CleanupStatus::Done && user.removed {
-        erasure_tombstone::erase(ctx, &trim.user, &user)?;
-        return Ok(done(false));
+        erasure_tombstone::erase(ctx, user_id, &user)?;
+        return Ok(done());
     }
     if status == CleanupStatus::Done {
-        cleanup_schedule::clear_trim(ctx, &trim.user, &mut user);
+        cleanup_schedule::clear_trim(ctx, user_id, &mut user);
     }
-    ctx.txn.put_user(&trim.user, user);
+    ctx.txn.put_user(user_id, user);
     Ok(match status {
-        CleanupStatus::Done => done(false),
-        CleanupStatus::More => done(true),
+        CleanupStatus::Done => done(),
+        CleanupStatus::More => partly_done(),
         CleanupStatus::Blocked => outbox::overloaded(),
     })
 }
@@ -135,7 +134,7 @@ enum CleanupStatus {
 
 fn run_cleanup(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<CleanupStatus, Error> {
     if user.removed
@@ -149,7 +148,7 @@ fn run_cleanup(
     }
     let old_user = user.clone();
     acks::trim_entries(ctx, user_id, user)?;
-    let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)?;
+    let receipts_trimmed = receipt_inbox::trim(ctx, user_id, user)? == Progress::Done;
     delivery_tracking::report_delivered(ctx, user_id, user)?;
     eviction::move_to_history(ctx, user_id, user)?;
     Ok(if receipts_trimmed && acks::is_trimmed_and_reported(user) {

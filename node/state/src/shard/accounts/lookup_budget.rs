@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use roost_base::admission_policy::LOOKUPS;
 use roost_base::auth::ClusterSecret;
+use roost_base::ids::UserRef;
 use roost_base::rate_limiters::Gcra;
 use roost_proto::storage::{AccountSettings, ChargeLookups, ChargedLookups, Outcome};
 use roost_proto::v1::{Code, Error as Rejection};
@@ -26,8 +27,11 @@ const CHARGED_PEERS_MAX: usize = 8_192;
 
 /// Returns the hash under which `peer` is recorded for `user`.
 #[must_use]
-pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
-    secret.hash_u64("lookup", &[user.as_bytes(), peer.as_bytes()])
+pub fn lookup_hash(secret: &ClusterSecret, user: UserRef<'_>, peer: UserRef<'_>) -> u64 {
+    secret.hash_u64(
+        "lookup",
+        &[user.as_str().as_bytes(), peer.as_str().as_bytes()],
+    )
 }
 
 /// Returns the time until the budget allows one more lookup; 0 if a lookup is allowed now.
@@ -53,16 +57,17 @@ pub(crate) fn charge_lookups(
     ctx: &mut ApplyContext<'_, '_>,
     lookup: &ChargeLookups,
 ) -> Result<Outcome, Error> {
-    if ctx.account(&lookup.user)?.is_none() {
+    let user_id = UserRef::new(&lookup.user);
+    if ctx.account(user_id)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
-    let key = Key::Lookups(ctx.prefix(), &lookup.user);
+    let key = Key::Lookups(ctx.prefix(), user_id);
     let mut row: ChargedLookups = ctx.txn.row(&key)?.unwrap_or_default();
     let mut new_peers: BTreeSet<u64> = lookup.recipient_hashes.iter().copied().collect();
     for peer in &row.recipient_hashes {
         new_peers.remove(peer);
     }
-    let mut account = settings::load(ctx, &lookup.user)?;
+    let mut account = settings::load(ctx, user_id)?;
     let wait_before_ms = lookup_wait_ms(&account, ctx.now());
     if !new_peers.is_empty() {
         let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new_peers.len()));
@@ -73,7 +78,7 @@ pub(crate) fn charge_lookups(
             return Ok(rejected_with(too_many_lookups(wait.as_millis() as u64)));
         }
         account.lookup_budget_refilled_ms = budget.0.as_millis() as u64;
-        settings::put(ctx, &lookup.user, &account);
+        settings::put(ctx, user_id, &account);
         row.recipient_hashes.extend(new_peers);
         let excess = row.recipient_hashes.len().saturating_sub(CHARGED_PEERS_MAX);
         row.recipient_hashes.drain(..excess);
@@ -82,12 +87,12 @@ pub(crate) fn charge_lookups(
     let wait_ms = lookup_wait_ms(&account, ctx.now());
     if wait_ms > 0 && wait_before_ms == 0 {
         // Make the user's sessions reattach, which is how they learn that they are restricted.
-        ctx.reattach(&lookup.user);
+        ctx.reattach(user_id);
     }
     Ok(if wait_ms > 0 && lookup.force {
         rejected_with(too_many_lookups(wait_ms))
     } else {
-        done(false)
+        done()
     })
 }
 

@@ -1,8 +1,10 @@
 //! Files sent by users. The shard stores the file metadata; the shard's nodes store the contents
 //! outside the replicated state (`roost_cluster::blobs`).
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::change_media::Step as Change;
 use roost_proto::storage::{
     AccountSettings, ChangeMedia, DeviceRef, FileMessage, Media, Outcome, SentFile, job,
@@ -51,8 +53,10 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeMedia,
 ) -> Result<Outcome, Error> {
-    let ChangeMedia { user, id, .. } = change;
-    if let Err(rejection) = settings::authorize_device(ctx, user, change.by_device)? {
+    let user = UserRef::new(&change.user);
+    let id = &change.id;
+    if let ControlFlow::Break(rejection) = settings::authorize_device(ctx, user, change.by_device)?
+    {
         return Ok(rejection);
     }
     let key = Key::Media(ctx.prefix(), user, id);
@@ -73,7 +77,7 @@ pub(crate) fn change(
                 shared_ms: ctx.client_now(),
                 expires_ms: ctx.now().saturating_add(UPLOAD_MAX_MS),
                 released_by: vec![DeviceRef {
-                    user: user.clone(),
+                    user: user.to_owned(),
                     device: change.by_device,
                 }],
                 ..media.clone()
@@ -93,7 +97,9 @@ pub(crate) fn change(
                 ..stored_media
             };
             ctx.txn.put_row(&key, &media);
-            ctx.effects.completed_files.push((user.clone(), id.clone()));
+            ctx.effects
+                .completed_files
+                .push((user.to_owned(), id.clone()));
             let mut account = settings::load(ctx, user)?;
             track_expiry(ctx, user, &mut account, media.expires_ms);
             settings::put(ctx, user, &account);
@@ -125,7 +131,9 @@ pub(crate) fn change(
             if media.is_in_bucket {
                 (media.block_checksums, media.is_lost) = (checksums.clone(), false);
             } else {
-                ctx.effects.completed_files.push((user.clone(), id.clone()));
+                ctx.effects
+                    .completed_files
+                    .push((user.to_owned(), id.clone()));
             }
             ctx.txn.put_row(&key, &media);
         }
@@ -144,12 +152,12 @@ pub(crate) fn change(
         // The command was already applied.
         _ => {}
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Deletes a bounded number of a user's expired files; the next job continues where this one
 /// stopped. Runs as the user's file expiry job, whose row has already been deleted.
-pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: &str) -> Result<(), Error> {
+pub(crate) fn expire_files(ctx: &mut ApplyContext<'_, '_>, user: UserRef<'_>) -> Result<(), Error> {
     if ctx.account(user)?.is_none() {
         return Ok(());
     }
@@ -195,7 +203,7 @@ pub(crate) fn may_affect_file(envelope: &Envelope) -> bool {
 /// Records which message a file was sent in. `envelope` is the sender's copy.
 pub(crate) fn record_sent(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     envelope: &Envelope,
 ) -> Result<(), Error> {
     let Some(id) = file_id(envelope) else {
@@ -231,7 +239,7 @@ pub(crate) fn record_sent(
 /// of `envelope`, unless another message refers to it.
 pub(crate) fn delete_for_message(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     envelope: &Envelope,
     sent_ref: u64,
 ) -> Result<(), Error> {
@@ -261,7 +269,7 @@ pub(crate) fn delete_for_message(
 /// Shortens a file's life to the history window, and makes it eligible for eviction.
 fn keep_as_history(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     key: &Key<'_>,
     mut media: Media,
 ) -> Result<(), Error> {
@@ -280,7 +288,7 @@ fn keep_as_history(
 /// quota. Otherwise, writes nothing. The caller stores `account`.
 fn evict_history(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     account: &mut AccountSettings,
 ) -> Result<(), Error> {
     let bytes_max = ctx.limits.media_bytes_max;
@@ -319,7 +327,7 @@ fn evict_history(
 /// Deletes a file's rows. The caller stores `account`.
 fn delete(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     account: &mut AccountSettings,
     key: Bytes,
     media: &Media,
@@ -348,7 +356,7 @@ fn file_id(envelope: &Envelope) -> Option<String> {
 /// stores `account`.
 fn track_expiry(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     account: &mut AccountSettings,
     expires_ms: u64,
 ) {
@@ -364,7 +372,11 @@ fn update_next_expiry(account: &mut AccountSettings, expires_ms: u64) {
 }
 
 /// Schedules the job for the next file expiry, unless it is already scheduled earlier.
-fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, user: &str, account: &mut AccountSettings) {
+fn schedule_expiry(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: UserRef<'_>,
+    account: &mut AccountSettings,
+) {
     if account.next_media_expiry_ms == 0 {
         return;
     }

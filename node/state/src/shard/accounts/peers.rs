@@ -3,7 +3,7 @@
 //! Each user of a pair has a row for the other, so the recipient's shard can decide on its own.
 //! Erasing an account also deletes the rows that its peers have for it.
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{AccessList, ErasedPeer, Number, Outcome, SetPeer, User};
 use roost_proto::v1::Code;
@@ -11,6 +11,7 @@ use roost_proto::v1::Code;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::Disposition;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error};
 
@@ -18,14 +19,17 @@ use crate::storage::{Column, Error};
 const ERASE_STEP_PEERS_MAX: usize = 512;
 
 /// Whether the restriction applies to direct contact between two accounts.
-pub(crate) fn needs_permission(from: &str, to: &str) -> bool {
-    let is_exempt =
-        from == to || UserId::is_group(to) || UserId::is_service(from) || UserId::is_service(to);
-    !is_exempt && (UserId::is_app_user(from) || UserId::is_app_user(to))
+pub(crate) fn needs_permission(from: UserRef<'_>, to: UserRef<'_>) -> bool {
+    let is_exempt = from == to || to.is_group() || from.is_service() || to.is_service();
+    !is_exempt && (from.is_app_user() || to.is_app_user())
 }
 
 /// Whether `from` may contact `to`, who belongs to this shard.
-pub(crate) fn may_contact(ctx: &ApplyContext<'_, '_>, from: &str, to: &str) -> Result<bool, Error> {
+pub(crate) fn may_contact(
+    ctx: &ApplyContext<'_, '_>,
+    from: UserRef<'_>,
+    to: UserRef<'_>,
+) -> Result<bool, Error> {
     if !ctx.limits.restricts_app_users || !needs_permission(from, to) {
         return Ok(true);
     }
@@ -35,26 +39,28 @@ pub(crate) fn may_contact(ctx: &ApplyContext<'_, '_>, from: &str, to: &str) -> R
 
 /// Adds or removes one direction of a pair.
 pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPeer) -> Result<Outcome, Error> {
-    if !UserId::is_app_user(&set.user) || !UserId::is_app_user(&set.peer) || set.user == set.peer {
+    let user_id = UserRef::new(&set.user);
+    let peer = UserRef::new(&set.peer);
+    if !user_id.is_app_user() || !peer.is_app_user() || set.user == set.peer {
         return Ok(rejected(
             Code::Invalid,
             "a pair consists of two different app users",
         ));
     }
-    let key = Key::Access(ctx.prefix(), &set.user, AccessList::Peers, &set.peer);
-    match (set.peer_incarnation, ctx.account(&set.user)?) {
+    let key = Key::Access(ctx.prefix(), user_id, AccessList::Peers, peer);
+    match (set.peer_incarnation, ctx.account(user_id)?) {
         (0, _) => ctx.txn.delete_row(&key),
         (number, Some(_)) => ctx.txn.put_row(&key, &Number { number }),
         (_, None) => return Ok(rejected(Code::NotFound, "no such user")),
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Ends a bounded number of a removed account's pairs. Returns their number, or `None` if the
 /// account has no pairs left. The number is 0 if the outbox is full.
 pub(crate) fn erase_step(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
 ) -> Result<Option<usize>, Error> {
     let range = keys::access_list_of(ctx.prefix(), user_id, AccessList::Peers, "");
@@ -72,7 +78,7 @@ pub(crate) fn erase_step(
             incarnation: user.incarnation,
         });
         if count == ERASE_STEP_PEERS_MAX
-            || !outbox::enqueue_receipts(ctx, vec![(peer.to_owned(), erased)])?
+            || outbox::enqueue_receipts(ctx, vec![(peer.to_owned(), erased)])?.is_outbox_full()
         {
             return Ok(Some(count));
         }
@@ -81,17 +87,18 @@ pub(crate) fn erase_step(
     Ok(None)
 }
 
-/// Removes an erased peer, unless their account has been recreated and allowed again. Returns false
-/// if the item is malformed.
+/// Removes an erased peer, unless their account has been recreated and allowed again. Returns
+/// `Dropped` if the item is malformed.
 pub(crate) fn handle_erased(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     peer: &ErasedPeer,
-) -> Result<bool, Error> {
-    if !ctx.owns(user_id) || !UserId::is_valid(&peer.user) {
-        return Ok(false);
+) -> Result<Disposition, Error> {
+    let peer_user = UserRef::new(&peer.user);
+    if !ctx.owns(user_id) || !peer_user.is_valid() {
+        return Ok(Disposition::Dropped);
     }
-    let key = Key::Access(ctx.prefix(), user_id, AccessList::Peers, &peer.user);
+    let key = Key::Access(ctx.prefix(), user_id, AccessList::Peers, peer_user);
     if ctx
         .txn
         .row::<Number>(&key)?
@@ -99,5 +106,5 @@ pub(crate) fn handle_erased(
     {
         ctx.txn.delete_row(&key);
     }
-    Ok(true)
+    Ok(Disposition::Applied)
 }

@@ -3,6 +3,9 @@
 //!
 //! The shard only stores the payloads. Access control is enforced on read.
 
+use std::ops::ControlFlow;
+
+use roost_base::ids::UserRef;
 use roost_proto::storage::{
     Access, AccountSettings, ItemRow, Outcome, Publish, Retract, TopicOptions, TopicRow,
 };
@@ -49,10 +52,10 @@ pub const TOPIC_PRIVATE: TopicOptions = TopicOptions {
 /// Publishes or replaces an item, and sets its topic's options. Republishing the same item is a
 /// no-op.
 pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Result<Outcome, Error> {
-    let Publish {
-        user, topic, item, ..
-    } = publish;
-    if let Err(rejection) = settings::authorize_device(ctx, user, publish.by_device)? {
+    let Publish { topic, item, .. } = publish;
+    let user = UserRef::new(&publish.user);
+    if let ControlFlow::Break(rejection) = settings::authorize_device(ctx, user, publish.by_device)?
+    {
         return Ok(rejection);
     }
     let prefix = ctx.prefix();
@@ -97,22 +100,23 @@ pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Resu
     }
     ctx.txn.put_row(&Key::Topic(prefix, user, topic), &row);
     settings::put(ctx, user, &account);
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Deletes an item or an entire topic.
 pub(crate) fn retract(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
-    if let Err(rejection) = settings::authorize_device(ctx, &retract.user, retract.by_device)? {
+    if let ControlFlow::Break(rejection) =
+        settings::authorize_device(ctx, UserRef::new(&retract.user), retract.by_device)?
+    {
         return Ok(rejection);
     }
     delete(ctx, retract)?;
-    Ok(done(false))
+    Ok(done())
 }
 
 fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error> {
-    let Retract {
-        user, topic, item, ..
-    } = retract;
+    let Retract { topic, item, .. } = retract;
+    let user = UserRef::new(&retract.user);
     let topic_key = Key::Topic(ctx.prefix(), user, topic);
     let Some(mut row) = ctx.txn.row::<TopicRow>(&topic_key)? else {
         return Ok(());
@@ -139,7 +143,7 @@ fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error
 /// Deletes the notes of a removed device.
 pub(crate) fn remove_device(
     ctx: &mut ApplyContext<'_, '_>,
-    user: &str,
+    user: UserRef<'_>,
     device: u32,
 ) -> Result<(), Error> {
     for topic in [PENDING_RECEIPTS_TOPIC, MESSAGE_IDS_TOPIC] {
@@ -157,7 +161,7 @@ pub(crate) fn remove_device(
 /// Deletes the oldest items until `keep_count` remain.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
-    (user, topic): (&str, &str),
+    (user, topic): (UserRef<'_>, &str),
     row: &mut TopicRow,
     account: &mut AccountSettings,
     keep_count: u32,

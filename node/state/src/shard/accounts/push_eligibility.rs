@@ -6,7 +6,7 @@
 //! ([`push_targets`](super::push_targets_and_jobs)). The recipient decides what a message causes:
 //! see [`decide`].
 
-use roost_base::ids::{DeviceId, UserId};
+use roost_base::ids::{DeviceId, UserId, UserRef};
 use roost_proto::storage::{Device, PushKind, SendPush, User};
 use roost_proto::v1::{Envelope, Kind, Relation};
 
@@ -71,7 +71,7 @@ pub(crate) fn decide(arrival: Arrival) -> Option<PushKind> {
 /// caller stores `user`.
 pub(crate) fn on_append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     seq: u64,
     envelope: &Envelope,
@@ -112,7 +112,7 @@ pub(crate) fn on_append(
     }
     for device in &user.devices {
         if required_push(user, device, ctx.now()).is_some()
-            && let Ok(user_id) = UserId::parse(user_id)
+            && let Ok(user_id) = UserId::parse(user_id.as_str())
         {
             ctx.effects
                 .push_candidates
@@ -127,7 +127,7 @@ pub(crate) fn on_append(
 pub(crate) fn withdraw_alert(
     ctx: &ApplyContext<'_, '_>,
     user: &mut User,
-    chat: &str,
+    chat: UserRef<'_>,
     ref_seq: u64,
 ) -> bool {
     let is_covered = user.alert_chat_hash != 0
@@ -139,28 +139,28 @@ pub(crate) fn withdraw_alert(
     is_covered
 }
 
-fn chat_of(envelope: &Envelope) -> &str {
+fn chat_of(envelope: &Envelope) -> UserRef<'_> {
     match envelope.group.as_str() {
-        "" => &envelope.from,
-        group => group,
+        "" => UserRef::new(&envelope.from),
+        group => UserRef::new(group),
     }
 }
 
-fn chat_hash(ctx: &ApplyContext<'_, '_>, chat: &str) -> u64 {
-    ctx.secret.hash_u64("alert", &[chat.as_bytes()])
+fn chat_hash(ctx: &ApplyContext<'_, '_>, chat: UserRef<'_>) -> u64 {
+    ctx.secret.hash_u64("alert", &[chat.as_str().as_bytes()])
 }
 
 fn describe(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     envelope: &Envelope,
     expires_ms: u64,
 ) -> Result<Arrival, Error> {
-    let from = &envelope.from;
+    let from = UserRef::new(&envelope.from);
     let sender = if from == user_id {
         Sender::Own
-    } else if (UserId::is_service(from) || chat_states::has_accepted(ctx, user_id, from)?)
+    } else if (from.is_service() || chat_states::has_accepted(ctx, user_id, from)?)
         // A blocked user's group messages are still delivered.
         && !settings::has_blocked(ctx, user_id, user, from)?
     {

@@ -3,7 +3,9 @@
 //! A push is a timer job: the leader's node keeps calling the push service until the device
 //! reconnects.
 
-use roost_base::ids::{DeviceId, UserId};
+use std::ops::ControlFlow;
+
+use roost_base::ids::{DeviceId, UserId, UserRef};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{
     Device, Job, JobId, Outcome, PushKind, PushTarget, SendPush, SetPushTarget, WakeDevices, job,
@@ -37,19 +39,18 @@ pub(crate) fn schedule(
     wake: &WakeDevices,
 ) -> Result<Outcome, Error> {
     for candidate in &wake.devices {
-        if !ctx.owns(&candidate.user) {
+        let user_id = UserRef::new(&candidate.user);
+        if !ctx.owns(user_id) {
             continue;
         }
-        let Some((mut user, index)) = ctx.device(&candidate.user, candidate.device)? else {
+        let Some((mut user, index)) = ctx.device(user_id, candidate.device)? else {
             continue;
         };
         let now = ctx.now();
         let Some(kind) = required_push(&user, &user.devices[index], now) else {
             continue;
         };
-        let mut targets = settings::load(ctx, &candidate.user)?
-            .push_targets
-            .into_iter();
+        let mut targets = settings::load(ctx, user_id)?.push_targets.into_iter();
         let Some(target) = targets.find(|target| target.device == candidate.device) else {
             continue;
         };
@@ -72,9 +73,9 @@ pub(crate) fn schedule(
             timers::remove(ctx, previous_job);
         }
         device.pushed_seq = user.next_seq - 1;
-        ctx.txn.put_user(&candidate.user, user);
+        ctx.txn.put_user(user_id, user);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Counts a push against a device's rate limits, and returns the time at which it may be sent.
@@ -105,7 +106,8 @@ pub(crate) fn abandon(
     id: JobId,
     wake: &SendPush,
 ) -> Result<(), Error> {
-    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+    let user_id = UserRef::new(&wake.user);
+    if let Some((mut user, index)) = ctx.device(user_id, target_device(wake))?
         && user.devices[index].push_job == Some(id)
     {
         let is_withdrawn = wake.kind() == PushKind::Alert
@@ -117,13 +119,13 @@ pub(crate) fn abandon(
         device.missed_alerts = device.missed_alerts.saturating_sub(is_withdrawn.into());
         user.devices[index].push_job = None;
         if required_push(&user, &user.devices[index], ctx.now()).is_some()
-            && let Ok(user_id) = UserId::parse(&wake.user)
+            && let Ok(user_id) = UserId::parse(user_id.as_str())
         {
             ctx.effects
                 .push_candidates
                 .push((user_id, DeviceId(target_device(wake))));
         }
-        ctx.txn.put_user(&wake.user, user);
+        ctx.txn.put_user(user_id, user);
     }
     Ok(())
 }
@@ -136,12 +138,13 @@ pub(crate) fn reschedule(
     wake: &SendPush,
     job: Job,
 ) -> Result<(), Error> {
-    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+    let user_id = UserRef::new(&wake.user);
+    if let Some((mut user, index)) = ctx.device(user_id, target_device(wake))?
         && user.devices[index].push_job == Some(id)
     {
         timers::put(ctx, new_id, &job);
         user.devices[index].push_job = Some(new_id);
-        ctx.txn.put_user(&wake.user, user);
+        ctx.txn.put_user(user_id, user);
     }
     Ok(())
 }
@@ -154,7 +157,7 @@ pub(crate) fn schedule_repeat(
     id: JobId,
     wake: &SendPush,
 ) -> Result<(), Error> {
-    let Some((user, index)) = ctx.device(&wake.user, target_device(wake))? else {
+    let Some((user, index)) = ctx.device(UserRef::new(&wake.user), target_device(wake))? else {
         return Ok(());
     };
     if !has_pending_message(&user, &user.devices[index], ctx.now()) {
@@ -184,14 +187,15 @@ pub(crate) fn schedule_repeat(
 /// Removes a token that the push service has reported as invalid, unless the device has already
 /// replaced it.
 pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &SendPush) -> Result<(), Error> {
-    let row = settings::load(ctx, &wake.user)?;
+    let user_id = UserRef::new(&wake.user);
+    let row = settings::load(ctx, user_id)?;
     let target = wake.target.as_ref();
     if row
         .push_targets
         .iter()
         .any(|stored_target| Some(stored_target) == target)
     {
-        set_target(ctx, &wake.user, target_device(wake), None)
+        set_target(ctx, user_id, target_device(wake), None)
     } else {
         Ok(())
     }
@@ -199,7 +203,9 @@ pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &SendPush) -> R
 
 /// Sets a device's push target. Also allowed for devices that log in with a password.
 pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPushTarget) -> Result<Outcome, Error> {
-    if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
+    let user_id = UserRef::new(&set.user);
+    if let ControlFlow::Break(rejection) = settings::authorize_device(ctx, user_id, set.by_device)?
+    {
         return Ok(rejection);
     }
     if set.token.len() > TOKEN_BYTES_MAX {
@@ -210,12 +216,12 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPushTarget) -> Result
         service: set.service,
         token: set.token.clone(),
     });
-    let stored = settings::load(ctx, &set.user)?.push_targets;
+    let stored = settings::load(ctx, user_id)?.push_targets;
     if target
         .as_ref()
         .is_some_and(|target| stored.contains(target))
     {
-        return Ok(done(false));
+        return Ok(done());
     }
     // An app that has signed in again is a new device with the old token.
     let is_same = |it: &&PushTarget| (it.service, &it.token) == (set.service, &set.token);
@@ -224,16 +230,16 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPushTarget) -> Result
         .filter(is_same)
         .filter(|it| !it.token.is_empty())
     {
-        set_target(ctx, &set.user, old.device, None)?;
+        set_target(ctx, user_id, old.device, None)?;
     }
-    set_target(ctx, &set.user, set.by_device, target)?;
-    Ok(done(false))
+    set_target(ctx, user_id, set.by_device, target)?;
+    Ok(done())
 }
 
 /// Deletes the push target of a removed device.
 pub(crate) fn remove_device(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     device: &Device,
 ) -> Result<(), Error> {
     if let Some(job) = device.push_job {
@@ -244,7 +250,7 @@ pub(crate) fn remove_device(
 
 fn set_target(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     device_number: u32,
     target: Option<PushTarget>,
 ) -> Result<(), Error> {
@@ -253,7 +259,7 @@ fn set_target(
         device.has_push = target.is_some();
         reset(ctx, device);
         if required_push(&user, &user.devices[index], ctx.now()).is_some()
-            && let Ok(user_id) = UserId::parse(user_id)
+            && let Ok(user_id) = UserId::parse(user_id.as_str())
         {
             (ctx.effects.push_candidates).push((user_id, DeviceId(device_number)));
         }
@@ -264,7 +270,7 @@ fn set_target(
 
 fn replace_target(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     device: u32,
     target: Option<PushTarget>,
 ) -> Result<(), Error> {

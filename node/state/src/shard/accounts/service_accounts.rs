@@ -4,7 +4,7 @@
 //! behalf of the bot. A token is not a device: entries are not retained for it, and message ids are
 //! still deduplicated after the token is replaced.
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
     AddDevice, ChangeService, Outcome, ServiceAccount, WebhookState, outcome,
@@ -24,12 +24,12 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     command: &ChangeService,
 ) -> Result<Outcome, Error> {
-    let user_id = &command.user;
+    let user_id = UserRef::new(&command.user);
     let change = command
         .change
         .as_ref()
         .and_then(|wrapper| wrapper.change.as_ref());
-    let Some(change) = change.filter(|_| UserId::is_service(user_id)) else {
+    let Some(change) = change.filter(|_| user_id.is_service()) else {
         let reason =
             "a service account name must not be a phone number or start with user. or group.";
         return Ok(rejected(Code::Invalid, reason));
@@ -46,7 +46,7 @@ pub(crate) fn change(
         return Ok(rejected(Code::NotFound, "no such account"));
     }
     let add = AddDevice {
-        user: user_id.clone(),
+        user: user_id.to_owned(),
         name: devices::SERVICE_DEVICE_NAME.to_owned(),
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
@@ -63,7 +63,7 @@ pub(crate) fn change(
     let old_webhook_device = user.webhook.as_ref().map(|calls| calls.device);
     // A retried command must not schedule another call.
     if row.service.as_ref() == Some(&service) && webhook_device == old_webhook_device {
-        return Ok(done(false));
+        return Ok(done());
     }
     webhooks::cancel(ctx, &mut user);
     let seq = user.webhook.map_or(user.next_seq - 1, |calls| calls.seq);
@@ -82,7 +82,7 @@ pub(crate) fn change(
     ctx.txn.put_user(user_id, user);
     row.service = Some(service);
     settings::put(ctx, user_id, &row);
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Applies a change. Returns false if the service account would have too many tokens.

@@ -1,15 +1,15 @@
 //! Events and reports for a service account's webhook. They are notices in the account's queue, so
 //! they are stored and retried like its messages.
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Outcome, SubmitReport, User};
 use roost_proto::v1::service_event::Event;
 use roost_proto::v1::{Code, Envelope, MemberLeft, ServiceEvent, notice};
 
-use super::lookup_budget::lookup_hash;
 use super::settings;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::Disposition;
 use crate::shard::queue::eviction::{Capacity, Share};
 use crate::shard::queue::{entries, eviction, notices};
 use crate::storage::Error;
@@ -22,7 +22,7 @@ const RECENT_REPORTS_MAX: usize = 64;
 /// are dropped and counted. The caller stores `user`.
 pub(crate) fn emit(
     ctx: &mut ApplyContext<'_, '_>,
-    service: &str,
+    service: UserRef<'_>,
     user: &mut User,
     event: impl FnOnce() -> Event,
 ) -> Result<(), Error> {
@@ -35,12 +35,14 @@ pub(crate) fn emit(
     }
     let event = event();
     let share = match &event {
-        Event::Receipt(it) => Share::Receipts(ctx.user_hash(&format!("#receipts {}", it.peer))),
-        Event::MemberLeft(_) | Event::Report(_) => Share::Reserved(ctx.user_hash("#events")),
+        Event::Receipt(it) => {
+            Share::Receipts(ctx.secret.user_hash(&format!("#receipts {}", it.peer)))
+        }
+        Event::MemberLeft(_) | Event::Report(_) => Share::Reserved(ctx.secret.user_hash("#events")),
     };
     let envelope = envelope(ctx, event);
     let bytes = entries::entry_bytes(&envelope);
-    if let Some(is_counted) =
+    if let Capacity::Available { is_counted } =
         eviction::ensure_capacity_without_retry(ctx, service, user, share, bytes)?
     {
         entries::append(
@@ -57,21 +59,21 @@ pub(crate) fn emit(
     Ok(())
 }
 
-/// Handles an event from a group's shard. Returns false if the account does not exist.
+/// Handles an event from a group's shard. Returns `Dropped` if the account does not exist.
 pub(crate) fn handle_member_left(
     ctx: &mut ApplyContext<'_, '_>,
-    service: &str,
+    service: UserRef<'_>,
     event: &MemberLeft,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if !ctx.owns(service) {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let Some(mut user) = ctx.account(service)? else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     emit(ctx, service, &mut user, || Event::MemberLeft(event.clone()))?;
     ctx.txn.put_user(service, user);
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Queues a report, charged to the reporter's share of the queue.
@@ -79,10 +81,8 @@ pub(crate) fn submit_report(
     ctx: &mut ApplyContext<'_, '_>,
     submit: &SubmitReport,
 ) -> Result<Outcome, Error> {
-    let service = &submit.service;
-    let user = ctx
-        .account(service)?
-        .filter(|_| UserId::is_service(service));
+    let service = UserRef::new(&submit.service);
+    let user = ctx.account(service)?.filter(|_| service.is_service());
     let (Some(mut user), Some(report)) = (user, &submit.report) else {
         return Ok(rejected(
             Code::NotFound,
@@ -90,13 +90,15 @@ pub(crate) fn submit_report(
         ));
     };
     let mut account = settings::load(ctx, service)?;
-    let hash = lookup_hash(ctx.secret, &report.reporter, &report.id);
+    // The label is shared with lookups, and cannot change because the hashes are stored.
+    let parts = [report.reporter.as_bytes(), report.id.as_bytes()];
+    let hash = ctx.secret.hash_u64("lookup", &parts);
     if account.report_hashes.contains(&hash) {
-        return Ok(done(false));
+        return Ok(done());
     }
     let envelope = envelope(ctx, Event::Report(report.clone()));
     let (reporter, bytes) = (
-        ctx.user_hash(&report.reporter),
+        ctx.user_hash(UserRef::new(&report.reporter)),
         entries::entry_bytes(&envelope),
     );
     let outcome =
@@ -109,7 +111,7 @@ pub(crate) fn submit_report(
                 }
                 account.report_hashes.push(hash);
                 settings::put(ctx, service, &account);
-                done(false)
+                done()
             }
             Capacity::RetryLater => {
                 rejected(Code::Overloaded, "queue entries are still being deleted")

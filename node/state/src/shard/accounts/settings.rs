@@ -1,7 +1,9 @@
 //! Account settings: the registration lock, the device link code, blocked users and suspension.
 //! They are stored in separate rows because the user's row is rewritten for nearly every message.
 
-use roost_base::ids::{DeviceId, UserId};
+use std::ops::ControlFlow;
+
+use roost_base::ids::{DeviceId, UserRef};
 use roost_proto::storage::{
     AccountSettings, CreateLinkCode, Device, FormerDevice, Outcome, SetBlocked,
     SetRegistrationLock, Suspend, User,
@@ -10,6 +12,7 @@ use roost_proto::v1::{Code, Error as Rejection};
 
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
+use crate::shard::engine::results::Verdict;
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
@@ -71,27 +74,37 @@ pub(crate) fn check_can_manage(user: &User, by_device: u32) -> Result<(), Reject
 /// Returns the account if the device may manage it, or the rejection otherwise.
 pub(crate) fn authorize_management(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     by_device: u32,
-) -> Result<Result<User, Outcome>, Error> {
+) -> Result<ControlFlow<Outcome, User>, Error> {
     let Some(user) = ctx.account(user_id)? else {
-        return Ok(Err(rejected(Code::NotFound, "no such account")));
+        return Ok(ControlFlow::Break(rejected(
+            Code::NotFound,
+            "no such account",
+        )));
     };
-    let authorization = check_can_manage(&user, by_device);
-    Ok(authorization.map(|()| user).map_err(rejected_with))
+    Ok(match check_can_manage(&user, by_device) {
+        Ok(()) => ControlFlow::Continue(user),
+        Err(rejection) => ControlFlow::Break(rejected_with(rejection)),
+    })
 }
 
 /// Like [`authorize_management`], but also allows devices that log in with a password.
 pub(crate) fn authorize_device(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     by_device: u32,
-) -> Result<Result<User, Outcome>, Error> {
+) -> Result<ControlFlow<Outcome, User>, Error> {
     let Some(user) = ctx.account(user_id)? else {
-        return Ok(Err(rejected(Code::NotFound, "no such account")));
+        return Ok(ControlFlow::Break(rejected(
+            Code::NotFound,
+            "no such account",
+        )));
     };
-    let authorization = check_device(&user, by_device).map(drop);
-    Ok(authorization.map(|()| user).map_err(rejected_with))
+    Ok(match check_device(&user, by_device) {
+        Ok(_) => ControlFlow::Continue(user),
+        Err(rejection) => ControlFlow::Break(rejected_with(rejection)),
+    })
 }
 
 /// Stores the hash of a device link code, replacing any earlier code.
@@ -99,20 +112,21 @@ pub(crate) fn create_link_code(
     ctx: &mut ApplyContext<'_, '_>,
     link: &CreateLinkCode,
 ) -> Result<Outcome, Error> {
-    if let Err(rejection) = authorize_management(ctx, &link.user, link.by_device)? {
+    let user_id = UserRef::new(&link.user);
+    if let ControlFlow::Break(rejection) = authorize_management(ctx, user_id, link.by_device)? {
         return Ok(rejection);
     }
-    let mut row = load(ctx, &link.user)?;
+    let mut row = load(ctx, user_id)?;
     row.link_hash = link.code_hash.clone();
     row.link_expires_ms = ctx.now().saturating_add(LINK_TTL_MS);
-    put(ctx, &link.user, &row);
-    Ok(done(false))
+    put(ctx, user_id, &row);
+    Ok(done())
 }
 
 /// Whether a device link code is the current one and has not expired.
 pub(crate) fn is_link_code_valid(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     code_hash: &[u8],
 ) -> Result<bool, Error> {
     let row = load(ctx, user_id)?;
@@ -121,7 +135,10 @@ pub(crate) fn is_link_code_valid(
 }
 
 /// Revokes the device link code. Each code can add only one device.
-pub(crate) fn revoke_link_code(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn revoke_link_code(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<(), Error> {
     let row = AccountSettings {
         link_hash: bytes::Bytes::new(),
         link_expires_ms: 0,
@@ -136,15 +153,16 @@ pub(crate) fn set_lock(
     ctx: &mut ApplyContext<'_, '_>,
     set: &SetRegistrationLock,
 ) -> Result<Outcome, Error> {
-    let mut user = match authorize_management(ctx, &set.user, set.by_device)? {
-        Ok(user) => user,
-        Err(outcome) => return Ok(outcome),
+    let user_id = UserRef::new(&set.user);
+    let mut user = match authorize_management(ctx, user_id, set.by_device)? {
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(outcome) => return Ok(outcome),
     };
     if set.by_device != 0 {
         // When the command is retried, its new code is already stored, so the new code is accepted
         // in place of the current one. The new code can therefore be used to guess the current
         // code, and counts as part of the attempt.
-        let stored_hash = load(ctx, &set.user)?.lock_hash;
+        let stored_hash = load(ctx, user_id)?.lock_hash;
         let submitted_hash = if stored_hash == set.current_lock_hash || stored_hash == set.lock_hash
         {
             stored_hash
@@ -153,15 +171,15 @@ pub(crate) fn set_lock(
                 .concat()
                 .into()
         };
-        if let Err(rejection) =
-            verify_lock(ctx, &set.user, &user, &submitted_hash, LockPurpose::Change)?
+        if let Verdict::Rejected(rejection) =
+            verify_lock(ctx, user_id, &user, &submitted_hash, LockPurpose::Change)?
         {
             return Ok(rejected_with(rejection));
         }
     }
-    let old_row = load(ctx, &set.user)?;
+    let old_row = load(ctx, user_id)?;
     if old_row.lock_hash == set.lock_hash {
-        return Ok(done(false));
+        return Ok(done());
     }
     let (is_set, was_active) = (!set.lock_hash.is_empty(), is_lock_active(ctx, &old_row));
     let row = AccountSettings {
@@ -173,10 +191,10 @@ pub(crate) fn set_lock(
         },
         ..clear_attempts(old_row)
     };
-    put(ctx, &set.user, &row);
-    notices::notify_lock_change(ctx, &set.user, &mut user, set.by_device, is_set)?;
-    ctx.txn.put_user(&set.user, user);
-    Ok(done(false))
+    put(ctx, user_id, &row);
+    notices::notify_lock_change(ctx, user_id, &mut user, set.by_device, is_set)?;
+    ctx.txn.put_user(user_id, user);
+    Ok(done())
 }
 
 /// The reason for verifying a registration lock. Each purpose has its own backoff.
@@ -190,18 +208,18 @@ pub(crate) enum LockPurpose {
 /// are rejected until the backoff has elapsed, even with the correct code.
 pub(crate) fn verify_lock(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     code_hash: &[u8],
     purpose: LockPurpose,
-) -> Result<Result<(), Rejection>, Error> {
+) -> Result<Verdict, Error> {
     let mut row = load(ctx, user_id)?;
     if row.lock_hash.is_empty() {
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     }
     let (is_correct, is_active) = (row.lock_hash == code_hash, is_lock_active(ctx, &row));
     if !is_active && (is_correct || purpose == LockPurpose::Change) {
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     }
     if !is_active || idle_days(ctx, user, &row) > LOCK_IDLE_DAYS {
         // Remove the lock, because the phone number's owner may not know the code: someone else may
@@ -209,7 +227,7 @@ pub(crate) fn verify_lock(
         row.lock_hash = bytes::Bytes::new();
         row.lock_since_ms = 0;
         put(ctx, user_id, &clear_attempts(row));
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     }
     let attempts = match purpose {
         LockPurpose::Registration => &mut row.registration_attempts,
@@ -219,16 +237,16 @@ pub(crate) fn verify_lock(
     let delay_ms = state.locked_until_ms.saturating_sub(ctx.now());
     if delay_ms > 0 {
         let reason = "too many wrong registration lock codes: wait before trying again";
-        return Ok(Err(locked_error(reason, delay_ms)));
+        return Ok(Verdict::Rejected(locked_error(reason, delay_ms)));
     }
     if code_hash.is_empty() {
         let reason = "the account has a registration lock: its code is also required";
-        return Ok(Err(locked_error(reason, 0)));
+        return Ok(Verdict::Rejected(locked_error(reason, 0)));
     }
     if is_correct {
         *attempts = None;
         put(ctx, user_id, &row);
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     }
     let mut delay_ms = 0;
     if state.wrong_hash != code_hash {
@@ -239,14 +257,14 @@ pub(crate) fn verify_lock(
         put(ctx, user_id, &row);
     }
     let reason = "wrong registration lock code";
-    Ok(Err(locked_error(reason, delay_ms)))
+    Ok(Verdict::Rejected(locked_error(reason, delay_ms)))
 }
 
 /// Records that the account's last device was removed. The registration lock stays active for a
 /// while afterward.
 pub(crate) fn record_last_device_removed(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
 ) -> Result<(), Error> {
     let row = AccountSettings {
         last_device_removed_day: ctx.today(),
@@ -258,7 +276,10 @@ pub(crate) fn record_last_device_removed(
 
 /// Whether an existing account has been offline for so long that its phone number may have been
 /// reassigned.
-pub(crate) fn is_abandoned(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<bool, Error> {
+pub(crate) fn is_abandoned(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<bool, Error> {
     let Some(user) = ctx.account(user_id)? else {
         return Ok(false);
     };
@@ -271,18 +292,20 @@ pub(crate) fn set_blocked(
     ctx: &mut ApplyContext<'_, '_>,
     set: &SetBlocked,
 ) -> Result<Outcome, Error> {
-    let mut user = match authorize_device(ctx, &set.user, set.by_device)? {
-        Ok(user) => user,
-        Err(rejection) => return Ok(rejection),
+    let user_id = UserRef::new(&set.user);
+    let peer = UserRef::new(&set.peer);
+    let mut user = match authorize_device(ctx, user_id, set.by_device)? {
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection) => return Ok(rejection),
     };
-    if !UserId::is_valid(&set.peer) || set.peer == set.user {
+    if !peer.is_valid() || set.peer == set.user {
         return Ok(rejected(Code::Invalid, "this user cannot be blocked"));
     }
-    let is_blocked = has_blocked(ctx, &set.user, &user, &set.peer)?;
+    let is_blocked = has_blocked(ctx, user_id, &user, peer)?;
     if is_blocked == set.blocked {
-        return Ok(done(false));
+        return Ok(done());
     }
-    let key = Key::Block(ctx.prefix(), &set.user, &set.peer);
+    let key = Key::Block(ctx.prefix(), user_id, peer);
     if set.blocked {
         if user.blocked_count >= BLOCKS_MAX {
             return Ok(rejected(Code::QueueFull, "too many blocked users"));
@@ -293,18 +316,18 @@ pub(crate) fn set_blocked(
         user.blocked_count -= 1;
         ctx.txn.delete_row(&key);
     }
-    notices::notify_block_change(ctx, &set.user, &mut user, &set.peer, set.blocked)?;
-    ctx.txn.put_user(&set.user, user);
-    Ok(done(false))
+    notices::notify_block_change(ctx, user_id, &mut user, peer, set.blocked)?;
+    ctx.txn.put_user(user_id, user);
+    Ok(done())
 }
 
 /// Whether the user has blocked `peer`. Most users have not blocked anyone, so this rarely reads a
 /// row.
 pub(crate) fn has_blocked(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
-    peer: &str,
+    peer: UserRef<'_>,
 ) -> Result<bool, Error> {
     let key = Key::Block(ctx.prefix(), user_id, peer);
     Ok(user.blocked_count > 0 && ctx.txn.get(&key.bytes())?.is_some())
@@ -312,25 +335,26 @@ pub(crate) fn has_blocked(
 
 /// Suspends an account or lifts the suspension. Messages to a suspended account are still accepted.
 pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
-    let Some(mut user) = ctx.account(&suspend.user)? else {
+    let user_id = UserRef::new(&suspend.user);
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
     };
     if user.suspended != suspend.suspended {
         user.suspended = suspend.suspended;
         if user.suspended {
             for device in &user.devices {
-                ctx.close_sessions(&suspend.user, device.device, Code::Suspended);
+                ctx.close_sessions(user_id, device.device, Code::Suspended);
             }
         }
-        ctx.txn.put_user(&suspend.user, user);
+        ctx.txn.put_user(user_id, user);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Records why these devices were removed, and evicts the oldest records beyond the limit.
 pub(crate) fn record_former_devices(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     devices: &[Device],
     reason: Code,
 ) -> Result<(), Error> {
@@ -382,12 +406,15 @@ fn locked_error(reason: &str, retry_after_ms: u64) -> Rejection {
     }
 }
 
-pub(crate) fn load(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<AccountSettings, Error> {
+pub(crate) fn load(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<AccountSettings, Error> {
     let row: Option<AccountSettings> = ctx.txn.row(&Key::AccountSettings(ctx.prefix(), user_id))?;
     Ok(row.unwrap_or_default())
 }
 
-pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, user_id: &str, row: &AccountSettings) {
+pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, row: &AccountSettings) {
     let key = Key::AccountSettings(ctx.prefix(), user_id);
     if *row == AccountSettings::default() {
         ctx.txn.delete_row(&key)

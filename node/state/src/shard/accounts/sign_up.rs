@@ -4,7 +4,9 @@
 //! PINs are never stored in rows or commands: a PIN is derived from its request and compared by
 //! hash. The response to a request does not reveal whether the number has an account.
 
-use roost_base::ids::UserHash;
+use std::ops::ControlFlow;
+
+use roost_base::ids::{UserHash, UserRef};
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::{
     Outcome, PinOutcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
@@ -15,6 +17,7 @@ use super::settings::LockPurpose;
 use super::{chat_states, contacts, devices, lifecycle, settings};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
+use crate::shard::engine::results::Verdict;
 use crate::shard::engine::timers;
 use crate::shard::engine::timers::pin_expires_ms;
 use crate::shard::groups::user_group_list;
@@ -44,7 +47,7 @@ pub(crate) fn request_pin(
     if !request.user.starts_with('+') {
         return Ok(rejected(Code::Invalid, "only phone numbers can sign up"));
     }
-    let phone_hash = ctx.user_hash(&request.user);
+    let phone_hash = ctx.user_hash(UserRef::new(&request.user));
     let stored_row = load(ctx, phone_hash)?;
     let is_new = stored_row.is_none();
     let mut row = stored_row.unwrap_or_default();
@@ -94,7 +97,8 @@ pub(crate) fn register(
     ctx: &mut ApplyContext<'_, '_>,
     command: &Register,
 ) -> Result<Outcome, Error> {
-    let existing_outcome = ctx.account(&command.user)?.and_then(|user| {
+    let user_id = UserRef::new(&command.user);
+    let existing_outcome = ctx.account(user_id)?.and_then(|user| {
         let mut devices = user.devices.iter();
         let device = devices.find(|device| device.key_hash == command.key_hash)?;
         Some(devices::device_outcome(&user, device))
@@ -102,7 +106,7 @@ pub(crate) fn register(
     if let Some(existing_outcome) = existing_outcome {
         return Ok(existing_outcome);
     }
-    let phone_hash = ctx.user_hash(&command.user);
+    let phone_hash = ctx.user_hash(user_id);
     let mut row = load(ctx, phone_hash)?.unwrap_or_default();
     let Some(index) = find_request(&row, &command.request_secret_hash)
         .filter(|index| is_redeemable(ctx, &row.requests[*index]))
@@ -129,36 +133,31 @@ pub(crate) fn register(
         return Ok(rejected(Code::WrongPin, "the PIN is wrong"));
     }
     request.closed = true;
-    let mut user = match lifecycle::get_or_create(ctx, &command.user)? {
-        Ok(user) if user.suspended => {
+    let mut user = match lifecycle::get_or_create(ctx, user_id)? {
+        ControlFlow::Continue(user) if user.suspended => {
             return Ok(rejected(Code::Suspended, "the account is suspended"));
         }
-        Ok(user) => user,
-        Err(rejection_outcome) => return Ok(rejection_outcome),
+        ControlFlow::Continue(user) => user,
+        ControlFlow::Break(rejection_outcome) => return Ok(rejection_outcome),
     };
-    if settings::is_abandoned(ctx, &command.user)? {
+    if settings::is_abandoned(ctx, user_id)? {
         let former_devices = user.devices.clone();
-        let removal_outcome = lifecycle::remove(ctx, &command.user, user)?;
-        if removal_outcome != done(false) {
+        let removal_outcome = lifecycle::remove(ctx, user_id, user)?;
+        if removal_outcome != done() {
             return Ok(removal_outcome);
         }
         // A long queue is deleted in several steps. The client must retry until that is done.
-        user = match lifecycle::get_or_create(ctx, &command.user)? {
-            Ok(user) => user,
-            Err(rejection_outcome) => return Ok(rejection_outcome),
+        user = match lifecycle::get_or_create(ctx, user_id)? {
+            ControlFlow::Continue(user) => user,
+            ControlFlow::Break(rejection_outcome) => return Ok(rejection_outcome),
         };
-        settings::record_former_devices(
-            ctx,
-            &command.user,
-            &former_devices,
-            Code::RegisteredElsewhere,
-        )?;
+        settings::record_former_devices(ctx, user_id, &former_devices, Code::RegisteredElsewhere)?;
     }
-    let lock_hash = settings::load(ctx, &command.user)?.lock_hash;
+    let lock_hash = settings::load(ctx, user_id)?.lock_hash;
     let is_same_owner = !lock_hash.is_empty() && lock_hash == command.lock_hash;
-    if let Err(rejection) = settings::verify_lock(
+    if let Verdict::Rejected(rejection) = settings::verify_lock(
         ctx,
-        &command.user,
+        user_id,
         &user,
         &command.lock_hash,
         LockPurpose::Registration,
@@ -170,10 +169,10 @@ pub(crate) fn register(
         if user.next_device > 1 {
             user.owner_since_ms = ctx.client_now();
             user.former_owner_seq = user.delivered_seq.max(user.trimmable_seq);
-            user_group_list::change_owner(ctx, &command.user, &user)?;
+            user_group_list::change_owner(ctx, user_id, &user)?;
         }
-        contacts::remove_all(ctx, &command.user)?;
-        chat_states::remove_all(ctx, &command.user)?;
+        contacts::remove_all(ctx, user_id)?;
+        chat_states::remove_all(ctx, user_id)?;
     }
     let mut add_outcome = devices::replace_all(ctx, command, user)?;
     if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {

@@ -14,17 +14,17 @@ use crate::shard::engine::rejection::{done, rejected_with, rejection};
 /// unless another command was applied in between.
 pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) -> Outcome {
     if ctx.applied.last_sms_request == command.request_id {
-        return done(false);
+        return done();
     }
     if command.is_refund {
         if ctx.applied.sms_day == ctx.today() {
             ctx.applied.sms_count = ctx.applied.sms_count.saturating_sub(1);
         }
         ctx.applied.last_sms_request = command.request_id;
-        return done(false);
+        return done();
     }
     match try_reserve(&mut ctx.applied, &ctx.limits, command.request_id) {
-        Ok(()) => done(false),
+        Ok(()) => done(),
         Err(wait_ms) => rejected_with(Rejection {
             retry_after_ms: wait_ms,
             ..rejection(Code::TooManyRequests, "no more PINs can be sent today")

@@ -4,7 +4,7 @@
 //! That covers every token that was issued earlier. Because the backend's clock may be ahead, it
 //! also covers every token that has been used, whatever its `iat`.
 
-use roost_base::ids::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::{
     AccountSettings, FormerAccount, Outcome, RevokeTokens, RevokedTokens, TokenDevice,
 };
@@ -21,8 +21,12 @@ use crate::storage::keys::Key;
 const HASHES_MAX: usize = 64;
 
 /// Revokes the tokens that exist now. The caller stores `account`.
-pub(crate) fn revoke_all(ctx: &ApplyContext<'_, '_>, user_id: &str, account: &mut AccountSettings) {
-    if !UserId::is_app_user(user_id) {
+pub(crate) fn revoke_all(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+    account: &mut AccountSettings,
+) {
+    if !user_id.is_app_user() {
         return;
     }
     let used_tokens = account.used_tokens.iter();
@@ -34,32 +38,32 @@ pub(crate) fn revoke_all(ctx: &ApplyContext<'_, '_>, user_id: &str, account: &mu
 }
 
 /// Revokes the tokens that exist now for an account that is erased or being erased, which they
-/// could create again. Returns false if there has never been such an account.
+/// could create again. Rejects the command if there has never been such an account.
 pub(crate) fn revoke_after_erasure(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
-) -> Result<bool, Error> {
+    user_id: UserRef<'_>,
+) -> Result<Outcome, Error> {
     let mut account = settings::load(ctx, user_id)?;
     if ctx.txn.user(user_id)?.is_some_and(|user| user.removed) {
         revoke_all(ctx, user_id, &mut account);
         settings::put(ctx, user_id, &account);
-        return Ok(true);
+        return Ok(done());
     }
     let Some(mut tombstone) = erasure_tombstone::load_tombstone(ctx, user_id)? else {
-        return Ok(false);
+        return Ok(rejected(Code::NotFound, "no such account"));
     };
     account.revoked_tokens = tombstone.revoked_tokens;
     revoke_all(ctx, user_id, &mut account);
     tombstone.revoked_tokens = account.revoked_tokens;
     let key = Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id));
     ctx.txn.put_row(&key, &tombstone);
-    Ok(true)
+    Ok(done())
 }
 
 /// Whether a token is revoked. Times are compared in seconds, the resolution of `iat`.
 pub(crate) fn is_revoked(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     token: &TokenDevice,
 ) -> Result<bool, Error> {
     let revoked = match erasure_tombstone::load_tombstone(ctx, user_id)? {
@@ -80,8 +84,8 @@ pub(crate) fn replay(
     let (Ok(user_hash), Some(tokens)) = (command.user_hash[..].try_into(), &command.tokens) else {
         return Ok(rejected(Code::Invalid, "invalid token revocation"));
     };
-    let user_id = &command.user;
-    if UserId::is_app_user(user_id) && ctx.owns(user_id) && ctx.txn.user(user_id)?.is_some() {
+    let user_id = UserRef::new(&command.user);
+    if user_id.is_app_user() && ctx.owns(user_id) && ctx.txn.user(user_id)?.is_some() {
         let mut account = settings::load(ctx, user_id)?;
         merge(&mut account.revoked_tokens, tokens);
         settings::put(ctx, user_id, &account);
@@ -91,7 +95,7 @@ pub(crate) fn replay(
         merge(&mut tombstone.revoked_tokens, tokens);
         ctx.txn.put_row(&key, &tombstone);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Adds `new` to the revoked tokens.

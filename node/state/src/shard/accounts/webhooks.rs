@@ -7,7 +7,7 @@
 //! is appended.
 
 use bytes::Bytes;
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::{Job, JobId, MessageId, User, job};
 use roost_proto::v1::Envelope;
 use sha2::{Digest as _, Sha256};
@@ -44,7 +44,7 @@ pub fn message_id(envelope: &Envelope) -> Bytes {
 /// `user`.
 pub(crate) fn on_append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     seq: u64,
     envelope: &mut Envelope,
@@ -64,7 +64,7 @@ pub(crate) fn on_append(
 
 fn update_index(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     seq: u64,
     envelope: &mut Envelope,
 ) -> Result<(), Error> {
@@ -83,7 +83,7 @@ fn update_index(
     // user's queue, so they cannot be resolved here.
     let relates_to = envelope.relates_to.as_deref();
     if let Some(relates_to) =
-        relates_to.filter(|reference| !envelope.group.is_empty() || reference.author != user_id)
+        relates_to.filter(|reference| !envelope.group.is_empty() || user_id != reference.author)
     {
         let message_seq = relates_to.message_ref.unwrap_or_default().seq;
         let indexed_id: Option<MessageId> = ctx.txn.row(&key(page, message_seq))?;
@@ -100,7 +100,7 @@ fn update_index(
 
 /// Schedules an immediate call if entries are pending, replacing any call that was scheduled for
 /// later. The caller stores `user`.
-pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     cancel(ctx, user);
     if has_pending_webhook(user)
         && let Some(calls) = &mut user.webhook
@@ -121,7 +121,7 @@ pub(crate) fn cancel(ctx: &mut ApplyContext<'_, '_>, user: &mut User) {
 /// after a failure, and otherwise moves on to the next entries.
 pub(crate) fn resume(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     id: JobId,
     retry: Option<(JobId, Job)>,
 ) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{DeviceId, ShardId, UserHash, UserId};
+use roost_base::ids::{DeviceId, OutboxId, ShardId, UserHash, UserId, UserRef};
 use roost_base::versions;
 use roost_proto::storage::{AppliedState, Batch, FanOut, Limits, User};
 use roost_proto::v1::{Code, Receipt};
@@ -29,12 +29,12 @@ pub(crate) struct ApplyContext<'t, 's> {
     /// Queue entries that the current command has generated for group members.
     pub(crate) fan_out: Option<FanOut>,
     /// The outbox and number of this batch's last receipt or response to each group.
-    pub(crate) last_group_rows: BTreeMap<String, (ShardId, u64)>,
+    pub(crate) last_group_rows: BTreeMap<String, (OutboxId, u64)>,
     pub(crate) shard: ShardId,
     pub(crate) secret: &'t ClusterSecret,
     woken_users: BTreeSet<String>,
     trims: BTreeSet<String>,
-    outbox: BTreeSet<ShardId>,
+    outbox: BTreeSet<OutboxId>,
 }
 
 impl<'t, 's> ApplyContext<'t, 's> {
@@ -111,30 +111,30 @@ impl<'t, 's> ApplyContext<'t, 's> {
         self.applied.shards.max(1)
     }
 
-    pub(crate) fn shard_of(&self, user: &str) -> ShardId {
-        ShardId::of_str(user, self.shards())
+    pub(crate) fn shard_of(&self, user: UserRef<'_>) -> ShardId {
+        ShardId::of_str(user.as_str(), self.shards())
     }
 
     /// Whether `user` is a well-formed user id that belongs to this shard.
-    pub(crate) fn owns(&self, user: &str) -> bool {
-        UserId::is_valid(user) && self.shard_of(user) == self.shard
+    pub(crate) fn owns(&self, user: UserRef<'_>) -> bool {
+        user.is_valid() && self.shard_of(user) == self.shard
     }
 
     /// Returns the user's row if the account exists.
-    pub(crate) fn account(&mut self, user_id: &str) -> Result<Option<User>, Error> {
+    pub(crate) fn account(&mut self, user_id: UserRef<'_>) -> Result<Option<User>, Error> {
         let user = self.txn.user(user_id)?;
         Ok(user.filter(|user| !user.removed && !user.is_group))
     }
 
     /// Returns the hash that represents a user in other users' rows.
-    pub(crate) fn user_hash(&self, user: &str) -> UserHash {
-        self.secret.user_hash(user)
+    pub(crate) fn user_hash(&self, user: UserRef<'_>) -> UserHash {
+        self.secret.user_hash(user.as_str())
     }
 
     /// Returns the user's row and the index of the given device in it, if both exist.
     pub(crate) fn device(
         &mut self,
-        user_id: &str,
+        user_id: UserRef<'_>,
         device: u32,
     ) -> Result<Option<(User, usize)>, Error> {
         let user = self.account(user_id)?;
@@ -152,27 +152,27 @@ impl<'t, 's> ApplyContext<'t, 's> {
         fan_out.bytes += entries as u64 * bytes as u64;
     }
 
-    pub(crate) fn wake(&mut self, user: &str) {
+    pub(crate) fn wake(&mut self, user: UserRef<'_>) {
         insert_user(&mut self.woken_users, user);
     }
 
-    pub(crate) fn request_trim(&mut self, user: &str) {
+    pub(crate) fn request_trim(&mut self, user: UserRef<'_>) {
         insert_user(&mut self.trims, user);
     }
 
-    pub(crate) fn wake_relay(&mut self, destination: ShardId) {
+    pub(crate) fn wake_relay(&mut self, destination: OutboxId) {
         self.outbox.insert(destination);
     }
 
-    pub(crate) fn emit_receipt(&mut self, user: &str, receipt: Receipt) {
-        if let Ok(user) = UserId::parse(user) {
+    pub(crate) fn emit_receipt(&mut self, user: UserRef<'_>, receipt: Receipt) {
+        if let Ok(user) = UserId::parse(user.as_str()) {
             self.effects.receipts.push((user, receipt));
         }
     }
 
     /// Closes a device's sessions with the given reason.
-    pub(crate) fn close_sessions(&mut self, user: &str, device: u32, reason: Code) {
-        if let Ok(user) = UserId::parse(user) {
+    pub(crate) fn close_sessions(&mut self, user: UserRef<'_>, device: u32, reason: Code) {
+        if let Ok(user) = UserId::parse(user.as_str()) {
             self.effects
                 .closed_sessions
                 .push((user, DeviceId(device), reason));
@@ -180,8 +180,8 @@ impl<'t, 's> ApplyContext<'t, 's> {
     }
 
     /// Makes all of a user's sessions reattach.
-    pub(crate) fn reattach(&mut self, user: &str) {
-        if let Ok(user) = UserId::parse(user) {
+    pub(crate) fn reattach(&mut self, user: UserRef<'_>) {
+        if let Ok(user) = UserId::parse(user.as_str()) {
             self.effects.reattach.push(user);
         }
     }
@@ -242,8 +242,8 @@ fn first_dedup_day(client_now_ms: u64, window_ms: u64) -> u32 {
     day(client_now_ms.saturating_sub(retention_ms))
 }
 
-fn insert_user(users: &mut BTreeSet<String>, user: &str) {
-    if !users.contains(user) {
+fn insert_user(users: &mut BTreeSet<String>, user: UserRef<'_>) {
+    if !users.contains(user.as_str()) {
         users.insert(user.to_owned());
     }
 }

@@ -1,6 +1,6 @@
 //! Hints for the leader, collected while a batch is applied.
 
-use roost_base::ids::{DeviceId, ShardId, UserId};
+use roost_base::ids::{DeviceId, OutboxId, ShardId, UserId};
 use roost_proto::storage::{ClusterState, LocalReplica};
 use roost_proto::v1::{Code, Receipt};
 
@@ -13,8 +13,8 @@ pub struct Effects {
     pub woken_users: Vec<UserId>,
     /// New receipts, for attachments, watches and metrics.
     pub receipts: Vec<(UserId, Receipt)>,
-    /// Destination shards with new outbox rows.
-    pub outbox: Vec<ShardId>,
+    /// Outboxes with new rows.
+    pub outbox: Vec<OutboxId>,
     /// Devices whose sessions must close, with the reason: the device was removed or replaced, or
     /// the account was suspended.
     pub closed_sessions: Vec<(UserId, DeviceId, Code)>,

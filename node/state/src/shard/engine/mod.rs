@@ -8,6 +8,7 @@ pub(crate) mod outbox;
 pub(crate) mod outbox_inbound;
 pub(crate) mod prefetch;
 pub(crate) mod rejection;
+pub(crate) mod results;
 pub(crate) mod row_cache;
 pub(crate) mod state_machine;
 pub(crate) mod timer_jobs;

@@ -1,7 +1,7 @@
 //! Holds receipts, message copies and subscription changes for users on other shards until those
 //! shards have committed them.
 //!
-//! Each destination has two outboxes ([`ShardId::copy_outbox`]). The receipt outbox holds receipts.
+//! Each destination has two outboxes ([`OutboxId`]). The receipt outbox holds receipts.
 //! The copy outbox holds message copies for the senders' other devices, and subscription changes
 //! ([`contacts`](crate::shard::accounts::contacts)). The copy outbox has its own limits, so it
 //! never blocks an ack.
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{ShardId, UserId};
+use roost_base::ids::{OutboxId, ShardId, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
@@ -30,7 +30,8 @@ use roost_proto::v1::{Code, Envelope, Receipt, Status, Subscription};
 
 use super::apply_context::{ApplyContext, subtract};
 use super::numbered_rows;
-use super::rejection::{done, rejected};
+use super::rejection::{done, partly_done, rejected};
+use super::results::{Admission, Update};
 use crate::shard::queue::entries::entry_bytes;
 use crate::storage::Error;
 use crate::storage::keys::{Key, StatePrefix};
@@ -62,17 +63,18 @@ const BACKLOG_DIVISOR: u64 = 1024;
 /// A receipt and the user or group that it is addressed to.
 pub(crate) type OutgoingReceipt = (String, Content);
 
-/// Enqueues receipts. Returns false, without writing anything, if a destination's outbox does not
-/// have capacity for a new row. Replacing a watermark does not need extra capacity. Group responses
-/// are always accepted, because their number is bounded by the number of messages received from the
-/// group plus the number of memberships.
+/// Enqueues receipts. Returns `OutboxFull`, without writing anything, if a destination's outbox
+/// does not have capacity for a new row. Replacing a watermark does not need extra capacity. Group
+/// responses are always accepted, because their number is bounded by the number of messages
+/// received from the group plus the number of memberships.
 pub(crate) fn enqueue_receipts(
     ctx: &mut ApplyContext<'_, '_>,
     receipts: Vec<OutgoingReceipt>,
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     let mut newest_rows = Vec::with_capacity(receipts.len());
-    let mut required_rows: BTreeMap<ShardId, u64> = BTreeMap::new();
+    let mut required_rows: BTreeMap<OutboxId, u64> = BTreeMap::new();
     for (to, receipt) in &receipts {
+        let to = UserRef::new(to);
         let row = match as_receipt(receipt) {
             Some(receipt) if has_backlog(ctx, to)? => WatermarkRow::find(ctx, to, receipt)?,
             _ => None,
@@ -81,23 +83,26 @@ pub(crate) fn enqueue_receipts(
             .as_ref()
             .is_some_and(|row| row.replaceable_receipt.is_some());
         let needs_capacity = !replaces_row && !matches!(receipt, Content::GroupResponse(_));
-        *required_rows.entry(ctx.shard_of(to)).or_default() += u64::from(needs_capacity);
+        *required_rows
+            .entry(ctx.shard_of(to).receipt_outbox())
+            .or_default() += u64::from(needs_capacity);
         newest_rows.push(row);
     }
     for (destination, rows) in required_rows {
         let used_rows = load_head(ctx, destination)?.rows;
         if rows > 0 && used_rows.saturating_add(rows) > ctx.limits.outbox_rows_max {
-            return Ok(false);
+            return Ok(Admission::OutboxFull);
         }
     }
     for ((to, receipt), newest_rows) in receipts.into_iter().zip(newest_rows) {
         enqueue_receipt(ctx, to, receipt, newest_rows)?;
     }
-    Ok(true)
+    Ok(Admission::Admitted)
 }
 
-fn has_backlog(ctx: &mut ApplyContext<'_, '_>, to: &str) -> Result<bool, Error> {
-    Ok(load_head(ctx, ctx.shard_of(to))?.rows >= ctx.limits.outbox_rows_max / BACKLOG_DIVISOR)
+fn has_backlog(ctx: &mut ApplyContext<'_, '_>, to: UserRef<'_>) -> Result<bool, Error> {
+    Ok(load_head(ctx, ctx.shard_of(to).receipt_outbox())?.rows
+        >= ctx.limits.outbox_rows_max / BACKLOG_DIVISOR)
 }
 
 /// Whether the outbox accepts more read marks. Read marks may use only half of the outbox, leaving
@@ -105,9 +110,9 @@ fn has_backlog(ctx: &mut ApplyContext<'_, '_>, to: &str) -> Result<bool, Error> 
 /// unavailable, and that must not stall queues.
 pub(crate) fn has_capacity_for_read_marks(
     ctx: &mut ApplyContext<'_, '_>,
-    to: &str,
+    to: UserRef<'_>,
 ) -> Result<bool, Error> {
-    let destination = ctx.shard_of(to);
+    let destination = ctx.shard_of(to).receipt_outbox();
     Ok(load_head(ctx, destination)?.rows < ctx.limits.outbox_rows_max / 2)
 }
 
@@ -116,7 +121,7 @@ pub(crate) fn has_capacity_for_copy(
     ctx: &mut ApplyContext<'_, '_>,
     message: &Envelope,
 ) -> Result<bool, Error> {
-    let destination = ctx.shard_of(&message.from).copy_outbox();
+    let destination = ctx.shard_of(UserRef::new(&message.from)).copy_outbox();
     let head = load_head(ctx, destination)?;
     let bytes = head.copy_bytes.saturating_add(entry_bytes(message));
     Ok(head.rows < COPIES_MAX && bytes <= COPY_BYTES_MAX)
@@ -129,7 +134,7 @@ pub(crate) fn enqueue_copy(
     message: Envelope,
     ttl_ms: u64,
 ) -> Result<(), Error> {
-    let destination = ctx.shard_of(&message.from).copy_outbox();
+    let destination = ctx.shard_of(UserRef::new(&message.from)).copy_outbox();
     let head = load_head(ctx, destination)?;
     let item = OutboxItem {
         to: message.from.clone(),
@@ -197,36 +202,40 @@ pub(crate) fn enqueue_group_message(
 fn group_by_shard(
     ctx: &ApplyContext<'_, '_>,
     to: &[Recipient],
-) -> BTreeMap<ShardId, Vec<Recipient>> {
-    let mut shards: BTreeMap<ShardId, Vec<Recipient>> = BTreeMap::new();
+) -> BTreeMap<OutboxId, Vec<Recipient>> {
+    let mut shards: BTreeMap<OutboxId, Vec<Recipient>> = BTreeMap::new();
     for member in to {
-        let shard = ctx.shard_of(&member.user).copy_outbox();
-        shards.entry(shard).or_default().push(member.clone());
+        let outbox = ctx.shard_of(UserRef::new(&member.user)).copy_outbox();
+        shards.entry(outbox).or_default().push(member.clone());
     }
     shards
 }
 
-/// Enqueues subscription actions from `from` to `to`, in order. Returns false, without writing
-/// anything, if the outbox is full.
+/// Enqueues subscription actions from `from` to `to`, in order. Returns `OutboxFull`, without
+/// writing anything, if the outbox is full.
 pub(crate) fn enqueue_subscription(
     ctx: &mut ApplyContext<'_, '_>,
-    from: &str,
-    to: &str,
+    from: UserRef<'_>,
+    to: UserRef<'_>,
     actions: &[Subscription],
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     let destination = ctx.shard_of(to).copy_outbox();
     if load_head(ctx, destination)?.rows >= COPIES_MAX {
-        return Ok(false);
+        return Ok(Admission::OutboxFull);
     }
     for &action in actions {
         let head = load_head(ctx, destination)?;
         append_item(ctx, destination, head, subscription_item(from, to, action));
     }
-    Ok(true)
+    Ok(Admission::Admitted)
 }
 
 /// Returns the item that carries a subscription action.
-pub(crate) fn subscription_item(from: &str, to: &str, action: Subscription) -> OutboxItem {
+pub(crate) fn subscription_item(
+    from: UserRef<'_>,
+    to: UserRef<'_>,
+    action: Subscription,
+) -> OutboxItem {
     OutboxItem {
         to: to.to_owned(),
         content: Some(Content::Subscription(SubscriptionChange {
@@ -251,7 +260,7 @@ pub(crate) fn enqueue_item(
 
 /// Returns the number of rows pending for a shard, across both of its outboxes.
 pub(crate) fn backlog(ctx: &mut ApplyContext<'_, '_>, shard: ShardId) -> Result<u64, Error> {
-    Ok(load_head(ctx, shard)?.rows + load_head(ctx, shard.copy_outbox())?.rows)
+    Ok(load_head(ctx, shard.receipt_outbox())?.rows + load_head(ctx, shard.copy_outbox())?.rows)
 }
 
 /// Returns the outcome for a command whose receipts do not fit in the outbox.
@@ -263,7 +272,7 @@ pub(crate) fn overloaded() -> Outcome {
 }
 
 /// Builds a receipt from a user to a sender. The caller fills in the entries that it covers.
-pub(crate) fn receipt(user_id: &str, user: &User, status: Status) -> Receipt {
+pub(crate) fn receipt(user_id: UserRef<'_>, user: &User, status: Status) -> Receipt {
     Receipt {
         peer: user_id.to_owned(),
         status: status.into(),
@@ -274,7 +283,12 @@ pub(crate) fn receipt(user_id: &str, user: &User, status: Status) -> Receipt {
 
 /// Builds a receipt from a user for all of a sender's messages up to a seq. Lost ranges are listed
 /// in the receipt so that they are excluded from it.
-pub(crate) fn watermark(user_id: &str, user: &User, status: Status, up_to_seq: u64) -> Receipt {
+pub(crate) fn watermark(
+    user_id: UserRef<'_>,
+    user: &User,
+    status: Status,
+    up_to_seq: u64,
+) -> Receipt {
     let lost_ranges = user
         .lost_seqs
         .iter()
@@ -305,7 +319,7 @@ pub(crate) fn pause_trimming(ctx: &mut ApplyContext<'_, '_>, pause: &PauseTrimmi
             });
         }
     }
-    done(false)
+    done()
 }
 
 fn active_pause(ctx: &ApplyContext<'_, '_>) -> Option<TrimPause> {
@@ -315,13 +329,13 @@ fn active_pause(ctx: &ApplyContext<'_, '_>) -> Option<TrimPause> {
 /// Deletes a bounded number of rows that the destination has committed, unless trimming is paused.
 pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<Outcome, Error> {
     if active_pause(ctx).is_some() {
-        return Ok(done(false));
+        return Ok(done());
     }
-    let destination = ShardId(trim.destination);
+    let destination = OutboxId(trim.destination);
     let mut head = load_head(ctx, destination)?;
     let number = trim.number.min(head.next_number - 1);
     if number <= head.trimmed_number {
-        return Ok(done(false));
+        return Ok(done());
     }
     let (rows, is_complete) = load_trim_batch(ctx, destination, head.trimmed_number + 1, number)?;
     head.trimmed_number = match rows.last() {
@@ -335,15 +349,19 @@ pub(crate) fn trim(ctx: &mut ApplyContext<'_, '_>, trim: &OutboxTrim) -> Result<
     let trimmed_number = head.trimmed_number;
     head.inherited
         .retain(|rows| rows.last_number > trimmed_number);
-    let more = trimmed_number < number;
+
     put_head(ctx, destination, head);
-    Ok(done(more))
+    Ok(if trimmed_number < number {
+        partly_done()
+    } else {
+        done()
+    })
 }
 
 /// Returns the rows for one trim step, and whether they include all rows up to number `last`.
 fn load_trim_batch(
     ctx: &ApplyContext<'_, '_>,
-    destination: ShardId,
+    destination: OutboxId,
     first: u64,
     last: u64,
 ) -> Result<(Vec<(u64, OutboxRow)>, bool), Error> {
@@ -371,12 +389,13 @@ fn enqueue_receipt(
     newest_row: Option<WatermarkRow>,
 ) -> Result<(), Error> {
     let prefix = ctx.prefix();
-    let destination = ctx.shard_of(&to);
+    let recipient = UserRef::new(&to);
+    let destination = ctx.shard_of(recipient).receipt_outbox();
     let mut head = load_head(ctx, destination)?;
-    if extend_group_receipt(ctx, &to, &content)? {
+    if extend_group_receipt(ctx, recipient, &content)? == Update::Applied {
         return Ok(());
     }
-    let has_backlog = has_backlog(ctx, &to)?;
+    let has_backlog = has_backlog(ctx, recipient)?;
     if let Some(WatermarkRow {
         number,
         replaceable_receipt: Some(old_receipt),
@@ -392,11 +411,11 @@ fn enqueue_receipt(
     let number = head.next_number;
     let index = as_receipt(&content)
         .filter(|_| has_backlog)
-        .and_then(|receipt| index_key(ctx.secret, prefix, destination, &to, receipt));
+        .and_then(|receipt| index_key(ctx.secret, prefix, destination, recipient, receipt));
     if let Some(index) = &index {
         ctx.txn.put_short_lived_row(index, &Number { number })?;
     }
-    if UserId::is_group(&to) {
+    if recipient.is_group() {
         ctx.last_group_rows
             .insert(to.clone(), (destination, number));
     }
@@ -409,40 +428,41 @@ fn enqueue_receipt(
     Ok(())
 }
 
-/// Adds a receipt's members to the group's last row if it reports the same messages, and returns
-/// whether it did. Only a row of the current batch qualifies, because an older one may have been
-/// sent, and replicas combine batches into transactions differently.
+/// Adds a receipt's members to the group's last row if it reports the same messages. Only a row of
+/// the current batch qualifies, because an older one may have been sent, and replicas combine
+/// batches into transactions differently.
 fn extend_group_receipt(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     content: &Content,
-) -> Result<bool, Error> {
+) -> Result<Update, Error> {
     let (Content::GroupReceipt(new), Some(&(destination, number))) =
-        (content, ctx.last_group_rows.get(group))
+        (content, ctx.last_group_rows.get(group.as_str()))
     else {
-        return Ok(false);
+        return Ok(Update::Skipped);
     };
     let key = Key::Outbox(ctx.prefix(), destination, number);
     let mut row: OutboxRow = ctx.txn.row(&key)?.unwrap_or_default();
     let Some(Content::GroupReceipt(old)) = row.item.as_mut().and_then(|it| it.content.as_mut())
     else {
-        return Ok(false);
+        return Ok(Update::Skipped);
     };
     // The group may have moved in a split that this batch has reported.
-    let can_extend = destination == ctx.shard_of(group)
+    let can_extend = destination == ctx.shard_of(group).receipt_outbox()
         && old.members.len() < GROUP_ROW_USERS_MAX
         && (old.incarnation, &old.delivered, &old.dropped, old.read)
             == (new.incarnation, &new.delivered, &new.dropped, new.read);
-    if can_extend {
-        old.members.extend(&new.members);
-        ctx.txn.put_new_row(&key, &row);
+    if !can_extend {
+        return Ok(Update::Skipped);
     }
-    Ok(can_extend)
+    old.members.extend(&new.members);
+    ctx.txn.put_new_row(&key, &row);
+    Ok(Update::Applied)
 }
 
 fn append_item(
     ctx: &mut ApplyContext<'_, '_>,
-    destination: ShardId,
+    destination: OutboxId,
     head: OutboxHead,
     item: OutboxItem,
 ) {
@@ -456,7 +476,7 @@ fn append_item(
 /// Appends a row and stores the outbox head.
 fn append_row(
     ctx: &mut ApplyContext<'_, '_>,
-    destination: ShardId,
+    destination: OutboxId,
     mut head: OutboxHead,
     row: &OutboxRow,
 ) {
@@ -507,10 +527,10 @@ struct WatermarkRow {
 impl WatermarkRow {
     fn find(
         ctx: &ApplyContext<'_, '_>,
-        to: &str,
+        to: UserRef<'_>,
         receipt: &Receipt,
     ) -> Result<Option<Self>, Error> {
-        let (prefix, destination) = (ctx.prefix(), ctx.shard_of(to));
+        let (prefix, destination) = (ctx.prefix(), ctx.shard_of(to).receipt_outbox());
         let Some(index) = index_key(ctx.secret, prefix, destination, to, receipt) else {
             return Ok(None);
         };
@@ -536,12 +556,15 @@ impl WatermarkRow {
 fn index_key(
     secret: &ClusterSecret,
     prefix: StatePrefix,
-    destination: ShardId,
-    to: &str,
+    destination: OutboxId,
+    to: UserRef<'_>,
     receipt: &Receipt,
 ) -> Option<Key<'static>> {
     is_watermark(receipt).then(|| {
-        let (to, peer) = (secret.user_hash(to), secret.user_hash(&receipt.peer));
+        let (to, peer) = (
+            secret.user_hash(to.as_str()),
+            secret.user_hash(&receipt.peer),
+        );
         Key::OutboxIndex(prefix, destination, to, peer, receipt.status())
     })
 }
@@ -549,7 +572,7 @@ fn index_key(
 /// Deletes a row, along with its index row if the index still points to it.
 fn delete_row(
     ctx: &mut ApplyContext<'_, '_>,
-    destination: ShardId,
+    destination: OutboxId,
     number: u64,
     row: &OutboxRow,
 ) -> Result<(), Error> {
@@ -561,7 +584,15 @@ fn delete_row(
             .content
             .as_ref()
             .and_then(as_receipt)
-            .and_then(|receipt| index_key(ctx.secret, prefix, destination, &item.to, receipt))
+            .and_then(|receipt| {
+                index_key(
+                    ctx.secret,
+                    prefix,
+                    destination,
+                    UserRef::new(&item.to),
+                    receipt,
+                )
+            })
         && ctx.txn.row(&index)? == Some(Number { number })
     {
         ctx.txn.delete_row(&index);
@@ -569,7 +600,7 @@ fn delete_row(
     Ok(())
 }
 
-fn load_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId) -> Result<OutboxHead, Error> {
+fn load_head(ctx: &mut ApplyContext<'_, '_>, destination: OutboxId) -> Result<OutboxHead, Error> {
     let key = Key::OutboxHead(ctx.prefix(), destination);
     let head: Option<OutboxHead> = ctx.txn.hot(&key)?;
     Ok(head.unwrap_or(OutboxHead {
@@ -578,7 +609,7 @@ fn load_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId) -> Result<Out
     }))
 }
 
-fn put_head(ctx: &mut ApplyContext<'_, '_>, destination: ShardId, head: OutboxHead) {
+fn put_head(ctx: &mut ApplyContext<'_, '_>, destination: OutboxId, head: OutboxHead) {
     let key = Key::OutboxHead(ctx.prefix(), destination);
     ctx.txn.put_hot(&key, head);
 }

@@ -2,11 +2,12 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::ids::{ShardId, UserId};
+use roost_base::ids::{OutboxId, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Inbound, InboundOutcome, Number, Outcome, outcome};
 
 use super::apply_context::ApplyContext;
+use super::results::Disposition;
 use crate::shard::accounts::{contacts, peers, service_events};
 use crate::shard::groups::{fan_out, group_receipts, management};
 use crate::shard::queue::{notices, receipt_inbox, sent_copies};
@@ -29,7 +30,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
     if inbound.shards > ctx.shards() {
         return Ok(split::moved(inbound.shards));
     }
-    let source = ShardId(inbound.source);
+    let source = OutboxId(inbound.source);
     let key = Key::InboundMark(ctx.prefix(), source);
     let mark: Number = ctx.txn.row(&key)?.unwrap_or_default();
     let (mut number, mut dropped) = (mark.number, 0);
@@ -39,37 +40,30 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
         }
         number = number.max(row.number);
         let Some(item) = &row.item else { continue };
+        let to = UserRef::new(&item.to);
         // Rows that were pending during a split are sent to both halves.
-        if ctx.shard_of(&item.to) != ctx.shard && UserId::is_valid(&item.to) {
+        if ctx.shard_of(to) != ctx.shard && to.is_valid() {
             continue;
         }
-        let is_applied = match &item.content {
-            Some(Content::Receipt(receipt)) => receipt_inbox::merge(ctx, &item.to, receipt)?,
-            Some(Content::Copy(copy)) => sent_copies::accept(ctx, &item.to, copy)?,
-            Some(Content::Subscription(change)) => {
-                contacts::handle_subscription(ctx, &item.to, change)?
-            }
+        let disposition = match &item.content {
+            Some(Content::Receipt(receipt)) => receipt_inbox::merge(ctx, to, receipt)?,
+            Some(Content::Copy(copy)) => sent_copies::accept(ctx, to, copy)?,
+            Some(Content::Subscription(change)) => contacts::handle_subscription(ctx, to, change)?,
             Some(Content::GroupMessage(message)) => fan_out::deliver(ctx, message)?,
             Some(Content::GroupReceipt(receipt)) => {
-                group_receipts::handle_receipt(ctx, &item.to, receipt)?
+                group_receipts::handle_receipt(ctx, to, receipt)?
             }
             Some(Content::GroupResponse(response)) => {
-                management::handle_response(ctx, &item.to, response)?
+                management::handle_response(ctx, to, response)?
             }
-            Some(Content::Undelivered(notice)) => {
-                notices::notify_undelivered(ctx, &item.to, notice)?
-            }
-            Some(Content::ContactCheck(peer_entry)) => {
-                contacts::reconcile(ctx, &item.to, peer_entry)?
-            }
+            Some(Content::Undelivered(notice)) => notices::notify_undelivered(ctx, to, notice)?,
+            Some(Content::ContactCheck(peer_entry)) => contacts::reconcile(ctx, to, peer_entry)?,
             Some(Content::RecoveredShard(shard)) => reconcile::start_for_shard(ctx, *shard)?,
-            Some(Content::MemberLeft(event)) => {
-                service_events::handle_member_left(ctx, &item.to, event)?
-            }
-            Some(Content::ErasedPeer(peer)) => peers::handle_erased(ctx, &item.to, peer)?,
-            None => false,
+            Some(Content::MemberLeft(event)) => service_events::handle_member_left(ctx, to, event)?,
+            Some(Content::ErasedPeer(peer)) => peers::handle_erased(ctx, to, peer)?,
+            None => Disposition::Dropped,
         };
-        dropped += u64::from(!is_applied);
+        dropped += u64::from(disposition == Disposition::Dropped);
     }
     if number > mark.number {
         ctx.txn.put_row(&key, &Number { number });

@@ -2,7 +2,7 @@
 //! optimization and does not affect the result.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{UserId, validate_message_id};
+use roost_base::ids::{UserRef, validate_message_id};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Ack, Batch, Inbound, Send, Sender, User};
@@ -41,13 +41,13 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
                 let pair = pair.iter();
                 keys.extend(pair.flat_map(|pair| {
                     [
-                        Key::User(prefix, &send.to),
+                        Key::User(prefix, UserRef::new(&send.to)),
                         pair.key(prefix),
                         pair.usage_key(prefix),
                     ]
                 }));
             }
-            Kind::Ack(ack) => keys.extend(user_key(prefix, &ack.user)),
+            Kind::Ack(ack) => keys.extend(user_key(prefix, UserRef::new(&ack.user))),
             Kind::Inbound(inbound) => collect_inbound_keys(ctx, inbound, &mut keys),
             _ => {}
         }
@@ -66,13 +66,15 @@ pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(),
 
 /// Returns the key of a user's row, or `None` for a malformed user id, which cannot have any rows
 /// and must not become part of a key.
-fn user_key(prefix: StatePrefix, user_id: &str) -> Option<Key<'_>> {
-    UserId::is_valid(user_id).then_some(Key::User(prefix, user_id))
+fn user_key(prefix: StatePrefix, user_id: UserRef<'_>) -> Option<Key<'_>> {
+    user_id.is_valid().then_some(Key::User(prefix, user_id))
 }
 
 fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
-    let are_valid = UserId::is_valid(&send.from) && UserId::is_valid(&send.to);
-    are_valid.then(|| PairId::new(secret, &send.to, &send.from, send.device))
+    let to = UserRef::new(&send.to);
+    let from = UserRef::new(&send.from);
+    let are_valid = from.is_valid() && to.is_valid();
+    are_valid.then(|| PairId::new(secret, to, from, send.device))
 }
 
 /// Collects the keys of the users that receive receipts, copies or group messages.
@@ -83,15 +85,12 @@ fn collect_inbound_keys<'k>(
 ) {
     let prefix = ctx.prefix();
     for item in inbound.items.iter().filter_map(|row| row.item.as_ref()) {
-        keys.extend(user_key(prefix, &item.to));
+        keys.extend(user_key(prefix, UserRef::new(&item.to)));
         if let Some(Content::GroupMessage(message)) = &item.content {
-            let group = message
-                .envelope
-                .as_ref()
-                .map_or("", |envelope| &envelope.group);
-            let user_ids = message.to.iter().map(|member| &member.user[..]);
-            let user_ids =
-                user_ids.filter(|user_id| UserId::is_valid(user_id) && UserId::is_valid(group));
+            let envelope = message.envelope.as_ref();
+            let group = UserRef::new(envelope.map_or("", |envelope| &envelope.group));
+            let user_ids = message.to.iter().map(|member| UserRef::new(&member.user));
+            let user_ids = user_ids.filter(|user_id| user_id.is_valid() && group.is_valid());
             keys.extend(user_ids.flat_map(|user_id| {
                 [
                     Key::User(prefix, user_id),
@@ -130,8 +129,9 @@ fn collect_entry_keys<'k>(
     budget: &mut u64,
     keys: &mut Vec<Key<'k>>,
 ) -> Result<(), Error> {
+    let user_id = UserRef::new(&ack.user);
     let prefix = ctx.prefix();
-    let Some(key) = user_key(prefix, &ack.user) else {
+    let Some(key) = user_key(prefix, user_id) else {
         return Ok(());
     };
     let Some(user): Option<&User> = ctx.txn.hot_ref(&key)? else {
@@ -146,7 +146,7 @@ fn collect_entry_keys<'k>(
     let count = seqs.end.saturating_sub(seqs.start);
     if user.bytes <= QUEUE_BYTES_MAX.min(*budget) && count <= POINT_LOOKUPS_MAX {
         *budget -= user.bytes;
-        keys.extend(seqs.map(|seq| Key::Entry(prefix, &ack.user, seq)));
+        keys.extend(seqs.map(|seq| Key::Entry(prefix, user_id, seq)));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::ops::RangeInclusive;
 
-use roost_proto::storage::{Outcome, outcome};
+use roost_proto::storage::{Done, Outcome, outcome};
 use roost_proto::v1::{Code, Error};
 
 const RETRYABLE: RangeInclusive<i32> = 32..=63;
@@ -41,7 +41,13 @@ pub(crate) fn rejected_with(error: Error) -> Outcome {
     Outcome::from(outcome::Outcome::Rejected(error))
 }
 
-/// Returns the outcome of a completed command. `more` requests another command of the same kind.
-pub(crate) fn done(more: bool) -> Outcome {
-    Outcome::from(outcome::Outcome::Done(roost_proto::storage::Done { more }))
+/// Returns the outcome of a command that succeeded and left no work.
+pub(crate) fn done() -> Outcome {
+    Outcome::from(outcome::Outcome::Done(Done { more: false }))
+}
+
+/// Returns the outcome of a command that succeeded but reached its work limit. It requests another
+/// command of the same kind.
+pub(crate) fn partly_done() -> Outcome {
+    Outcome::from(outcome::Outcome::Done(Done { more: true }))
 }

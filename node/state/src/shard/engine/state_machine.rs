@@ -3,7 +3,7 @@
 use roost_base::admission_policy;
 use roost_base::auth::ClusterSecret;
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::{ShardId, UserId};
+use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{Batch, Cleanup, Command, Outcome};
 use roost_proto::v1::Code;
@@ -110,7 +110,7 @@ fn clean_up(ctx: &mut ApplyContext<'_, '_>, cleanup: &Cleanup) -> Result<(), Err
         outbox::trim(ctx, trim)?;
     }
     for ack in &cleanup.receipt_acks {
-        if ctx.owns(&ack.user) {
+        if ctx.owns(UserRef::new(&ack.user)) {
             receipt_inbox::ack(ctx, ack)?;
         }
     }
@@ -121,9 +121,11 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
     let Some(command) = &command.command else {
         return Ok(rejected(Code::Internal, "empty command"));
     };
-    let subject = admission_policy::command_policy(command).subject;
-    if let Some(user) = subject.filter(|user| !ctx.owns(user)) {
-        let is_moved = UserId::is_valid(user) && !failpoints::is_enabled(Failpoint::MovedUnchecked);
+    let subject = admission_policy::command_policy(command)
+        .subject
+        .map(UserRef::new);
+    if let Some(user) = subject.filter(|user| !ctx.owns(*user)) {
+        let is_moved = user.is_valid() && !failpoints::is_enabled(Failpoint::MovedUnchecked);
         return Ok(if is_moved {
             split::moved(ctx.shards())
         } else {
@@ -170,12 +172,12 @@ fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome
         Kind::ChangeService(change) => service_accounts::change(ctx, change),
         Kind::SetPeer(set) => peers::set(ctx, set),
         Kind::SubmitReport(submit) => service_events::submit_report(ctx, submit),
-        Kind::RemoveAllDevices(remove) => devices::remove_all(ctx, &remove.user),
+        Kind::RemoveAllDevices(remove) => devices::remove_all(ctx, UserRef::new(&remove.user)),
         Kind::DeleteMessage(delete) => moderation::delete_message(ctx, delete),
         Kind::RevokeTokens(revoke) => token_revocation::replay(ctx, revoke),
         Kind::CheckConsistency(_) => {
             ctx.effects.checks_consistency = true;
-            Ok(done(false))
+            Ok(done())
         }
         Kind::Split(command) => Ok(split::request(ctx, command)),
         Kind::Bootstrap(_)

@@ -3,11 +3,12 @@
 //! An external job calls a system outside the cluster. A worker on the leader's node runs it, and
 //! `FinishJob` then deletes or reschedules it. `RunJob` runs all other jobs.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{FinishJob, Job, JobId, Outcome, RunJob, job};
 use roost_proto::v1::Code;
 
 use super::apply_context::ApplyContext;
-use super::rejection::{done, rejected};
+use super::rejection::{done, partly_done, rejected};
 use super::timers;
 use super::timers::{expires_ms, is_external};
 use crate::shard::accounts::{devices, media, push_targets_and_jobs, sign_up, webhooks};
@@ -33,13 +34,13 @@ pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcom
                 continue;
             }
             if count == RUN_STEP_JOBS_MAX {
-                return Ok(done(true));
+                return Ok(partly_done());
             }
             count += 1;
             run_one(ctx, id, &job)?;
         }
         if count == previous_count {
-            return Ok(done(false));
+            return Ok(done());
         }
     }
 }
@@ -48,15 +49,19 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
     timers::remove(ctx, id);
     match &job.job {
         Some(job::Job::ExpireSignUp(user)) => sign_up::expire(ctx, user),
-        Some(job::Job::RemoveIdleDevices(user)) => devices::remove_idle(ctx, user),
+        Some(job::Job::RemoveIdleDevices(user)) => devices::remove_idle(ctx, UserRef::new(user)),
         Some(job::Job::SendPush(wake)) => push_targets_and_jobs::abandon(ctx, id, wake),
-        Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
-        Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
+        Some(job::Job::MaintainGroup(group)) => {
+            management::run_maintenance(ctx, UserRef::new(group))
+        }
+        Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, UserRef::new(user)),
         Some(job::Job::ExpireFileRecipients(file)) => {
             file_recipients::expire(ctx, file);
             Ok(())
         }
-        Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
+        Some(job::Job::CallWebhook(service)) => {
+            webhooks::resume(ctx, UserRef::new(service), id, None)
+        }
         Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
         Some(job::Job::SendPin(_) | job::Job::ForgetUpload(_)) | None => Ok(()),
     }
@@ -66,7 +71,7 @@ fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), E
 pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Result<Outcome, Error> {
     let id = finish.job.unwrap_or_default();
     let Some(job) = timers::get(ctx, id)? else {
-        return Ok(done(false));
+        return Ok(done());
     };
     let Some(expires_ms) = expires_ms(&job) else {
         return Ok(rejected(Code::Invalid, "not an external job"));
@@ -97,7 +102,7 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
         Some(job::Job::CallWebhook(service)) => {
             webhooks::resume(
                 ctx,
-                service,
+                UserRef::new(service),
                 id,
                 (!is_done).then_some((retry_id, retry_job)),
             )?;
@@ -105,5 +110,5 @@ pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Resu
         _ if is_done || due_ms >= expires_ms => {}
         _ => timers::put(ctx, retry_id, &retry_job),
     }
-    Ok(done(false))
+    Ok(done())
 }

@@ -1,5 +1,6 @@
 //! Timers: `Job` rows, ordered by due time.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Job, JobId, PushKind, User, job};
 
 use super::apply_context::ApplyContext;
@@ -47,7 +48,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_, '_>, id: JobId) {
 /// caller stores `user`, the group's row.
 pub(crate) fn schedule_group_maintenance(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &mut User,
     due_ms: u64,
 ) {
@@ -70,22 +71,22 @@ pub fn is_external(
     id: JobId,
     job: &Job,
     now_ms: u64,
-    user: impl FnOnce(&str) -> Result<Option<User>, Error>,
+    user: impl FnOnce(UserRef<'_>) -> Result<Option<User>, Error>,
 ) -> Result<bool, Error> {
     if expires_ms(job).is_none_or(|expires_ms| now_ms >= expires_ms) {
         return Ok(false);
     }
     match &job.job {
         Some(job::Job::SendPush(wake)) => {
-            let user = user(&wake.user)?.unwrap_or_default();
+            let user = user(UserRef::new(&wake.user))?.unwrap_or_default();
             let device = user.devices.iter().find(|it| it.push_job == Some(id));
             Ok(device.is_some_and(|device| {
                 wake.kind() != PushKind::Alert || has_pending_message(&user, device, now_ms)
             }))
         }
-        Some(job::Job::CallWebhook(service)) => {
-            Ok(user(service)?.as_ref().is_some_and(has_pending_webhook))
-        }
+        Some(job::Job::CallWebhook(service)) => Ok(user(UserRef::new(service))?
+            .as_ref()
+            .is_some_and(has_pending_webhook)),
         _ => Ok(true),
     }
 }

@@ -11,6 +11,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use prost::Message;
+use roost_base::ids::UserRef;
 use roost_proto::storage::User;
 
 use super::row_cache::{HotRow, RowCache, RowIndex};
@@ -328,12 +329,12 @@ impl<'a> Txn<'a> {
     ///
     /// # Errors
     /// Same as [`Txn::row`].
-    pub fn user(&mut self, user_id: &str) -> Result<Option<User>, storage::Error> {
+    pub fn user(&mut self, user_id: UserRef<'_>) -> Result<Option<User>, storage::Error> {
         self.hot(&Key::User(self.prefix, user_id))
     }
 
     /// Sets a user's row.
-    pub fn put_user(&mut self, user_id: &str, user: User) {
+    pub fn put_user(&mut self, user_id: UserRef<'_>, user: User) {
         self.put_hot(&Key::User(self.prefix, user_id), user);
     }
 
@@ -403,7 +404,7 @@ fn is_range_deleted(deleted_ranges: &[Range<Bytes>], key: &[u8]) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use roost_base::ids::{ReplicaId, ShardId};
+    use roost_base::ids::{OutboxId, ReplicaId};
     use roost_proto::storage::OutboxHead;
 
     use super::super::row_cache::TABLE_BYTES_MAX;
@@ -423,7 +424,9 @@ mod tests {
     }
 
     fn entries(txn: &mut Txn<'_>, name: &str) -> Option<u64> {
-        let user: Option<User> = txn.hot(&Key::User(STATE_PREFIX, name)).unwrap();
+        let user: Option<User> = txn
+            .hot(&Key::User(STATE_PREFIX, UserRef::new(name)))
+            .unwrap();
         user.map(|user| user.entries)
     }
 
@@ -434,14 +437,14 @@ mod tests {
         let store = MemoryStore::new();
         let mut txn = Txn::new(&store, STATE_PREFIX);
         for (name, count) in [("ann", 1), ("bob", 2), ("eve", 3)] {
-            txn.put_hot(&Key::User(STATE_PREFIX, name), user(count));
+            txn.put_hot(&Key::User(STATE_PREFIX, UserRef::new(name)), user(count));
         }
         let (_, cache) = txn.finish();
 
         let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
         assert_eq!(entries(&mut txn, "ann"), Some(1));
-        txn.put_hot(&Key::User(STATE_PREFIX, "bob"), user(20));
-        txn.delete_hot::<User>(&Key::User(STATE_PREFIX, "eve"));
+        txn.put_hot(&Key::User(STATE_PREFIX, UserRef::new("bob")), user(20));
+        txn.delete_hot::<User>(&Key::User(STATE_PREFIX, UserRef::new("eve")));
         let (ops, cache) = txn.finish();
         assert_eq!(ops.len(), 2, "rows that were only read must not be written");
 
@@ -455,14 +458,17 @@ mod tests {
     fn row_cache_is_bounded_per_type() {
         let store = MemoryStore::new();
         let mut cache = RowCache::default();
-        let head = Key::OutboxHead(STATE_PREFIX, ShardId(1));
+        let head = Key::OutboxHead(STATE_PREFIX, OutboxId(1));
         let mut peak_bytes = 0;
         for number in 0..20_000 {
             let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
             if number == 0 {
                 txn.put_hot(&head, OutboxHead::default());
             }
-            txn.put_hot(&Key::User(STATE_PREFIX, &format!("user{number}")), user(1));
+            txn.put_hot(
+                &Key::User(STATE_PREFIX, UserRef::new(&format!("user{number}"))),
+                user(1),
+            );
             cache = txn.finish().1;
             peak_bytes = peak_bytes.max(cache.bytes());
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::ids::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccessList, GroupMessage, GroupReceipts, GroupResponse, GroupRow, MemberRow, Membership,
@@ -22,12 +22,13 @@ use roost_proto::v1::{
     UndeliveredNotice, notice,
 };
 
-use super::user_group_list::Member;
+use super::user_group_list::{Member, MemberStatus};
 use super::{file_recipients, group_receipts, user_group_list};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
+use crate::shard::engine::results::{Disposition, Verdict};
 use crate::shard::engine::{numbered_rows, outbox};
-use crate::shard::queue::eviction::Share;
+use crate::shard::queue::eviction::{Capacity, Share};
 use crate::shard::queue::{entries, eviction, redaction};
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
@@ -39,7 +40,7 @@ pub(crate) const MUTED: &str = "you are muted in this group";
 /// Returns the members of a group with their member numbers, in join order.
 pub(crate) fn load_members(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
 ) -> Result<Vec<(u64, MemberRow)>, Error> {
     let prefix = ctx.prefix();
     let key = |number| Key::Member(prefix, group, number);
@@ -49,18 +50,22 @@ pub(crate) fn load_members(
 /// Returns the number stored with a user's ban or mute, or `None` if there is none.
 pub(crate) fn restriction(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     list: AccessList,
-    user: &str,
+    user: UserRef<'_>,
 ) -> Result<Option<u64>, Error> {
-    if !UserId::is_app_user(user) {
+    if !user.is_app_user() {
         return Ok(None);
     }
     let row: Option<Number> = ctx.txn.row(&Key::Access(ctx.prefix(), group, list, user))?;
     Ok(row.map(|row| row.number))
 }
 
-pub(crate) fn is_muted(ctx: &ApplyContext<'_, '_>, group: &str, user: &str) -> Result<bool, Error> {
+pub(crate) fn is_muted(
+    ctx: &ApplyContext<'_, '_>,
+    group: UserRef<'_>,
+    user: UserRef<'_>,
+) -> Result<bool, Error> {
     let ends_ms = restriction(ctx, group, AccessList::Mutes, user)?;
     Ok(ends_ms.is_some_and(|ends_ms| ctx.client_now() < ends_ms))
 }
@@ -79,15 +84,19 @@ pub(crate) struct GroupSender {
 }
 
 impl GroupSender {
-    pub(crate) fn load(ctx: &ApplyContext<'_, '_>, group: &str, user: &str) -> Result<Self, Error> {
+    pub(crate) fn load(
+        ctx: &ApplyContext<'_, '_>,
+        group: UserRef<'_>,
+        user: UserRef<'_>,
+    ) -> Result<Self, Error> {
         let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), group))?;
         let row = row.unwrap_or_default();
         let mut members = load_members(ctx, group)?;
-        let sender = members.iter().position(|(_, member)| member.user == user);
+        let sender = members.iter().position(|(_, member)| user == member.user);
         let sender = sender.map(|sender| members.remove(sender));
         let is_member_only = |(_, member): &(u64, MemberRow)| member.role() < GroupRole::Admin;
         let restriction = match is_muted(ctx, group, user)? {
-            _ if !row.service.is_empty() && UserId::is_service(user) => None,
+            _ if !row.service.is_empty() && user.is_service() => None,
             true => Some(MUTED),
             _ if row.only_admins_post && sender.as_ref().is_some_and(is_member_only) => {
                 Some("only administrators can post to this group")
@@ -104,7 +113,7 @@ impl GroupSender {
         Ok(Self {
             sender,
             restriction: restriction.map(|reason| rejection(Code::Forbidden, reason)),
-            is_phone_user: row.is_by_app_user && UserId::is_phone_user(user),
+            is_phone_user: row.is_by_app_user && user.is_phone_user(),
             recipients: recipients.collect(),
             added_at_seqs,
         })
@@ -141,21 +150,21 @@ impl GroupSender {
 /// `user`, the group's row.
 pub(crate) fn post(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &mut User,
     group_sender: &GroupSender,
     mut envelope: Envelope,
     item: &SendItem,
-) -> Result<Result<(), Rejection>, Error> {
+) -> Result<Verdict, Error> {
     let ttl_ms = item.ttl_ms;
     let Some((number, sender)) = &group_sender.sender else {
-        return Ok(Err(rejection(Code::NotFound, NOT_A_MEMBER)));
+        return Ok(Verdict::Rejected(rejection(Code::NotFound, NOT_A_MEMBER)));
     };
     let (number, mut role) = (*number, sender.role());
     if let Some(restriction) = &group_sender.restriction {
         let target = envelope.relates_to.as_deref_mut();
         let Some(target) = target.filter(|it| it.relation() == Relation::Deletion) else {
-            return Ok(Err(restriction.clone()));
+            return Ok(Verdict::Rejected(restriction.clone()));
         };
         target.author.clone_from(&sender.user);
         // XMPP clients may show the fallback text of a deletion.
@@ -164,13 +173,13 @@ pub(crate) fn post(
     }
     if group_sender.has_removed_member(user, item) {
         let reason = "the group was restored or created again, and may have a removed member";
-        return Ok(Err(rejection(Code::Forbidden, reason)));
+        return Ok(Verdict::Rejected(rejection(Code::Forbidden, reason)));
     }
     let relates_to = envelope.relates_to.as_deref();
-    if let Err(error) =
+    if let Verdict::Rejected(error) =
         redaction::authorize_in_group(ctx, (group, user.incarnation), (number, role), relates_to)?
     {
-        return Ok(Err(error));
+        return Ok(Verdict::Rejected(error));
     }
     if let Some((restriction, target)) = group_sender.restriction.as_ref().zip(relates_to) {
         // Otherwise, a muted user could flood the group with deletions.
@@ -183,13 +192,15 @@ pub(crate) fn post(
         if std::mem::replace(&mut receipts.is_deleted_while_muted, true)
             || receipts.relation() == Relation::Deletion
         {
-            return Ok(Err(restriction.clone()));
+            return Ok(Verdict::Rejected(restriction.clone()));
         }
         ctx.txn.put_row(&key, &receipts);
     }
     let recipients = group_sender.recipients_of(&envelope);
-    if let Err(error) = file_recipients::record(ctx, group, &envelope, &recipients, ttl_ms)? {
-        return Ok(Err(error));
+    if let Verdict::Rejected(error) =
+        file_recipients::record(ctx, group, &envelope, &recipients, ttl_ms)?
+    {
+        return Ok(Verdict::Rejected(error));
     }
     group_receipts::start_tracking(
         ctx,
@@ -202,11 +213,11 @@ pub(crate) fn post(
     let envelope = assign_seq(group, user, envelope);
     let skipped_users = send(ctx, &recipients, &envelope, ttl_ms)?;
     notify_undelivered(ctx, group, &envelope, skipped_users)?;
-    Ok(Ok(()))
+    Ok(Verdict::Accepted(()))
 }
 
 /// Assigns the group's next seq to a message or notice. The caller stores `user`, the group's row.
-pub(crate) fn assign_seq(group: &str, user: &mut User, envelope: Envelope) -> Envelope {
+pub(crate) fn assign_seq(group: UserRef<'_>, user: &mut User, envelope: Envelope) -> Envelope {
     let message_ref = Cursor {
         incarnation: user.incarnation,
         seq: user.next_seq,
@@ -247,14 +258,15 @@ pub(crate) fn send(
 }
 
 /// Appends a group message or notice to the queues of the members in this shard, and reports to the
-/// group who has joined and who is not a member. Returns false if there is nothing to append.
+/// group who has joined and who is not a member. Returns `Dropped` if there is nothing to append.
 pub(crate) fn deliver(
     ctx: &mut ApplyContext<'_, '_>,
     message: &GroupMessage,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     let Some(envelope) = &message.envelope else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
+    let group = UserRef::new(&envelope.group);
     let ttl_ms = message.expires_ms.saturating_sub(ctx.now());
     let (change, message_ref) = (
         decode_group_notice(envelope),
@@ -272,20 +284,21 @@ pub(crate) fn deliver(
     };
     // A notice is charged to the user who changed the group, so that a user cannot obtain a larger
     // queue share by using more groups.
-    let holder = ctx.user_hash(change.as_ref().map_or(&envelope.from, |change| &change.by));
+    let sender = UserRef::new(change.as_ref().map_or(&envelope.from, |change| &change.by));
+    let holder = ctx.user_hash(sender);
     let mut undelivered_users = Vec::new();
     for recipient in &message.to {
         let member = Member {
-            user: &recipient.user,
+            user: UserRef::new(&recipient.user),
             number: recipient.member_number,
-            group: &envelope.group,
+            group,
             message_ref,
         };
         if !ctx.owns(member.user) {
             continue;
         }
         let membership = message.membership();
-        let is_member = update_membership(
+        let status = update_membership(
             ctx,
             &member,
             recipient,
@@ -293,7 +306,7 @@ pub(crate) fn deliver(
             change.as_ref(),
             &mut response,
         )?;
-        if !is_member || membership == Membership::Check {
+        if status == MemberStatus::NotMember || membership == Membership::Check {
             continue;
         }
         let envelope = Envelope {
@@ -304,20 +317,20 @@ pub(crate) fn deliver(
             },
             ..envelope.clone()
         };
-        if !append(ctx, member.user, envelope, ttl_ms, holder)? {
+        if append(ctx, member.user, envelope, ttl_ms, holder)? == Disposition::Dropped {
             undelivered_users.push(recipient.user.clone());
         }
     }
-    notify_undelivered(ctx, &envelope.group, envelope, undelivered_users)?;
+    notify_undelivered(ctx, group, envelope, undelivered_users)?;
     if !(response.joined.is_empty() && response.non_members.is_empty()) {
         let response = Content::GroupResponse(response);
         outbox::enqueue_receipts(ctx, vec![(envelope.group.clone(), response)])?;
     }
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Applies `membership` to one recipient, and records the result in `response` for the group.
-/// Returns whether the recipient should get the message.
+/// Returns `Member` if the recipient should get the message.
 fn update_membership(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
@@ -325,18 +338,21 @@ fn update_membership(
     membership: Membership,
     change: Option<&GroupNotice>,
     response: &mut GroupResponse,
-) -> Result<bool, Error> {
+) -> Result<MemberStatus, Error> {
     let membership_row = match membership {
         Membership::Leave => return user_group_list::leave(ctx, member),
         Membership::Former => {
             // The id may belong to a new account by now.
             let user = ctx.account(member.user)?;
-            return Ok(user.is_some_and(|user| user.owner_since_ms < recipient.left_ms));
+            return Ok(match user {
+                Some(user) if user.owner_since_ms < recipient.left_ms => MemberStatus::Member,
+                _ => MemberStatus::NotMember,
+            });
         }
         Membership::Join => user_group_list::join(ctx, member, change)?,
         Membership::Unchanged | Membership::Check => {
-            if user_group_list::refresh(ctx, member, change)? {
-                return Ok(true);
+            if user_group_list::refresh(ctx, member, change)? == MemberStatus::Member {
+                return Ok(MemberStatus::Member);
             }
             user_group_list::rejoin(ctx, member, recipient.joined_at, change)?
         }
@@ -347,40 +363,40 @@ fn update_membership(
             .push(user_group_list::recipient(member.user, row)),
         None => response.non_members.push(recipient.clone()),
     }
-    Ok(membership_row.is_some())
+    Ok(membership_row.map_or(MemberStatus::NotMember, |_| MemberStatus::Member))
 }
 
-/// Appends an entry to a member's queue. Returns false if the queue is full.
+/// Appends an entry to a member's queue. Returns `Dropped` if the queue is full.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     envelope: Envelope,
     ttl_ms: u64,
     holder: UserHash,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     let Some(mut user) = ctx.account(user_id)? else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     if user.owner_since_ms > 0
         && user_group_list::is_edit_for_former_owner(ctx, user_id, &envelope)?
     {
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     // Remove the text that the message redacts, even if the message itself has expired or does not
     // fit in the queue.
     redaction::redact(ctx, user_id, &mut user, &envelope)?;
     if ttl_ms == 0 {
         ctx.txn.put_user(user_id, user);
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
     let bytes = entries::entry_bytes(&envelope);
     let share = match envelope.is_moderation {
         true => redaction::moderator_share(ctx),
         false => Share::Sender(holder),
     };
-    let is_counted =
-        eviction::ensure_capacity_without_retry(ctx, user_id, &mut user, share, bytes)?;
-    if let Some(is_counted) = is_counted {
+    let capacity = eviction::ensure_capacity_without_retry(ctx, user_id, &mut user, share, bytes)?;
+    let mut disposition = Disposition::Dropped;
+    if let Capacity::Available { is_counted } = capacity {
         entries::append(
             ctx,
             user_id,
@@ -389,16 +405,17 @@ fn append(
             ttl_ms,
             is_counted.then_some(share.holder()),
         )?;
+        disposition = Disposition::Applied;
     }
     ctx.txn.put_user(user_id, user);
-    Ok(is_counted.is_some())
+    Ok(disposition)
 }
 
 /// Notifies the sender of a message about the members that will not receive it. Notices that cannot
 /// be delivered are not reported.
 fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     envelope: &Envelope,
     members: Vec<String>,
 ) -> Result<(), Error> {
@@ -429,7 +446,7 @@ fn decode_group_notice(envelope: &Envelope) -> Option<GroupNotice> {
 }
 
 /// Builds the notice body for one member. A joining or leaving member sees only their own change.
-fn notice_body_for(change: &GroupNotice, user: &str, membership: Membership) -> Bytes {
+fn notice_body_for(change: &GroupNotice, user: UserRef<'_>, membership: Membership) -> Bytes {
     let (mut change, user) = (change.clone(), vec![user.to_owned()]);
     match membership {
         Membership::Join => change.added = user,

@@ -4,13 +4,14 @@
 
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::{FileRecipients, Recipient, job};
-use roost_proto::v1::{Code, Envelope, Error as Rejection};
+use roost_proto::v1::{Code, Envelope};
 
 use crate::shard::accounts::media::UPLOAD_MAX_MS;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
+use crate::shard::engine::results::Verdict;
 use crate::shard::engine::timers;
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -21,28 +22,38 @@ const RECIPIENTS_MAX: usize = 8_192;
 
 /// Returns the value that stands for a user in [`FileRecipients`].
 #[must_use]
-pub fn recipient_hash(secret: &ClusterSecret, user: &str) -> u64 {
-    u128::from_be_bytes(secret.user_hash(user).0) as u64
+pub fn recipient_hash(secret: &ClusterSecret, user: UserRef<'_>) -> u64 {
+    u128::from_be_bytes(secret.user_hash(user.as_str()).0) as u64
 }
 
 /// Returns the hash in a record's key. It covers the sender, so referring to another user's file
 /// grants nothing.
-pub(crate) fn file_hash(secret: &ClusterSecret, group: &str, sender: &str, id: &str) -> UserHash {
+pub(crate) fn file_hash(
+    secret: &ClusterSecret,
+    group: UserRef<'_>,
+    sender: UserRef<'_>,
+    id: &str,
+) -> UserHash {
     secret.user_hash(&format!("{group}/{sender}/{id}"))
 }
 
 /// Adds a message's recipients to the record of its file, if any. A rejection writes nothing.
 pub(crate) fn record(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     envelope: &Envelope,
     recipients: &[Recipient],
     ttl_ms: u64,
-) -> Result<Result<(), Rejection>, Error> {
+) -> Result<Verdict, Error> {
     if envelope.file_id.is_empty() {
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     }
-    let file = file_hash(ctx.secret, group, &envelope.from, &envelope.file_id);
+    let file = file_hash(
+        ctx.secret,
+        group,
+        UserRef::new(&envelope.from),
+        &envelope.file_id,
+    );
     let key = Key::FileRecipients(ctx.prefix(), file);
     let stored: Option<FileRecipients> = ctx.txn.row(&key)?;
     let is_new = stored.is_none();
@@ -52,12 +63,14 @@ pub(crate) fn record(
     };
     for member in recipients {
         let incarnation = member.joined_at.unwrap_or_default().incarnation;
-        row.incarnations
-            .insert(recipient_hash(ctx.secret, &member.user), incarnation);
+        row.incarnations.insert(
+            recipient_hash(ctx.secret, UserRef::new(&member.user)),
+            incarnation,
+        );
     }
     if row.incarnations.len() > RECIPIENTS_MAX {
         let reason = "the file has been sent to too many members; upload it again";
-        return Ok(Err(rejection(Code::TooLarge, reason)));
+        return Ok(Verdict::Rejected(rejection(Code::TooLarge, reason)));
     }
     ctx.txn.put_row(&key, &row);
     if is_new {
@@ -69,7 +82,7 @@ pub(crate) fn record(
         let job = job::Job::ExpireFileRecipients(Bytes::copy_from_slice(&file.0));
         timers::add(ctx, ctx.now().saturating_add(life_ms), job);
     }
-    Ok(Ok(()))
+    Ok(Verdict::Accepted(()))
 }
 
 /// Deletes the record with this [`file_hash`].

@@ -18,11 +18,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, GroupReceipts, MemberRow, Recipient, User};
 use roost_proto::v1::{self, Receipt, Status};
 
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::results::Disposition;
 use crate::shard::engine::{numbered_rows, outbox, timers};
 use crate::shard::queue::delivery_tracking::push_seq;
 use crate::shard::recovery::seq_gaps;
@@ -79,7 +81,7 @@ pub(crate) fn member_number(count: u64, slot: u64) -> u64 {
 /// Starts tracking receipts for a new message. The caller stores `user`, the group's row.
 pub(crate) fn start_tracking(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &mut User,
     (sender, is_by_phone_user): (u64, bool),
     recipients: &[Recipient],
@@ -116,7 +118,7 @@ pub(crate) fn start_tracking(
 /// Returns the time at which the next row expires. The caller stores `user`.
 pub(crate) fn prune(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &mut User,
     max: usize,
 ) -> Result<Option<u64>, Error> {
@@ -138,18 +140,18 @@ pub(crate) fn prune(
 }
 
 /// Applies a receipt from a member's shard, and notifies senders whose messages have reached all
-/// recipients. Returns false if the group does not exist.
+/// recipients. Returns `Dropped` if the group does not exist.
 pub(crate) fn handle_receipt(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     receipt: &GroupReceipt,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if !ctx.owns(group) {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let user = ctx.txn.user(group)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == receipt.incarnation) else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     let mut changes = StatusChanges::new();
     let delivered = receipt
@@ -171,13 +173,13 @@ pub(crate) fn handle_receipt(
         apply_mark(ctx, group, seqs, &receipt.members, mark, &mut changes)?;
     }
     notify_senders(ctx, group, &user, changes)?;
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Records that the given members will not receive a message.
 pub(crate) fn drop_recipients(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &User,
     seq: u64,
     members: &[u64],
@@ -195,7 +197,11 @@ pub(crate) fn drop_recipients(
 }
 
 /// Returns the status of a group message.
-pub(crate) fn status(ctx: &ApplyContext<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
+pub(crate) fn status(
+    ctx: &ApplyContext<'_, '_>,
+    group: UserRef<'_>,
+    seq: u64,
+) -> Result<Status, Error> {
     let receipts: Option<GroupReceipts> =
         ctx.txn.row(&Key::GroupReceipts(ctx.prefix(), group, seq))?;
     Ok(receipts.as_ref().map_or(Status::Accepted, aggregate_status))
@@ -218,7 +224,7 @@ pub fn count(members: &[u8]) -> u32 {
 /// Applies a mark to the given members for a range of messages.
 fn apply_mark(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     seqs: Range<u64>,
     members: &[u64],
     mark: Mark,
@@ -270,7 +276,7 @@ fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
 /// device can still query the status.
 fn notify_senders(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     user: &User,
     changes: StatusChanges,
 ) -> Result<(), Error> {
@@ -283,7 +289,9 @@ fn notify_senders(
             ranges,
             ..outbox::receipt(group, user, status)
         };
-        if !outbox::enqueue_receipts(ctx, vec![(sender.user, Content::Receipt(receipt))])? {
+        if outbox::enqueue_receipts(ctx, vec![(sender.user, Content::Receipt(receipt))])?
+            .is_outbox_full()
+        {
             ctx.effects.dropped_receipts += 1;
         }
     }
@@ -292,7 +300,7 @@ fn notify_senders(
 
 fn load_rows(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     seqs: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, GroupReceipts)>, Error> {

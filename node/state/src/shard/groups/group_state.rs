@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roost_base::ids::{APP_GROUP_PREFIX, UserId};
+use roost_base::ids::UserRef;
 use roost_proto::storage::{GroupEdit, GroupRow, JoinState, MemberRow, Outcome, Recipient, User};
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 
@@ -25,8 +25,8 @@ pub(crate) struct GroupState {
     numbers: BTreeMap<String, u64>,
 }
 
-pub(crate) fn is_individual(user: &str) -> bool {
-    UserId::is_valid(user) && !UserId::is_group(user)
+pub(crate) fn is_individual(user: UserRef<'_>) -> bool {
+    user.is_valid() && !user.is_group()
 }
 
 pub(crate) fn is_removal_only(edit: &GroupEdit) -> bool {
@@ -47,7 +47,16 @@ pub fn to_group_member(member: &MemberRow) -> GroupMember {
 }
 
 impl GroupState {
-    pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
+    /// Returns the group's address.
+    pub(crate) fn id(&self) -> UserRef<'_> {
+        UserRef::new(&self.name)
+    }
+
+    pub(crate) fn load(
+        ctx: &ApplyContext<'_, '_>,
+        name: UserRef<'_>,
+        user: User,
+    ) -> Result<Self, Error> {
         let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), name))?;
         let members = fan_out::load_members(ctx, name)?;
         let numbers = members.iter();
@@ -63,7 +72,7 @@ impl GroupState {
 
     /// Creates a group without members, continuing the numbering of any erased group with the same
     /// address.
-    pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Self, Error> {
+    pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: UserRef<'_>) -> Result<Self, Error> {
         let user = User {
             is_group: true,
             ..erasure_tombstone::new_user(ctx, name)?
@@ -94,7 +103,7 @@ impl GroupState {
 
     pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
         if self.exists() {
-            ctx.txn.put_user(&self.name, self.user.clone());
+            ctx.txn.put_user(self.id(), self.user.clone());
         }
     }
 
@@ -110,8 +119,8 @@ impl GroupState {
         recipients.collect()
     }
 
-    pub(crate) fn role(&self, user: &str) -> Option<GroupRole> {
-        let number = self.numbers.get(user)?;
+    pub(crate) fn role(&self, user: UserRef<'_>) -> Option<GroupRole> {
+        let number = self.numbers.get(user.as_str())?;
         self.members.get(number).map(MemberRow::role)
     }
 
@@ -124,13 +133,17 @@ impl GroupState {
     /// Checks that `actor` is allowed to make the edit. Owners may change anything. Administrators
     /// may change anything, except that they cannot change roles or remove owners. Other members
     /// may only leave, as may all members of an app group.
-    pub(crate) fn check_permission(&self, actor: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+    pub(crate) fn check_permission(
+        &self,
+        actor: UserRef<'_>,
+        edit: &GroupEdit,
+    ) -> Result<(), Outcome> {
         let Some(role) = self.role(actor) else {
             return Err(rejected(Code::NotFound, NOT_A_MEMBER));
         };
-        let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
+        let is_owner = |user: &String| self.role(UserRef::new(user)) == Some(GroupRole::Owner);
         let is_allowed = match role {
-            _ if self.name.starts_with(APP_GROUP_PREFIX) && !edit.only_removes(actor) => {
+            _ if self.id().is_app_group() && !edit.only_removes(actor.as_str()) => {
                 return Err(rejected(
                     Code::Forbidden,
                     "only the app can change this group",
@@ -140,7 +153,7 @@ impl GroupState {
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
             GroupRole::Member | GroupRole::Unspecified => false,
         };
-        if is_allowed || edit.only_removes(actor) {
+        if is_allowed || edit.only_removes(actor.as_str()) {
             Ok(())
         } else {
             Err(rejected(
@@ -151,7 +164,7 @@ impl GroupState {
     }
 
     /// Applies an edit. Returns false if the group would have too many members.
-    pub(crate) fn apply(&mut self, actor: &str, edit: &GroupEdit) -> bool {
+    pub(crate) fn apply(&mut self, actor: UserRef<'_>, edit: &GroupEdit) -> bool {
         if !edit.name.is_empty() {
             self.row.name.clone_from(&edit.name);
         }
@@ -159,6 +172,7 @@ impl GroupState {
             self.row.only_admins_post = only_admins_post;
         }
         for user in &edit.remove {
+            let user = UserRef::new(user);
             if self.remove(user) && user != actor {
                 // The removed member may know the invite code, so invalidate it to keep them from
                 // rejoining.
@@ -167,23 +181,23 @@ impl GroupState {
         }
         let removed: BTreeSet<&String> = edit.remove.iter().collect();
         let added_users = edit.add.iter().filter(|user| !removed.contains(user));
-        let added_users: Vec<&str> = added_users.map(String::as_str).collect();
+        let added_users: Vec<_> = added_users.map(|user| UserRef::new(user)).collect();
         if !self.add(&added_users, actor) {
             return false;
         }
         for assignment in &edit.roles {
-            self.set_role(&assignment.user, assignment.role());
+            self.set_role(UserRef::new(&assignment.user), assignment.role());
         }
         self.ensure_owner();
         true
     }
 
     /// Adds users in the invited state. Returns false if the group would have too many members.
-    pub(crate) fn add(&mut self, users: &[&str], actor: &str) -> bool {
+    pub(crate) fn add(&mut self, users: &[UserRef<'_>], actor: UserRef<'_>) -> bool {
         let member_numbers: Vec<u64> = self.members.keys().copied().collect();
         let mut slots = group_receipts::free_slots(member_numbers.into_iter());
-        for user in users {
-            if !is_individual(user) || self.numbers.contains_key(*user) {
+        for &user in users {
+            if !is_individual(user) || self.numbers.contains_key(user.as_str()) {
                 continue;
             }
             let Some(slot) = slots.next() else {
@@ -192,7 +206,7 @@ impl GroupState {
             let number = group_receipts::member_number(self.row.next_member, slot);
             self.row.next_member += 1;
             let member = MemberRow {
-                user: (*user).to_owned(),
+                user: user.to_owned(),
                 role: GroupRole::Member.into(),
                 join_state: JoinState::Pending.into(),
                 inviter: actor.to_owned(),
@@ -200,7 +214,7 @@ impl GroupState {
                 joined_at: None,
             };
             self.members.insert(number, member);
-            self.numbers.insert((*user).to_owned(), number);
+            self.numbers.insert(user.to_owned(), number);
         }
         true
     }
@@ -215,8 +229,8 @@ impl GroupState {
         }
     }
 
-    fn set_role(&mut self, user: &str, role: GroupRole) {
-        let number = self.numbers.get(user);
+    fn set_role(&mut self, user: UserRef<'_>, role: GroupRole) {
+        let number = self.numbers.get(user.as_str());
         if let Some(member) = number.and_then(|number| self.members.get_mut(number))
             && role != GroupRole::Unspecified
         {
@@ -225,8 +239,8 @@ impl GroupState {
     }
 
     /// Removes a member. Returns false if the user is not a member.
-    pub(crate) fn remove(&mut self, user: &str) -> bool {
-        let number = self.numbers.remove(user);
+    pub(crate) fn remove(&mut self, user: UserRef<'_>) -> bool {
+        let number = self.numbers.remove(user.as_str());
         number.is_some_and(|number| self.members.remove(&number).is_some())
     }
 
@@ -235,9 +249,7 @@ impl GroupState {
     /// groups have no owner, because they are managed by service accounts.
     pub(crate) fn ensure_owner(&mut self) {
         let mut members = self.members.values();
-        if self.name.starts_with(APP_GROUP_PREFIX)
-            || members.any(|member| member.role() == GroupRole::Owner)
-        {
+        if self.id().is_app_group() || members.any(|member| member.role() == GroupRole::Owner) {
             return;
         }
         let rank =

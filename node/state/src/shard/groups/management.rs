@@ -7,27 +7,25 @@
 //! once all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
 //! announced. The cost of a change therefore depends on the number of members, not on who they are.
 
-use std::collections::BTreeMap;
-
-use prost::Message as _;
-use roost_base::ids::{APP_GROUP_PREFIX, UserId};
+use roost_base::ids::{UserId, UserRef};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::moderation::Action as ModerationAction;
-use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccessList, ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership,
-    Moderation, OutboxItem, Outcome, Recipient, Restriction,
+    Moderation, Outcome, Recipient, Restriction,
 };
-use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind, MemberLeft};
+use roost_proto::v1::{Code, Cursor, GroupNotice};
 
+use super::changes::{self, Cause, NOTICE_TTL_MS};
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts::MEMBERS_MAX;
-use super::group_state::{GroupState, is_individual, is_removal_only, to_group_member};
+use super::group_state::{GroupState, is_individual, is_removal_only};
 use super::{former_members, group_receipts, moderation};
 use crate::shard::accounts::erasure_tombstone;
-use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::{Admission, Disposition, Update};
 use crate::shard::engine::{outbox, timers};
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -38,14 +36,8 @@ pub const NAMES_MAX: usize = MEMBERS_MAX;
 const NO_SUCH_GROUP: &str = "no such group";
 const GROUP_FULL: &str = "a group can have at most 1,024 members";
 
-/// Time to live of a change notice in a member's queue.
-const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
-
 /// Maximum time to wait for all shards to respond before announcing new members.
 const ANNOUNCE_DELAY_MS: u64 = 1_000;
-
-/// Encoding overhead of each name in a notice, in bytes.
-const NAME_OVERHEAD_BYTES: usize = 4;
 
 /// Number of old receipt rows that one job deletes.
 const PRUNE_STEP_ROWS: usize = 256;
@@ -58,9 +50,10 @@ pub(crate) fn change(
     ctx: &mut ApplyContext<'_, '_>,
     change: &ChangeGroup,
 ) -> Result<Outcome, Error> {
-    let (user_id, actor) = (&change.group, &change.requester);
+    let user_id = UserRef::new(&change.group);
+    let actor = UserRef::new(&change.requester);
     let action = change.action.as_ref();
-    let Some(action) = action.filter(|_| UserId::is_group(user_id) && is_individual(actor)) else {
+    let Some(action) = action.filter(|_| user_id.is_group() && is_individual(actor)) else {
         return Ok(rejected(Code::Invalid, "invalid group change"));
     };
     if let Some(reason) = validation_error(user_id, action) {
@@ -74,11 +67,11 @@ pub(crate) fn change(
     }
     let before = match (ctx.txn.user(user_id)?, action) {
         // The command was already applied.
-        (Some(_), Action::Create(_)) => return Ok(done(false)),
+        (Some(_), Action::Create(_)) => return Ok(done()),
         (Some(user), _) => GroupState::load(ctx, user_id, user)?,
         (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
         (None, Action::EditAsService(edit))
-            if user_id.starts_with(APP_GROUP_PREFIX) && moderation::creates_group(edit) =>
+            if user_id.is_app_group() && moderation::creates_group(edit) =>
         {
             GroupState::new(ctx, user_id)?
         }
@@ -89,7 +82,7 @@ pub(crate) fn change(
         return Ok(rejected(Code::NotFound, NO_SUCH_GROUP));
     }
     let is_administration = match action {
-        Action::Edit(edit) => !edit.only_removes(actor),
+        Action::Edit(edit) => !edit.only_removes(actor.as_str()),
         Action::Invite(_) => true,
         Action::Create(_) | Action::EditAsService(_) | Action::Join(_) | Action::Moderate(_) => {
             false
@@ -102,14 +95,14 @@ pub(crate) fn change(
     let empty_edit = GroupEdit::default();
     match action {
         Action::Create(edit) => {
-            after.row.is_by_app_user = UserId::is_app_user(actor);
+            after.row.is_by_app_user = actor.is_app_user();
             after.add(&[actor], actor);
             after.init_owner();
             apply(ctx, &before, after, actor, edit)
         }
         Action::EditAsService(edit) => {
             if !before.exists() {
-                after.row.service.clone_from(actor);
+                after.row.service.clone_from(&change.requester);
             }
             let edit = moderation::without_banned(ctx, user_id, edit)?;
             apply(ctx, &before, after, actor, &edit)
@@ -130,7 +123,7 @@ pub(crate) fn change(
                 after.row.invite_hash.clone_from(hash);
                 ctx.txn
                     .put_row(&Key::Group(ctx.prefix(), user_id), &after.row);
-                done(false)
+                done()
             })),
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
             Ok(rejected(Code::NotFound, "this invitation is not valid"))
@@ -144,8 +137,8 @@ pub(crate) fn change(
 }
 
 /// Validates an action without reading any rows. Returns the reason if it is invalid.
-fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
-    let is_app_group = group.starts_with(APP_GROUP_PREFIX);
+fn validation_error(group: UserRef<'_>, action: &Action) -> Option<&'static str> {
+    let is_app_group = group.is_app_group();
     let edit = match action {
         // Otherwise a user could claim the address before the app does, and receive the messages
         // that the app sends to that address.
@@ -161,7 +154,7 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
             if !edit
                 .add
                 .iter()
-                .all(|user| moderation::may_join_app_group(user)) =>
+                .all(|user| moderation::may_join_app_group(UserRef::new(user))) =>
         {
             return Some("only app users and service accounts can be added to an app group");
         }
@@ -181,7 +174,7 @@ fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
 fn moderate(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
-    service: &str,
+    service: UserRef<'_>,
     action: Option<&ModerationAction>,
 ) -> Result<Outcome, Error> {
     let mut after = before.clone();
@@ -196,9 +189,11 @@ fn moderate(
                 let reason = "only app users can be banned or muted";
                 return Ok(rejected(Code::Invalid, reason));
             }
-            if moderation::restrict(ctx, &before.name, restriction)? && list == AccessList::Mutes {
+            if moderation::restrict(ctx, before.id(), restriction)? == Update::Applied
+                && list == AccessList::Mutes
+            {
                 announce_mute(ctx, &mut after, service, restriction)?;
-                return Ok(done(false));
+                return Ok(done());
             }
             let is_banned = restriction.is_listed && list == AccessList::Bans;
             is_banned.then(|| user.clone()).into_iter().collect()
@@ -220,9 +215,9 @@ fn moderate(
                     by: service.to_owned(),
                     ..GroupNotice::default()
                 };
-                store(ctx, before, &mut after, notice, Cause::Deletion)?;
+                changes::store(ctx, before, &mut after, notice, Cause::Deletion)?;
             }
-            return Ok(done(false));
+            return Ok(done());
         }
     };
     apply(
@@ -241,7 +236,7 @@ fn moderate(
 fn announce_mute(
     ctx: &mut ApplyContext<'_, '_>,
     group: &mut GroupState,
-    service: &str,
+    service: UserRef<'_>,
     mute: &Restriction,
 ) -> Result<(), Error> {
     let recipients = group.recipients(|number| group.members[&number].user == mute.user);
@@ -256,7 +251,7 @@ fn announce_mute(
         mute_ends_ms: Some(if mute.is_listed { mute.mute_ends_ms } else { 0 }),
         ..GroupNotice::default()
     };
-    let envelope = next_notice(ctx, group, notice);
+    let envelope = changes::next_notice(ctx, group, notice);
     let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
     ctx.effects.dropped_copies += missed_members.len() as u64;
     group.put_user(ctx);
@@ -266,13 +261,13 @@ fn announce_mute(
 /// Returns the outcome of an action on a group that does not exist.
 fn missing_group(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     action: &Action,
 ) -> Result<Outcome, Error> {
     Ok(match action {
         Action::Moderate(Moderation {
             action: Some(ModerationAction::DeleteGroup(_)),
-        }) if erasure_tombstone::was_erased(ctx, group)? => done(false),
+        }) if erasure_tombstone::was_erased(ctx, group)? => done(),
         Action::Moderate(_) | Action::EditAsService(_) => rejected(Code::NotFound, NO_SUCH_GROUP),
         Action::Create(_) | Action::Edit(_) | Action::Invite(_) | Action::Join(_) => {
             rejected(Code::NotFound, NOT_A_MEMBER)
@@ -285,13 +280,13 @@ fn apply(
     ctx: &mut ApplyContext<'_, '_>,
     before: &GroupState,
     mut after: GroupState,
-    actor: &str,
+    actor: UserRef<'_>,
     edit: &GroupEdit,
 ) -> Result<Outcome, Error> {
     if !after.apply(actor, edit) {
         return Ok(rejected(Code::QueueFull, GROUP_FULL));
     }
-    let profile_key = Key::Profile(ctx.prefix(), &before.name);
+    let profile_key = Key::Profile(ctx.prefix(), before.id());
     let profile = edit.avatar.as_ref().map(|avatar| Profile {
         avatar: avatar.avatar.clone(),
         avatar_type: avatar.avatar_type.clone(),
@@ -311,7 +306,7 @@ fn apply(
             has_new_avatar,
             ..GroupNotice::default()
         };
-        if !store(ctx, before, &mut after, notice, cause)? {
+        if changes::store(ctx, before, &mut after, notice, cause)?.is_outbox_full() {
             return Ok(outbox::overloaded());
         }
     }
@@ -320,23 +315,23 @@ fn apply(
     {
         ctx.txn.put_row(&profile_key, &profile);
     }
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Handles a shard's report of which users have joined the group and which are not members. Returns
-/// false if the group does not exist.
+/// `Dropped` if the group does not exist.
 pub(crate) fn handle_response(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     response: &GroupResponse,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if !ctx.owns(user_id) {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let user = ctx.txn.user(user_id)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == response.incarnation) else {
         remove_unlisted(ctx, user_id, response.incarnation, &response.joined)?;
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     let absent: Vec<u64> = response
         .non_members
@@ -364,21 +359,23 @@ pub(crate) fn handle_response(
     for member in &response.non_members {
         if after.member_mut(member).is_some() {
             notice.by.clone_from(&member.user);
-            after.remove(&member.user);
+            after.remove(UserRef::new(&member.user));
         }
     }
     after.ensure_owner();
-    if after != before && store(ctx, &before, &mut after, notice, Cause::Response)? {
+    if after != before
+        && changes::store(ctx, &before, &mut after, notice, Cause::Response)? == Admission::Admitted
+    {
         let is_pending = |row: &MemberRow| row.join_state() == JoinState::Pending;
         if after.members.values().any(is_pending) {
             let due_ms = ctx.now().saturating_add(ANNOUNCE_DELAY_MS);
             timers::schedule_group_maintenance(ctx, user_id, &mut after.user, due_ms);
         } else {
-            announce_joins(ctx, &mut after)?
+            changes::announce_joins(ctx, &mut after)?
         }
         after.put_user(ctx);
     }
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Requests confirmation of the given members' memberships from their shards.
@@ -396,7 +393,7 @@ pub(crate) fn check_members(
         incarnation: group.user.incarnation,
         seq: group.user.next_seq - 1,
     };
-    let envelope = notice_envelope(ctx, message_ref, notice);
+    let envelope = changes::notice_envelope(ctx, message_ref, notice);
     outbox::enqueue_group_message(ctx, members, &envelope, NOTICE_TTL_MS, Membership::Check)
 }
 
@@ -405,7 +402,7 @@ pub(crate) fn check_members(
 /// recovery, the mismatch means that the group or the removal was lost.
 fn remove_unlisted(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     incarnation: u64,
     members: &[Recipient],
 ) -> Result<(), Error> {
@@ -415,7 +412,7 @@ fn remove_unlisted(
             by: member.user.clone(),
             ..GroupNotice::default()
         };
-        let envelope = notice_envelope(
+        let envelope = changes::notice_envelope(
             ctx,
             Cursor {
                 incarnation,
@@ -437,7 +434,10 @@ fn remove_unlisted(
 
 /// Announces new members and deletes old receipt rows. Runs as the group's maintenance job; the
 /// job's row has already been deleted.
-pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn run_maintenance(
+    ctx: &mut ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+) -> Result<(), Error> {
     let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| user.is_group) else {
         return Ok(());
     };
@@ -448,7 +448,7 @@ pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> 
     let formers_due_ms = former_members::prune(ctx, &mut group)?;
     if group.row.former_member_count != former_count {
         if !group.exists() {
-            return erase(ctx, &mut group);
+            return changes::erase(ctx, &mut group);
         }
         ctx.txn
             .put_row(&Key::Group(ctx.prefix(), user_id), &group.row);
@@ -461,256 +461,7 @@ pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> 
         };
         timers::schedule_group_maintenance(ctx, user_id, &mut group.user, due_ms);
     }
-    announce_joins(ctx, &mut group)?;
+    changes::announce_joins(ctx, &mut group)?;
     group.put_user(ctx);
     Ok(())
-}
-
-/// Cause of a group change.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
-    /// A member requested the change. The change is rejected if the outbox to any member's shard is
-    /// too full for the notice.
-    Request,
-    /// The change only removes members, so it is never rejected. If the outbox to a shard is full,
-    /// the remaining members on that shard miss the notice, but the removed member always gets it.
-    Removal,
-    /// Like `Removal`, for a moderator's deletion of the group.
-    Deletion,
-    /// The change results from a response sent by a member's shard, so that shard does not need to
-    /// be notified.
-    Response,
-}
-
-/// Stores a changed group and notifies its members. `notice` identifies who made the change.
-/// Returns false and writes nothing if the outbox is full.
-fn store(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
-    after: &mut GroupState,
-    notice: GroupNotice,
-    cause: Cause,
-) -> Result<bool, Error> {
-    let removed = before.recipients(|number| !after.members.contains_key(&number));
-    let former_members = if cause == Cause::Response {
-        &[][..]
-    } else {
-        &removed
-    };
-    let notice = GroupNotice {
-        group: after.name.clone(),
-        name: after.row.name.clone(),
-        only_admins_post: after.row.only_admins_post,
-        ..notice
-    };
-    let actor = (cause != Cause::Response).then(|| notice.by.clone());
-    if !notify_members(ctx, before, after, former_members, notice, cause)? {
-        return Ok(false);
-    }
-    if !removed.is_empty() && after.user.next_seq > before.user.next_seq {
-        after.row.last_removal_seq = before.user.next_seq;
-    }
-    if matches!(cause, Cause::Request | Cause::Removal) {
-        for member in &removed {
-            former_members::add(ctx, after, &member.user)?;
-        }
-    }
-    let prefix = ctx.prefix();
-    if !after.exists() {
-        return erase(ctx, after).map(|()| true);
-    }
-    if after.is_closed() {
-        after.row.name.clear();
-        after.row.invite_hash.clear();
-        ctx.txn.delete_row(&Key::Profile(prefix, &after.name));
-    }
-    for member in removed {
-        report_departure(ctx, before, member.member_number, actor.as_deref())?;
-        let key = Key::Member(prefix, &after.name, member.member_number);
-        ctx.txn.delete_row(&key);
-    }
-    for (number, member) in &after.members {
-        if before.members.get(number) != Some(member) {
-            let key = Key::Member(prefix, &after.name, *number);
-            ctx.txn.put_row(&key, member);
-        }
-    }
-    if !before.exists() {
-        erasure_tombstone::clear_tombstone(ctx, &after.name, &after.user)?;
-    }
-    ctx.txn
-        .put_row(&Key::Group(prefix, &after.name), &after.row);
-    after.put_user(ctx);
-    Ok(true)
-}
-
-fn erase(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
-    if let Some(job) = group.user.group_job.take() {
-        timers::remove(ctx, job);
-    }
-    erasure_tombstone::erase(ctx, &group.name, &group.user)
-}
-
-/// Tells the service account of an app group that a member is gone. `actor` is `None` if the
-/// member's shard reported it. The outbox limit does not apply, because a member leaves only once.
-fn report_departure(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: &GroupState,
-    number: u64,
-    actor: Option<&str>,
-) -> Result<(), Error> {
-    let (service, member) = (&group.row.service, &group.members[&number]);
-    let never_joined = actor.is_none() && member.join_state() == JoinState::Pending;
-    if service.is_empty() || never_joined {
-        return Ok(());
-    }
-    let event = MemberLeft {
-        group: group.name.clone(),
-        user: member.user.clone(),
-        by: actor.unwrap_or(&member.user).to_owned(),
-        added_at: Some(Cursor {
-            incarnation: group.user.incarnation,
-            seq: member.added_at_seq,
-        }),
-    };
-    let item = OutboxItem {
-        to: service.clone(),
-        content: Some(Content::MemberLeft(event)),
-    };
-    outbox::enqueue_item(ctx, ctx.shard_of(service), item)
-}
-
-/// Notifies members of a change and invites new members. New members and `former_members` get a
-/// notice about themselves only.
-fn notify_members(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
-    after: &mut GroupState,
-    former_members: &[Recipient],
-    notice: GroupNotice,
-    cause: Cause,
-) -> Result<bool, Error> {
-    let new_members = after.recipients(|number| !before.members.contains_key(&number));
-    let existing_members = after.recipients(|number| before.members.contains_key(&number));
-    let update = after.notice_since(before, notice.clone());
-    if new_members.is_empty()
-        && former_members.is_empty()
-        && (existing_members.is_empty() || update.is_none())
-    {
-        return Ok(true);
-    }
-    let envelope = next_notice(ctx, after, notice);
-    let update = update.map(|update| Envelope {
-        body: fan_out::notice_body(update),
-        ..envelope.clone()
-    });
-    if cause == Cause::Request {
-        let mut blocked_members = outbox::backlogged_recipients(ctx, &new_members, &envelope)?;
-        if let Some(update) = &update {
-            blocked_members.extend(outbox::backlogged_recipients(
-                ctx,
-                &existing_members,
-                update,
-            )?);
-        }
-        if !blocked_members.is_empty() {
-            return Ok(false);
-        }
-    }
-    outbox::enqueue_group_message(
-        ctx,
-        &new_members,
-        &envelope,
-        NOTICE_TTL_MS,
-        Membership::Join,
-    )?;
-    if !new_members.is_empty() {
-        // Charge in advance for the notice that `announce_joins` will send. It lists each new
-        // member once, or twice if they are an administrator or owner.
-        let name_sizes = new_members.iter().map(|new_members| {
-            match after.members[&new_members.member_number].role() {
-                GroupRole::Admin | GroupRole::Owner => {
-                    2 * (new_members.user.len() + NAME_OVERHEAD_BYTES)
-                }
-                GroupRole::Member | GroupRole::Unspecified => {
-                    new_members.user.len() + NAME_OVERHEAD_BYTES
-                }
-            }
-        });
-        let bytes = envelope.encoded_len() + name_sizes.sum::<usize>();
-        ctx.record_fan_out(after.members.len(), bytes);
-    }
-    outbox::enqueue_group_message(
-        ctx,
-        former_members,
-        &envelope,
-        NOTICE_TTL_MS,
-        Membership::Leave,
-    )?;
-    if let Some(update) = &update {
-        let missed_members = fan_out::send(ctx, &existing_members, update, NOTICE_TTL_MS)?;
-        ctx.effects.dropped_copies += missed_members.len() as u64;
-    }
-    Ok(true)
-}
-
-/// Announces the users who have joined since the last announcement to all members. The caller
-/// stores the group's user row.
-fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
-    let mut joins_by_inviter: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for (number, member) in &mut group.members {
-        if member.join_state() == JoinState::Unannounced {
-            member.set_join_state(JoinState::Done);
-            let by = std::mem::take(&mut member.inviter);
-            joins_by_inviter.entry(by).or_default().push(*number);
-            let key = Key::Member(ctx.prefix(), &group.name, *number);
-            ctx.txn.put_row(&key, member);
-        }
-    }
-    for (by, numbers) in joins_by_inviter {
-        let members = || numbers.iter().map(|number| &group.members[number]);
-        let notice = GroupNotice {
-            group: group.name.clone(),
-            name: group.row.name.clone(),
-            only_admins_post: group.row.only_admins_post,
-            added: members().map(|member| member.user.clone()).collect(),
-            roles: members()
-                .filter(|member| member.role() > GroupRole::Member)
-                .map(to_group_member)
-                .collect(),
-            by,
-            ..GroupNotice::default()
-        };
-        // If only one member joined, they do not need to be notified of their own join.
-        let recipients = group.recipients(|number| numbers != [number]);
-        let envelope = next_notice(ctx, group, notice);
-        let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
-        ctx.effects.dropped_copies += missed_members.len() as u64;
-    }
-    Ok(())
-}
-
-/// Builds a notice with the group's next seq.
-fn next_notice(
-    ctx: &ApplyContext<'_, '_>,
-    group: &mut GroupState,
-    notice: GroupNotice,
-) -> Envelope {
-    let envelope = notice_envelope(ctx, Cursor::default(), notice);
-    fan_out::assign_seq(&group.name, &mut group.user, envelope)
-}
-
-fn notice_envelope(
-    ctx: &ApplyContext<'_, '_>,
-    message_ref: Cursor,
-    notice: GroupNotice,
-) -> Envelope {
-    Envelope {
-        kind: Kind::Notice.into(),
-        group: notice.group.clone(),
-        message_ref: Some(message_ref),
-        body: fan_out::notice_body(notice),
-        sent_at_ms: ctx.client_now(),
-        ..Envelope::default()
-    }
 }

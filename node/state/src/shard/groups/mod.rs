@@ -1,5 +1,6 @@
 //! Groups: membership, message fan-out to members, and receipts.
 
+mod changes;
 pub(crate) mod fan_out;
 pub(crate) mod file_recipients;
 mod former_members;

@@ -7,7 +7,7 @@
 //! Bans and mutes are stored apart from the members, so they outlast a membership and even the
 //! user's account.
 
-use roost_base::ids::{APP_GROUP_PREFIX, UserId};
+use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
     AccessList, GroupEdit, GroupReceipts, GroupRow, Membership, Number, Outcome, Restriction,
@@ -19,6 +19,7 @@ use super::{fan_out, former_members};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::Update;
 use crate::shard::queue::notices;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
@@ -32,8 +33,8 @@ pub const MUTED_INDEFINITELY: u64 = (1 << 53) - 1;
 const RETRY_WINDOW_MS: u64 = 10_000;
 
 /// Whether the app's backend has authority over a group.
-pub(crate) fn is_in_reach(group: &str, row: &GroupRow) -> bool {
-    group.starts_with(APP_GROUP_PREFIX) || row.is_by_app_user
+pub(crate) fn is_in_reach(group: UserRef<'_>, row: &GroupRow) -> bool {
+    group.is_app_group() || row.is_by_app_user
 }
 
 /// Whether a service account's edit is meant to create a missing group. A late attempt to change a
@@ -52,27 +53,27 @@ pub(crate) fn may_edit_users_group(edit: &GroupEdit) -> bool {
 }
 
 /// Whether an action would let restricted app users reach people through a group of their own.
-pub(crate) fn evades_restriction(actor: &str, action: &Action) -> bool {
+pub(crate) fn evades_restriction(actor: UserRef<'_>, action: &Action) -> bool {
     match action {
         Action::Edit(edit) if edit.add.is_empty() => false,
         Action::Create(edit) | Action::Edit(edit) => {
-            UserId::is_app_user(actor) || edit.add.iter().any(|user| UserId::is_app_user(user))
+            actor.is_app_user() || edit.add.iter().any(|user| UserId::is_app_user(user))
         }
-        Action::Invite(_) | Action::Join(_) => UserId::is_app_user(actor),
+        Action::Invite(_) | Action::Join(_) => actor.is_app_user(),
         Action::EditAsService(_) | Action::Moderate(_) => false,
     }
 }
 
 /// Whether a service account may add this account to an app group. Users who signed up by phone
 /// number do not belong to the app.
-pub(crate) fn may_join_app_group(user: &str) -> bool {
-    UserId::is_app_user(user) || UserId::is_service(user)
+pub(crate) fn may_join_app_group(user: UserRef<'_>) -> bool {
+    user.is_app_user() || user.is_service()
 }
 
 pub(crate) fn is_banned(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
-    user: &str,
+    group: UserRef<'_>,
+    user: UserRef<'_>,
 ) -> Result<bool, Error> {
     Ok(fan_out::restriction(ctx, group, AccessList::Bans, user)?.is_some())
 }
@@ -80,12 +81,12 @@ pub(crate) fn is_banned(
 /// Returns an edit without the users who are banned from the group.
 pub(crate) fn without_banned(
     ctx: &ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     edit: &GroupEdit,
 ) -> Result<GroupEdit, Error> {
     let mut add = Vec::new();
     for user in &edit.add {
-        if !is_banned(ctx, group, user)? {
+        if !is_banned(ctx, group, UserRef::new(user))? {
             add.push(user.clone());
         }
     }
@@ -95,23 +96,24 @@ pub(crate) fn without_banned(
     })
 }
 
-/// Stores or lifts a ban or mute. Returns whether that is a change.
+/// Stores or lifts a ban or mute. Returns `Skipped` if that would change nothing.
 pub(crate) fn restrict(
     ctx: &mut ApplyContext<'_, '_>,
-    group: &str,
+    group: UserRef<'_>,
     restriction: &Restriction,
-) -> Result<bool, Error> {
-    let (list, user) = (restriction.list(), &restriction.user);
+) -> Result<Update, Error> {
+    let list = restriction.list();
+    let user = UserRef::new(&restriction.user);
     let number = restriction.is_listed.then_some(restriction.mute_ends_ms);
     if fan_out::restriction(ctx, group, list, user)? == number {
-        return Ok(false);
+        return Ok(Update::Skipped);
     }
     let key = Key::Access(ctx.prefix(), group, list, user);
     match number {
         Some(number) => ctx.txn.put_row(&key, &Number { number }),
         None => ctx.txn.delete_row(&key),
     }
-    Ok(true)
+    Ok(Update::Applied)
 }
 
 /// Sends the deletion of a message to all members and those who have left since, in the name of
@@ -119,12 +121,12 @@ pub(crate) fn restrict(
 pub(crate) fn delete_message(
     ctx: &mut ApplyContext<'_, '_>,
     mut group: GroupState,
-    service: &str,
+    service: UserRef<'_>,
     seq: u64,
 ) -> Result<Outcome, Error> {
     let row: GroupReceipts = ctx
         .txn
-        .row(&Key::GroupReceipts(ctx.prefix(), &group.name, seq))?
+        .row(&Key::GroupReceipts(ctx.prefix(), group.id(), seq))?
         .unwrap_or_default();
     let seq = match row.relation() {
         Relation::Unspecified | Relation::Reply => seq,
@@ -136,7 +138,7 @@ pub(crate) fn delete_message(
             ));
         }
     };
-    let key = Key::GroupReceipts(ctx.prefix(), &group.name, seq);
+    let key = Key::GroupReceipts(ctx.prefix(), UserRef::new(&group.name), seq);
     let receipts: Option<GroupReceipts> = ctx.txn.row(&key)?;
     let may_be_by_phone_user = receipts
         .as_ref()
@@ -151,10 +153,10 @@ pub(crate) fn delete_message(
     };
     let author = match &receipts {
         Some(it) if it.is_deleted && ctx.now() < it.deleted_ms + RETRY_WINDOW_MS => {
-            return Ok(done(false));
+            return Ok(done());
         }
         Some(receipts) => group.members.get(&receipts.sender),
-        None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done(false)),
+        None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done()),
         // The group no longer tracks the message, but devices may still show it.
         None if (1..=group.user.trimmed_seq).contains(&seq) => None,
         None if seq < group.user.next_seq && seq_gaps::is_lost(&group.user, message_ref) => None,
@@ -181,7 +183,7 @@ pub(crate) fn delete_message(
     if !outbox::backlogged_recipients(ctx, &everyone, &envelope)?.is_empty() {
         return Ok(outbox::overloaded());
     }
-    let envelope = fan_out::assign_seq(&group.name, &mut group.user, envelope);
+    let envelope = fan_out::assign_seq(UserRef::new(&group.name), &mut group.user, envelope);
     for (to, membership) in [
         (members, Membership::Unchanged),
         (former_members, Membership::Former),
@@ -194,8 +196,8 @@ pub(crate) fn delete_message(
     } else {
         group.row.last_untracked_deletion_seq = seq;
         ctx.txn
-            .put_row(&Key::Group(ctx.prefix(), &group.name), &group.row);
+            .put_row(&Key::Group(ctx.prefix(), group.id()), &group.row);
     }
     group.put_user(ctx);
-    Ok(done(false))
+    Ok(done())
 }

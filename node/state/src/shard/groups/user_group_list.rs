@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use roost_base::ids::{APP_GROUP_PREFIX, UserHash};
+use roost_base::ids::{UserHash, UserRef};
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
@@ -37,11 +37,18 @@ const INHERITED_SCAN_MAX: usize = 4096;
 
 /// A member as identified by its group.
 pub(crate) struct Member<'a> {
-    pub(crate) user: &'a str,
+    pub(crate) user: UserRef<'a>,
     pub(crate) number: u64,
-    pub(crate) group: &'a str,
+    pub(crate) group: UserRef<'a>,
     /// Message ref of the group message that is being applied to this member.
     pub(crate) message_ref: Cursor,
+}
+
+/// A user's relation to a group, according to the user's shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberStatus {
+    Member,
+    NotMember,
 }
 
 impl Member<'_> {
@@ -78,7 +85,7 @@ pub(crate) fn join(
     if let Some(row) = member.row(ctx)? {
         return Ok(Some(row));
     }
-    if settings::has_blocked(ctx, member.user, &user, &notice.by)? {
+    if settings::has_blocked(ctx, member.user, &user, UserRef::new(&notice.by))? {
         return Ok(None);
     }
     insert(ctx, member, &user, notice, member.message_ref.seq)
@@ -90,9 +97,9 @@ pub(crate) fn refresh(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
     notice: Option<&GroupNotice>,
-) -> Result<bool, Error> {
+) -> Result<MemberStatus, Error> {
     let Some(mut row) = member.row(ctx)? else {
-        return Ok(false);
+        return Ok(MemberStatus::NotMember);
     };
     if let Some(notice) = notice
         && notice.name != row.name
@@ -100,7 +107,7 @@ pub(crate) fn refresh(
         row.name.clone_from(&notice.name);
         ctx.txn.put_row(&member.key(ctx), &row);
     }
-    Ok(true)
+    Ok(MemberStatus::Member)
 }
 
 /// Recreates and returns a membership that was lost in a recovery of this shard.
@@ -135,20 +142,23 @@ pub(crate) fn rejoin(
     )
 }
 
-/// Removes a user's membership. Returns false if the user was not a member.
-pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
-    let row = member.row(ctx)?;
-    if let Some(row) = &row {
-        remove(ctx, member, row)?;
-    }
-    Ok(row.is_some())
+/// Removes a user's membership. Returns the status before the removal.
+pub(crate) fn leave(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+) -> Result<MemberStatus, Error> {
+    let Some(row) = member.row(ctx)? else {
+        return Ok(MemberStatus::NotMember);
+    };
+    remove(ctx, member, &row)?;
+    Ok(MemberStatus::Member)
 }
 
 /// Records which of each group's messages the account's former owner has received. The caller has
 /// set `user.former_owner_seq`.
 pub(crate) fn change_owner(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
 ) -> Result<(), Error> {
     let first = user.former_owner_seq + 1;
@@ -168,8 +178,10 @@ pub(crate) fn change_owner(
     for (group, mut row) in load_all(ctx, user_id)? {
         let first_seq = first_seqs.get(&(group.clone(), row.incarnation));
         row.former_owner_seq = first_seq.map_or(u64::MAX, |seq| seq.saturating_sub(1));
-        ctx.txn
-            .put_row(&Key::Membership(ctx.prefix(), user_id, &group), &row);
+        ctx.txn.put_row(
+            &Key::Membership(ctx.prefix(), user_id, UserRef::new(&group)),
+            &row,
+        );
     }
     Ok(())
 }
@@ -177,10 +189,10 @@ pub(crate) fn change_owner(
 /// Whether a group message edits one that went to an earlier owner of the account.
 pub(crate) fn is_edit_for_former_owner(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     envelope: &Envelope,
 ) -> Result<bool, Error> {
-    let key = Key::Membership(ctx.prefix(), user_id, &envelope.group);
+    let key = Key::Membership(ctx.prefix(), user_id, UserRef::new(&envelope.group));
     let Some(mut row) = ctx.txn.row::<MembershipRow>(&key)? else {
         return Ok(false);
     };
@@ -202,7 +214,7 @@ pub(crate) fn is_edit_for_former_owner(
 
 /// Notifies all of a user's groups that the account is being removed. The rows are deleted with the
 /// account.
-pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result<(), Error> {
+pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>) -> Result<(), Error> {
     let responses = load_all(ctx, user_id)?.into_iter().map(|(group, row)| {
         let response = GroupResponse {
             incarnation: row.incarnation,
@@ -211,9 +223,9 @@ pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result
         };
         (group, Content::GroupResponse(response))
     });
-    let has_capacity = outbox::enqueue_receipts(ctx, responses.collect())?;
+    let admission = outbox::enqueue_receipts(ctx, responses.collect())?;
     debug_assert!(
-        has_capacity,
+        !admission.is_outbox_full(),
         "group responses are exempt from the outbox limit"
     );
     Ok(())
@@ -222,7 +234,7 @@ pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, user_id: &str) -> Result
 /// Returns all memberships of a user, each with the address of its group.
 pub(crate) fn load_all(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
 ) -> Result<Vec<(String, MembershipRow)>, Error> {
     let mut memberships = Vec::new();
     for row in ctx.txn.scan(keys::memberships_of(ctx.prefix(), user_id)) {
@@ -235,7 +247,7 @@ pub(crate) fn load_all(
 }
 
 /// Returns the `Recipient` that identifies a member in responses to its group.
-pub(crate) fn recipient(user_id: &str, row: &MembershipRow) -> Recipient {
+pub(crate) fn recipient(user_id: UserRef<'_>, row: &MembershipRow) -> Recipient {
     Recipient {
         left_ms: 0,
         user: user_id.to_owned(),
@@ -256,7 +268,7 @@ fn insert(
     if let Some(stale_row) = ctx.txn.row(&member.key(ctx))? {
         remove(ctx, member, &stale_row)?;
     }
-    let Some(row) = reserve_quota(ctx, member, &notice.by)? else {
+    let Some(row) = reserve_quota(ctx, member, UserRef::new(&notice.by))? else {
         return Ok(None);
     };
     let row = MembershipRow {
@@ -279,13 +291,13 @@ fn insert(
 fn reserve_quota(
     ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
-    inviter_name: &str,
+    inviter_name: UserRef<'_>,
 ) -> Result<Option<MembershipRow>, Error> {
     let user_id = member.user;
     let mut account = settings::load(ctx, user_id)?;
     let count = group_count(&mut account, member.group);
     let group_quota = fair_share(GROUPS_MAX, *count);
-    if inviter_name == user_id || member.group.starts_with(APP_GROUP_PREFIX) {
+    if inviter_name == user_id || member.group.is_app_group() {
         *count += 1;
         let row = group_quota.has_capacity(1).then(MembershipRow::default);
         if row.is_some() {
@@ -358,8 +370,8 @@ fn remove(
 }
 
 /// Returns the counter that a group belongs to.
-fn group_count<'a>(account: &'a mut AccountSettings, group: &str) -> &'a mut u32 {
-    if group.starts_with(APP_GROUP_PREFIX) {
+fn group_count<'a>(account: &'a mut AccountSettings, group: UserRef<'_>) -> &'a mut u32 {
+    if group.is_app_group() {
         &mut account.app_groups
     } else {
         &mut account.groups

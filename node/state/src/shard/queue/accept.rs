@@ -10,7 +10,7 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::ids::{UserId, validate_message_id};
+use roost_base::ids::{UserId, UserRef, validate_message_id};
 use roost_proto::storage::{
     DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOrigin,
     SendOutcome, Sender, User, outcome,
@@ -27,6 +27,7 @@ use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_
 use crate::shard::engine::effects::SenderUsage;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{rejected_with, rejection, retry_later};
+use crate::shard::engine::results::Verdict;
 use crate::shard::engine::row_cache::RowIndex;
 use crate::shard::groups::{fan_out, group_receipts};
 use crate::shard::recovery::seq_gaps;
@@ -36,13 +37,14 @@ use crate::storage::keys::Key;
 
 /// Accepts messages from one sender device to one recipient, in order.
 pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
+    let to = UserRef::new(&send.to);
     let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
         let invalid_error = || rejection(Code::Invalid, "invalid sender");
         responses.extend(
             send.items
                 .iter()
-                .map(|item| reject(item, &send.to, invalid_error())),
+                .map(|item| reject(item, to, invalid_error())),
         );
     } else {
         let mut pair = PairRows::load(ctx, send)?;
@@ -53,12 +55,12 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
             return Ok(rejected_with(lookup_budget::too_many_lookups(0)));
         }
         let is_missing = pair.recipient.as_ref().is_none_or(|user| user.removed);
-        has_no_account = is_missing && !UserId::is_group(&send.to);
+        has_no_account = is_missing && !to.is_group();
         for item in &send.items {
             responses.push(pair.handle_item(ctx, item)?);
         }
         if pair.recipient.as_ref().is_some_and(|user| user.is_group) {
-            let group: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), &send.to))?;
+            let group: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), to))?;
             let last_removal_seq = group.map_or(0, |group| group.last_removal_seq);
             let is_accepted = |candidate: &&mut SendResponse| {
                 matches!(
@@ -83,10 +85,10 @@ pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcom
 /// called.
 struct PairRows<'a> {
     id: PairId,
-    from: &'a str,
+    from: UserRef<'a>,
     device: u32,
     origin: SendOrigin,
-    to: &'a str,
+    to: UserRef<'a>,
     recipient: Option<User>,
     sender: Sender,
     usage: DedupUsage,
@@ -100,6 +102,8 @@ struct PairRows<'a> {
 
 impl<'a> PairRows<'a> {
     fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
+        let to = UserRef::new(&send.to);
+        let from = UserRef::new(&send.from);
         let prefix = ctx.prefix();
         // No device has the number 0.
         let device = if send.origin() == SendOrigin::Reply {
@@ -107,8 +111,8 @@ impl<'a> PairRows<'a> {
         } else {
             send.device
         };
-        let id = PairId::new(ctx.secret, &send.to, &send.from, device);
-        let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, &send.to))?;
+        let id = PairId::new(ctx.secret, to, from, device);
+        let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, to))?;
         let (sender_index, sender) = ctx.txn.take_hot(&id.key(prefix))?;
         let (usage_index, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
         let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
@@ -117,10 +121,10 @@ impl<'a> PairRows<'a> {
         is_dirty |= producers::prune(ctx, &mut sender.producers);
         Ok(Self {
             id,
-            from: &send.from,
+            from,
             device: send.device,
             origin: send.origin(),
-            to: &send.to,
+            to,
             recipient,
             sender,
             usage,
@@ -198,8 +202,8 @@ impl<'a> PairRows<'a> {
             return Ok(reject(item, self.to, error));
         }
         match self.accept(ctx, item)? {
-            Err(error) if error.retryable => Ok(reject(item, self.to, error)),
-            result => self.consume(ctx, item, result, old_segment),
+            Verdict::Rejected(error) if error.retryable => Ok(reject(item, self.to, error)),
+            verdict => self.consume(ctx, item, verdict, old_segment),
         }
     }
 
@@ -293,34 +297,36 @@ impl<'a> PairRows<'a> {
         })
     }
 
-    /// Accepts the message into the queue, or returns the rejection. The outer error is a storage
-    /// error; the inner one is the rejection.
+    /// Accepts the message into the queue, or returns the rejection.
     fn accept(
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
         item: &SendItem,
-    ) -> Result<Result<Cursor, Rejection>, Error> {
+    ) -> Result<Verdict<Cursor>, Error> {
         if item.rejection() != Code::Unspecified {
-            return Ok(Err(rejection(
+            return Ok(Verdict::Rejected(rejection(
                 item.rejection(),
                 "the message exceeds the server's limits",
             )));
         }
         if item.sent_at_ms < oldest_accepted_ms(ctx) || item.sent_at_ms <= self.usage.evicted_ms {
-            return Ok(Err(id_too_old()));
+            return Ok(Verdict::Rejected(id_too_old()));
         }
-        if let Err(error) = self.authorize(ctx, item)? {
-            return Ok(Err(error));
+        if let Verdict::Rejected(error) = self.authorize(ctx, item)? {
+            return Ok(Verdict::Rejected(error));
         }
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
-            return Ok(Err(rejection(Code::NotFound, "no such user or group")));
+            return Ok(Verdict::Rejected(rejection(
+                Code::NotFound,
+                "no such user or group",
+            )));
         };
         // Neither a block nor a full queue keeps a backend from deleting what it sent to its user.
         let is_moderation = (item.relates_to.as_ref())
             .is_some_and(|it| it.relation() == Relation::Deletion)
             && item.body.is_empty()
             && self.origin == SendOrigin::Backend
-            && UserId::is_app_user(self.to);
+            && self.to.is_app_user();
         let is_dropped = !is_moderation && settings::has_blocked(ctx, self.to, user, self.from)?
             || redaction::is_edit_for_former_owner(user, item);
         let message_ref = Cursor {
@@ -351,7 +357,7 @@ impl<'a> PairRows<'a> {
         let needs_copy =
             self.sends_copies || self.from != self.to && media::may_affect_file(&envelope);
         if needs_copy && !outbox::has_capacity_for_copy(ctx, &envelope)? {
-            return Ok(Err(retry_later(
+            return Ok(Verdict::Rejected(retry_later(
                 Code::Overloaded,
                 "too many message copies are pending for the sender's shard",
             )));
@@ -362,27 +368,23 @@ impl<'a> PairRows<'a> {
             is_moderation: false,
             ..envelope.clone()
         });
-        if !is_dropped && let Err(error) = self.append(ctx, envelope, item)? {
-            return Ok(Err(error));
+        if !is_dropped && let Verdict::Rejected(error) = self.append(ctx, envelope, item)? {
+            return Ok(Verdict::Rejected(error));
         }
         if let Some(copy) = copy {
             outbox::enqueue_copy(ctx, copy, item.ttl_ms)?;
         }
-        Ok(Ok(message_ref))
+        Ok(Verdict::Accepted(message_ref))
     }
 
     /// Checks that the sender may send a direct message. A group checks its own rules.
-    fn authorize(
-        &self,
-        ctx: &ApplyContext<'_, '_>,
-        item: &SendItem,
-    ) -> Result<Result<(), Rejection>, Error> {
-        Ok(if UserId::is_group(self.to) {
-            Ok(())
+    fn authorize(&self, ctx: &ApplyContext<'_, '_>, item: &SendItem) -> Result<Verdict, Error> {
+        Ok(if self.to.is_group() {
+            Verdict::Accepted(())
         } else if peers::may_contact(ctx, self.from, self.to)? {
-            redaction::authorize(self.from, item)
+            redaction::authorize(self.from, item).into()
         } else {
-            Err(rejection(
+            Verdict::Rejected(rejection(
                 Code::Forbidden,
                 "the app does not allow you to write to this user",
             ))
@@ -395,7 +397,7 @@ impl<'a> PairRows<'a> {
         ctx: &mut ApplyContext<'_, '_>,
         envelope: Envelope,
         item: &SendItem,
-    ) -> Result<Result<(), Rejection>, Error> {
+    ) -> Result<Verdict, Error> {
         let ttl_ms = item.ttl_ms;
         let user = self
             .recipient
@@ -420,12 +422,12 @@ impl<'a> PairRows<'a> {
         let is_counted = match capacity {
             Capacity::Available { is_counted } => is_counted,
             Capacity::RetryLater => {
-                return Ok(Err(retry_later(
+                return Ok(Verdict::Rejected(retry_later(
                     Code::Overloaded,
                     "queue entries are still being deleted",
                 )));
             }
-            Capacity::Exhausted(code) => return Ok(Err(queue_full(code))),
+            Capacity::Exhausted(code) => return Ok(Verdict::Rejected(queue_full(code))),
         };
         redaction::redact(ctx, self.to, user, &envelope)?;
         entries::append(
@@ -436,7 +438,7 @@ impl<'a> PairRows<'a> {
             ttl_ms,
             is_counted.then_some(share.holder()),
         )?;
-        Ok(Ok(()))
+        Ok(Verdict::Accepted(()))
     }
 
     /// Consumes the position and stores the response, replacing any response stored in
@@ -445,14 +447,19 @@ impl<'a> PairRows<'a> {
         &mut self,
         ctx: &mut ApplyContext<'_, '_>,
         item: &SendItem,
-        result: Result<Cursor, Rejection>,
+        verdict: Verdict<Cursor>,
         old_segment: Option<u64>,
     ) -> Result<SendResponse, Error> {
-        let row = StoredResponse {
-            message_ref: result.as_ref().ok().copied(),
-            content_hash: result.as_ref().map_or(0, |_| item.content_hash),
-            error: result.err(),
-            expired: false,
+        let row = match verdict {
+            Verdict::Accepted(message_ref) => StoredResponse {
+                message_ref: Some(message_ref),
+                content_hash: item.content_hash,
+                ..StoredResponse::default()
+            },
+            Verdict::Rejected(error) => StoredResponse {
+                error: Some(error),
+                ..StoredResponse::default()
+            },
         };
         self.sender.has_accepted_message |= row.message_ref.is_some();
         let segment = dedup_quota::record_id(ctx, &mut self.usage, item.sent_at_ms, old_segment);
@@ -500,7 +507,7 @@ impl<'a> PairRows<'a> {
         let Some(user) = self.recipient.as_ref().filter(is_current) else {
             // An account is erased only after all its undelivered entries have been marked as
             // expired. A group's receipts are erased with it.
-            return Ok(if UserId::is_group(self.to) {
+            return Ok(if self.to.is_group() {
                 Status::Accepted
             } else {
                 Status::Delivered
@@ -552,7 +559,12 @@ fn is_valid(item: &SendItem) -> bool {
         && item.ttl_ms > 0
 }
 
-fn build_response(item: &SendItem, to: &str, status: Status, row: StoredResponse) -> SendResponse {
+fn build_response(
+    item: &SendItem,
+    to: UserRef<'_>,
+    status: Status,
+    row: StoredResponse,
+) -> SendResponse {
     SendResponse {
         id: item.id.clone(),
         to: to.to_owned(),
@@ -564,7 +576,7 @@ fn build_response(item: &SendItem, to: &str, status: Status, row: StoredResponse
 }
 
 /// Builds the response for a rejection that is not stored.
-fn reject(item: &SendItem, to: &str, error: Rejection) -> SendResponse {
+fn reject(item: &SendItem, to: UserRef<'_>, error: Rejection) -> SendResponse {
     let row = StoredResponse {
         error: Some(error),
         ..StoredResponse::default()

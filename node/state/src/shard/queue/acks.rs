@@ -9,6 +9,7 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
@@ -17,6 +18,7 @@ use crate::shard::accounts::push_eligibility;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::Admission;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 
@@ -29,7 +31,8 @@ const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 /// Advances a device's cursor, sends delivery receipts, and deletes entries that every device has
 /// acked.
 pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
-    let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
+    let user_id = UserRef::new(&ack.user);
+    let Some((mut user, index)) = ctx.device(user_id, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     let requested_cursor = ack.cursor.unwrap_or_default();
@@ -52,7 +55,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
     if seq > user.devices[index].cursor_seq {
         user.devices[index].cursor_seq = seq;
         user.delivered_seq = user.delivered_seq.max(seq);
-        if !try_trim_and_report(ctx, &ack.user, &mut user)? {
+        if try_trim_and_report(ctx, user_id, &mut user)?.is_outbox_full() {
             return Ok(outbox::overloaded());
         }
         push_eligibility::reset(ctx, &mut user.devices[index]);
@@ -60,19 +63,19 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
         // already deleted when the other devices acked them.
         let slowest_seq = user.devices.iter().map(|device| device.cursor_seq).min();
         if slowest_seq != Some(user.devices[index].cursor_seq) {
-            remove_copies(ctx, &ack.user, &mut user, start + 1)?;
+            remove_copies(ctx, user_id, &mut user, start + 1)?;
         }
-        eviction::move_to_history(ctx, &ack.user, &mut user)?;
-        schedule_trim_if_needed(ctx, &ack.user, &mut user);
+        eviction::move_to_history(ctx, user_id, &mut user)?;
+        schedule_trim_if_needed(ctx, user_id, &mut user);
     }
     let cursor = Cursor {
         incarnation: user.incarnation,
         seq: user.devices[index].cursor_seq.max(user.trimmable_seq),
     };
     let has_more = cursor.seq < requested_seq;
-    ctx.txn.put_user(&ack.user, user);
+    ctx.txn.put_user(user_id, user);
     let is_read = match ack.read.as_deref().filter(|read| read.user == ack.user) {
-        Some(read) => sent_copies::mark_read(ctx, read)? == done(false),
+        Some(read) => sent_copies::mark_read(ctx, read)? == done(),
         None => false,
     };
     Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
@@ -86,7 +89,7 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, 
 /// notifies the senders. The caller stores `user`.
 pub(crate) fn trim_and_report(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
     try_trim_and_report(ctx, user_id, user)?;
@@ -100,7 +103,7 @@ pub(crate) fn trim_and_report(
 /// `user`.
 pub(crate) fn remove_copies(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     first: u64,
 ) -> Result<(), Error> {
@@ -119,32 +122,32 @@ pub(crate) fn remove_copies(
         return Ok(());
     }
     let mut copies = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    copies.retain(|entry| !entry.has_sender && entry.from == user_id && entry.device == sender);
+    copies.retain(|entry| !entry.has_sender && user_id == entry.from && entry.device == sender);
     entries::remove(ctx, user_id, user, &copies)
 }
 
 /// Deletes a bounded number of entries at or below `trimmable_seq`. Entries that were never acked
-/// because the account was removed are reported to their senders as expired. Returns false if the
-/// receipts do not fit in the outbox. The caller stores `user`.
+/// because the account was removed are reported to their senders as expired. Returns `OutboxFull`
+/// if the receipts do not fit in the outbox. The caller stores `user`.
 pub(crate) fn trim_entries(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     if user.trimmed_seq == user.trimmable_seq {
-        return Ok(true);
+        return Ok(Admission::Admitted);
     }
     let (first, last) = (user.trimmed_seq + 1, user.trimmable_seq);
     let headers = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    if !delivery_tracking::report_removed(ctx, user_id, user, &headers)? {
-        return Ok(false);
+    if delivery_tracking::report_removed(ctx, user_id, user, &headers)?.is_outbox_full() {
+        return Ok(Admission::OutboxFull);
     }
     entries::remove(ctx, user_id, user, &headers)?;
     user.trimmed_seq = match headers.last() {
         Some(entry) if headers.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
         _ => user.trimmable_seq,
     };
-    Ok(true)
+    Ok(Admission::Admitted)
 }
 
 /// Whether all entries at or below `trimmable_seq` are deleted and all senders have been notified.
@@ -152,14 +155,14 @@ pub(crate) fn is_trimmed_and_reported(user: &User) -> bool {
     user.trimmed_seq == user.trimmable_seq && user.receipts_issued_seq == user.delivered_seq
 }
 
-/// Like [`trim_and_report`], but does not write a `Trim` row. Returns false and writes nothing if
-/// the receipts do not fit in the outbox. Entries are deleted before the senders are notified, so
-/// that each entry is read only once.
+/// Like [`trim_and_report`], but does not write a `Trim` row. Returns `OutboxFull` and writes
+/// nothing if the receipts do not fit in the outbox. Entries are deleted before the senders are
+/// notified, so that each entry is read only once.
 fn try_trim_and_report(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     // Without devices, entries that are not history are retained until a device is added or they
     // expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
@@ -173,15 +176,19 @@ fn try_trim_and_report(
         .trimmable_seq
         .max(slowest_seq.min(history::released_seq(user)));
     let old_trimmed_seq = user.trimmed_seq;
-    if !trim_entries(ctx, user_id, user)? {
-        return Ok(false);
+    if trim_entries(ctx, user_id, user)?.is_outbox_full() {
+        return Ok(Admission::OutboxFull);
     }
-    Ok(delivery_tracking::report_delivered(ctx, user_id, user)?
-        || user.trimmed_seq > old_trimmed_seq)
+    let admission = delivery_tracking::report_delivered(ctx, user_id, user)?;
+    Ok(if user.trimmed_seq > old_trimmed_seq {
+        Admission::Admitted
+    } else {
+        admission
+    })
 }
 
 /// Writes a `Trim` row if work remains. The caller stores `user`.
-fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     if !is_trimmed_and_reported(user) {
         cleanup_schedule::schedule_trim(ctx, user_id, user);
     }

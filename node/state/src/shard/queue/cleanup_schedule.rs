@@ -6,6 +6,7 @@
 //! that an entry may expire, rounded up. The rounding grows with the queue, so that messages with a
 //! short time to live do not cause a long queue to be rescanned constantly.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::User;
 
 use crate::shard::engine::apply_context::ApplyContext;
@@ -19,7 +20,7 @@ const EXPIRY_ROUNDING_MS: u64 = 1000;
 /// stores `user`.
 pub(crate) fn schedule_expiry(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     expires_ms: u64,
 ) {
@@ -32,7 +33,7 @@ pub(crate) fn schedule_expiry(
 
 /// Deletes the user's `Expiry` row and resets the progress of the expiry scan. The caller stores
 /// `user`.
-pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     set_expiry(ctx, user_id, user, 0);
     user.expiry_scan_seq = 0;
     user.expiry_next_ms = 0;
@@ -41,7 +42,7 @@ pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: 
 /// Replaces the user's `Expiry` row, or deletes it if `due_ms` is 0. The caller stores `user`.
 pub(crate) fn set_expiry(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     due_ms: u64,
 ) {
@@ -59,7 +60,7 @@ pub(crate) fn set_expiry(
 }
 
 /// Writes the user's `Trim` row. The caller stores `user`.
-pub(crate) fn schedule_trim(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+pub(crate) fn schedule_trim(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     let prefix = ctx.prefix();
     if !user.trimming {
         user.trimming = true;
@@ -69,7 +70,7 @@ pub(crate) fn schedule_trim(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user:
 }
 
 /// Deletes the user's `Trim` row. The caller stores `user`.
-pub(crate) fn clear_trim(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+pub(crate) fn clear_trim(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     let prefix = ctx.prefix();
     user.trimming = false;
     ctx.txn.delete_row(&Key::Trim(prefix, user_id));

@@ -12,7 +12,7 @@
 //! for each segment that has id rows.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{DeviceId, UserHash};
+use roost_base::ids::{DeviceId, UserHash, UserRef};
 use roost_proto::storage::{DedupEntry as StoredResponse, DedupUsage, InlineDedupEntry, Sender};
 use roost_proto::v1::{Code, Cursor};
 
@@ -36,10 +36,15 @@ pub(crate) struct PairId {
 }
 
 impl PairId {
-    pub(crate) fn new(secret: &ClusterSecret, recipient: &str, sender: &str, device: u32) -> Self {
+    pub(crate) fn new(
+        secret: &ClusterSecret,
+        recipient: UserRef<'_>,
+        sender: UserRef<'_>,
+        device: u32,
+    ) -> Self {
         Self {
-            recipient: secret.user_hash(recipient),
-            sender: secret.user_hash(sender),
+            recipient: secret.user_hash(recipient.as_str()),
+            sender: secret.user_hash(sender.as_str()),
             device: DeviceId(device),
         }
     }
@@ -135,11 +140,16 @@ pub(crate) fn insert(
 /// lack of space.
 pub(crate) fn mark_expired(
     ctx: &mut ApplyContext<'_, '_>,
-    recipient: &str,
+    recipient: UserRef<'_>,
     incarnation: u64,
     entry: &EntryHeader,
 ) -> Result<(), Error> {
-    let pair = PairId::new(ctx.secret, recipient, &entry.from, entry.device);
+    let pair = PairId::new(
+        ctx.secret,
+        recipient,
+        UserRef::new(&entry.from),
+        entry.device,
+    );
     let message_ref = Some(Cursor {
         incarnation,
         seq: entry.seq,

@@ -7,7 +7,7 @@ use roost_proto::storage::{DedupUsage, Outcome, Sender, SweepPosition};
 
 use super::{dedup, dedup_quota, producers};
 use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::done;
+use crate::shard::engine::rejection::{done, partly_done};
 use crate::storage::keys::{self, Key, StatePrefix};
 use crate::storage::{Column, Error, value};
 
@@ -28,7 +28,7 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
         ctx.applied.sweep.get_or_insert_default();
     }
     let Some(position) = ctx.applied.sweep.take() else {
-        return Ok(done(false));
+        return Ok(done());
     };
     ctx.txn.flush();
     let next_position = delete_empty(ctx, &position)?;
@@ -38,7 +38,10 @@ pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
             ..SweepPosition::default()
         })
     });
-    Ok(done(ctx.applied.sweep.is_some()))
+    Ok(match ctx.applied.sweep {
+        Some(_) => partly_done(),
+        None => done(),
+    })
 }
 
 /// Scans a bounded batch of rows of one type after `position` and deletes the empty ones. Returns

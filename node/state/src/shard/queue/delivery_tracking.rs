@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, User};
 use roost_proto::v1::{Range, Receipt, Status};
@@ -24,6 +25,7 @@ use super::entries::{self, EntryHeader};
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::outbox::OutgoingReceipt;
+use crate::shard::engine::results::Admission;
 use crate::storage::Error;
 
 /// Maximum number of entries that one step reads in order to notify their senders.
@@ -47,39 +49,42 @@ pub(crate) fn mark_newest_delivered(user: &mut User, seq: u64) {
 }
 
 /// Advances the delivered mark past deleted entries, and sends *delivered* receipts for a bounded
-/// number of entries up to the mark. Returns false if the outbox is full. The caller stores `user`.
+/// number of entries up to the mark. Returns `OutboxFull` if the outbox is full. The caller stores
+/// `user`.
 pub(crate) fn report_delivered(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
     user.receipts_issued_seq = user.receipts_issued_seq.max(user.trimmed_seq);
     if user.receipts_issued_seq == user.delivered_seq {
-        return Ok(true);
+        return Ok(Admission::Admitted);
     }
     let (first, last) = (user.receipts_issued_seq + 1, user.delivered_seq);
     let entries = entries::load_headers(ctx, user_id, first, last, REPORT_STEP_ENTRIES_MAX)?;
-    if !outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))? {
-        return Ok(false);
+    if outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))?
+        .is_outbox_full()
+    {
+        return Ok(Admission::OutboxFull);
     }
     user.receipts_issued_seq = match entries.last() {
         Some(entry) if entries.len() == REPORT_STEP_ENTRIES_MAX => entry.seq,
         _ => user.delivered_seq,
     };
-    Ok(true)
+    Ok(Admission::Admitted)
 }
 
 /// Notifies the senders of entries that are about to be deleted. `removed` must be in ascending
 /// order. Entries that no device has acked are reported as *expired*, and their dedup entries are
 /// marked accordingly. Acked entries are reported as *delivered* unless they have already been
-/// reported. Returns false and writes nothing if the outbox is full.
+/// reported. Returns `OutboxFull` and writes nothing if the outbox is full.
 pub(crate) fn report_removed(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     removed: &[EntryHeader],
-) -> Result<bool, Error> {
+) -> Result<Admission, Error> {
     let undelivered = || {
         removed
             .iter()
@@ -94,19 +99,19 @@ pub(crate) fn report_removed(
     if user.removed {
         receipts.extend(group_receipts_for(undelivered(), true));
     }
-    if !outbox::enqueue_receipts(ctx, receipts)? {
-        return Ok(false);
+    if outbox::enqueue_receipts(ctx, receipts)?.is_outbox_full() {
+        return Ok(Admission::OutboxFull);
     }
     for entry in undelivered().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
         dedup::mark_expired(ctx, user_id, user.incarnation, entry)?;
     }
-    Ok(true)
+    Ok(Admission::Admitted)
 }
 
 /// Builds the receipts for a delivered prefix of the queue: a *delivered* watermark at each
 /// sender's last entry, plus the group receipts.
 fn delivered_receipts<'k>(
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader> + Clone,
 ) -> Vec<OutgoingReceipt> {
@@ -164,7 +169,7 @@ fn is_direct_message(entry: &EntryHeader) -> bool {
 
 /// Builds an *expired* receipt for each sender, listing exactly these entries.
 fn expired_receipts<'k>(
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader>,
 ) -> Vec<OutgoingReceipt> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
@@ -69,7 +69,7 @@ pub(crate) fn has_sender(envelope: &Envelope) -> bool {
 /// caused it. The caller must have ensured capacity, and stores `user`.
 pub(crate) fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     mut envelope: Envelope,
     ttl_ms: u64,
@@ -112,7 +112,7 @@ pub(crate) fn append(
 /// Loads the headers of up to `max` existing entries with seqs from `first` to `last`, inclusive.
 pub(crate) fn load_headers(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     first: u64,
     last: u64,
     max: usize,
@@ -150,10 +150,10 @@ pub(crate) fn load_headers(
 /// a direct message from that user. The caller stores `user`.
 pub(crate) fn redact_body(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     seq: u64,
-    author: Option<&str>,
+    author: Option<UserRef<'_>>,
     redact: impl FnOnce(&mut Envelope),
 ) -> Result<(), Error> {
     let key = Key::Entry(ctx.prefix(), user_id, seq);
@@ -162,7 +162,7 @@ pub(crate) fn redact_body(
     };
     let is_redactable = |message: &&mut Envelope| {
         let is_direct = message.group.is_empty() && message.to.is_empty();
-        author.is_none_or(|author| message.from == author && is_direct) && !message.is_redacted
+        author.is_none_or(|author| author == message.from && is_direct) && !message.is_redacted
     };
     let Some(envelope) = entry.envelope.as_mut().filter(is_redactable) else {
         return Ok(());
@@ -186,7 +186,7 @@ pub(crate) fn redact_body(
 /// Deletes entries. The caller stores `user`.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     removed: &[EntryHeader],
 ) -> Result<(), Error> {
@@ -208,7 +208,7 @@ pub(crate) fn remove(
 /// Returns the usage of a queue that is charged to `holder`.
 pub(crate) fn load_share(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     holder: UserHash,
 ) -> Result<QueueShare, Error> {
     let key = Key::QueueShare(ctx.prefix(), user_id, holder);
@@ -238,7 +238,7 @@ fn subtract_usage(
 /// Subtracts entries from the totals and from their senders' shares. The caller stores `user`.
 pub(crate) fn release_quota(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     released: &[EntryHeader],
 ) -> Result<(), Error> {

@@ -10,7 +10,7 @@
 //! sent yet, and the other devices see a skipped range. A queue is therefore full only if none of
 //! its entries has been acked.
 
-use roost_base::ids::UserHash;
+use roost_base::ids::{UserHash, UserRef};
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
@@ -80,7 +80,7 @@ impl Share {
 /// Frees capacity for another entry, if possible. The caller stores `user`.
 pub(crate) fn ensure_capacity(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     share: Share,
     bytes: u64,
@@ -109,18 +109,19 @@ pub(crate) fn ensure_capacity(
 }
 
 /// Like [`ensure_capacity`], for an entry that will not be resent. It may exceed the limits while
-/// other entries are being deleted. Returns whether it is counted, or `None` if it does not fit.
+/// other entries are being deleted. Any result but `Available` is final.
 pub(crate) fn ensure_capacity_without_retry(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     share: Share,
     bytes: u64,
-) -> Result<Option<bool>, Error> {
+) -> Result<Capacity, Error> {
     Ok(match ensure_capacity(ctx, user_id, user, share, bytes)? {
-        Capacity::Available { is_counted } => Some(is_counted),
-        Capacity::RetryLater => may_overfill(ctx, user, bytes).then_some(true),
-        Capacity::Exhausted(_) => None,
+        Capacity::RetryLater if may_overfill(ctx, user, bytes) => {
+            Capacity::Available { is_counted: true }
+        }
+        capacity => capacity,
     })
 }
 
@@ -170,7 +171,7 @@ fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShar
 /// Returns the reason why another entry does not fit, or `None` if it does.
 fn exceeded_limit(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     share: Share,
     bytes: u64,
@@ -189,7 +190,7 @@ fn exceeded_limit(
 /// Returns `None` if the receipts do not fit in the outbox.
 fn evict(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<Option<usize>, Error> {
     // A history can be full with a few large entries, and one page must not empty it.
@@ -207,7 +208,7 @@ fn evict(
     let Some(last) = oldest.last().map(|entry| entry.seq) else {
         return Ok(Some(0));
     };
-    if !delivery_tracking::report_removed(ctx, user_id, user, &oldest)? {
+    if delivery_tracking::report_removed(ctx, user_id, user, &oldest)?.is_outbox_full() {
         return Ok(None);
     }
     entries::remove(ctx, user_id, user, &oldest)?;
@@ -226,7 +227,7 @@ fn evict(
 /// stores `user`.
 pub(crate) fn move_to_history(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<usize, Error> {
     if user.history_window.is_none() || user.history_seq >= user.receipts_issued_seq {
@@ -253,7 +254,7 @@ pub(crate) fn move_to_history(
 
 fn evict_excess_history(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
     let mut evicted_count = 0;

@@ -3,12 +3,14 @@
 //! When a queue is due for expiry, a pass scans all of its entries. The pass runs in bounded steps
 //! and stores its progress in the user's row.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Expire, Outcome, User};
 
 use super::entries::EntryHeader;
 use super::{acks, cleanup_schedule, delivery_tracking, entries, history, receipt_inbox};
 use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::done;
+use crate::shard::engine::rejection::{done, partly_done};
+use crate::shard::engine::results::Progress;
 use crate::storage::Error;
 
 /// Maximum number of entries that one command scans, across all its users.
@@ -31,27 +33,27 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<
             has_more = true;
             break;
         }
-        has_more |= continue_pass(ctx, user_id, &mut budget)?;
+        has_more |= continue_pass(ctx, UserRef::new(user_id), &mut budget)? == Progress::More;
     }
-    Ok(done(has_more))
+    Ok(if has_more { partly_done() } else { done() })
 }
 
-/// Continues the pass over one user's queue. Returns true if entries remain to be scanned.
+/// Continues the pass over one user's queue. Returns `More` if entries remain to be scanned.
 fn continue_pass(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     budget: &mut usize,
-) -> Result<bool, Error> {
+) -> Result<Progress, Error> {
     // Reading the user's row also counts against the budget.
     *budget -= 1;
     if !ctx.owns(user_id) {
-        return Ok(false);
+        return Ok(Progress::Done);
     }
     let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
-        return Ok(false);
+        return Ok(Progress::Done);
     };
     if user.expiry_due_ms == 0 || user.expiry_due_ms > ctx.now() {
-        return Ok(false);
+        return Ok(Progress::Done);
     }
     let first = user.expiry_scan_seq.max(user.trimmable_seq) + 1;
     // Scan at least one entry. Otherwise the user on whom the budget runs out would make no
@@ -73,12 +75,12 @@ fn continue_pass(
     let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned_entries
         .into_iter()
         .partition(|entry| entry.expires_ms <= now && !is_unreported(entry));
-    if !delivery_tracking::report_removed(ctx, user_id, &user, &expired_entries)? {
+    if delivery_tracking::report_removed(ctx, user_id, &user, &expired_entries)?.is_outbox_full() {
         // Postpone this user so that a full outbox does not block the following users.
         let retry_ms = now.saturating_add(EXPIRY_RETRY_DELAY_MS);
         cleanup_schedule::set_expiry(ctx, user_id, &mut user, retry_ms);
         ctx.txn.put_user(user_id, user);
-        return Ok(false);
+        return Ok(Progress::Done);
     }
     user.expiry_scan_seq = last_seq;
     if let Some(window) = &mut user.history_window {
@@ -110,13 +112,17 @@ fn continue_pass(
         finish_pass(ctx, user_id, &mut user)?;
     }
     ctx.txn.put_user(user_id, user);
-    Ok(!is_complete)
+    Ok(if is_complete {
+        Progress::Done
+    } else {
+        Progress::More
+    })
 }
 
 /// Lowers the time of the next pass to the earliest time at which one of these entries is due.
 fn record_next_due(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     retained_entries: &[EntryHeader],
 ) {
@@ -136,7 +142,7 @@ fn record_next_due(
 /// Returns the time at which the expiry pass must next read an entry that has not expired.
 fn entry_due_ms(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     entry: &EntryHeader,
 ) -> u64 {
@@ -158,7 +164,7 @@ fn entry_due_ms(
 /// Advances `trimmable_seq` past the expired entries at the head of the queue.
 fn advance_head(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
     let head = entries::load_headers(ctx, user_id, user.trimmable_seq + 1, user.next_seq, 1)?;
@@ -173,7 +179,7 @@ fn advance_head(
 
 fn finish_pass(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
     let next_ms = user.expiry_next_ms;

@@ -11,6 +11,7 @@
 //!
 //! Edits, deletions, expiry and account removal treat these entries like any others.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{HistoryWindow, User};
 
 use super::cleanup_schedule;
@@ -21,13 +22,13 @@ use crate::shard::engine::apply_context::ApplyContext;
 const PASSES_PER_WINDOW: u64 = 16;
 
 /// Whether an account retains its delivered entries.
-pub(crate) fn is_enabled(ctx: &ApplyContext<'_, '_>, user_id: &str, user: &User) -> bool {
+pub(crate) fn is_enabled(ctx: &ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &User) -> bool {
     ctx.limits.history_ms > 0 && !devices::is_api_only(user_id, user)
 }
 
 /// Retains the entry or receipt that is about to be stored, if history is enabled. The caller
 /// stores `user`.
-pub(crate) fn retain_next(ctx: &mut ApplyContext<'_, '_>, user_id: &str, user: &mut User) {
+pub(crate) fn retain_next(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
     if is_enabled(ctx, user_id, user) && user.history_window.is_none() {
         user.history_window = Some(empty_window(user));
     }
@@ -50,7 +51,11 @@ pub(crate) fn is_outside_window(ctx: &ApplyContext<'_, '_>, stored_ms: u64) -> b
 }
 
 /// Returns the time of the pass that releases an entry or receipt that was stored at `stored_ms`.
-pub(crate) fn release_due_ms(ctx: &ApplyContext<'_, '_>, user_id: &str, stored_ms: u64) -> u64 {
+pub(crate) fn release_due_ms(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+    stored_ms: u64,
+) -> u64 {
     next_pass_ms(
         ctx,
         user_id,
@@ -73,8 +78,8 @@ fn empty_window(user: &User) -> HistoryWindow {
 }
 
 /// Rounds a time up to the user's next regular pass. The passes of different users are staggered.
-pub(crate) fn next_pass_ms(ctx: &ApplyContext<'_, '_>, user_id: &str, time_ms: u64) -> u64 {
+pub(crate) fn next_pass_ms(ctx: &ApplyContext<'_, '_>, user_id: UserRef<'_>, time_ms: u64) -> u64 {
     let interval_ms = (ctx.limits.history_ms / PASSES_PER_WINDOW).max(1);
-    let phase_ms = roost_base::ids::user_hash(user_id) % interval_ms;
+    let phase_ms = roost_base::ids::user_hash(user_id.as_str()) % interval_ms;
     time_ms.saturating_add((interval_ms + phase_ms - time_ms % interval_ms) % interval_ms)
 }

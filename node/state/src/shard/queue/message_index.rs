@@ -7,7 +7,7 @@
 //! also has an index row, keyed by the ref of the edited message.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserId, UserRef};
 use roost_proto::storage::Number;
 use roost_proto::v1::{Envelope, Relation};
 
@@ -50,7 +50,7 @@ impl IndexRefs {
 /// Indexes a new entry.
 pub(crate) fn insert(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     seq: u64,
     envelope: &Envelope,
 ) -> Result<(), Error> {
@@ -74,7 +74,7 @@ pub(crate) fn insert(
 /// later edit.
 pub(crate) fn remove(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     seq: u64,
     refs: &IndexRefs,
 ) -> Result<(), Error> {
@@ -97,7 +97,7 @@ pub(crate) fn remove(
 /// redacted.
 pub(crate) fn find(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     envelope: &Envelope,
     message_ref: u64,
 ) -> Result<Vec<u64>, Error> {

@@ -4,10 +4,11 @@
 //! the recipient's queue, and as a copy to the author's devices. Unlike their own, it passes a
 //! block.
 
-use roost_base::ids::UserId;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{DeleteMessage, Outcome};
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
+use super::eviction::Capacity;
 use super::{entries, eviction, notices, redaction};
 use crate::shard::accounts::settings;
 use crate::shard::engine::apply_context::ApplyContext;
@@ -21,8 +22,10 @@ pub(crate) fn delete_message(
     ctx: &mut ApplyContext<'_, '_>,
     DeleteMessage { from, to, seq }: &DeleteMessage,
 ) -> Result<Outcome, Error> {
-    let is_in_app = UserId::is_app_user(from) || UserId::is_service(from);
-    if !is_in_app || !UserId::is_app_user(to) {
+    let from = UserRef::new(from);
+    let to = UserRef::new(to);
+    let is_in_app = from.is_app_user() || from.is_service();
+    if !is_in_app || !to.is_app_user() {
         let reason = "only a message from an app user or service account can be deleted";
         return Ok(rejected(Code::Invalid, reason));
     }
@@ -33,20 +36,20 @@ pub(crate) fn delete_message(
     let mut account = settings::load(ctx, to)?;
     let hash = ctx
         .secret
-        .hash_u64("deletion", &[from.as_bytes(), &seq.to_be_bytes()]);
+        .hash_u64("deletion", &[from.as_str().as_bytes(), &seq.to_be_bytes()]);
     if account.last_deletion_hash == hash {
-        return Ok(done(false));
+        return Ok(done());
     }
     let incarnation = user.incarnation;
     let position = |seq| Some(Cursor { incarnation, seq });
     let envelope = Envelope {
         id: format!("deletion.{seq}"),
-        from: from.clone(),
+        from: from.to_owned(),
         kind: Kind::Text.into(),
         sent_at_ms: ctx.client_now(),
         relates_to: Some(Box::new(Reference {
             relation: Relation::Deletion.into(),
-            author: from.clone(),
+            author: from.to_owned(),
             message_ref: position(*seq),
         })),
         is_moderation: true,
@@ -58,7 +61,7 @@ pub(crate) fn delete_message(
     let share = redaction::moderator_share(ctx);
     let bytes = entries::entry_bytes(&envelope);
     let capacity = eviction::ensure_capacity_without_retry(ctx, to, &mut user, share, bytes)?;
-    let Some(is_counted) = capacity else {
+    let Capacity::Available { is_counted } = capacity else {
         ctx.txn.put_user(to, user);
         let reason = "too many deletions are waiting for this user";
         return Ok(rejected(Code::QueueFull, reason));
@@ -70,7 +73,7 @@ pub(crate) fn delete_message(
     ctx.txn.put_user(to, user);
     if from != to {
         let copy = Envelope {
-            to: to.clone(),
+            to: to.to_owned(),
             message_ref: position(entry_seq),
             ..envelope
         };
@@ -78,5 +81,5 @@ pub(crate) fn delete_message(
     }
     account.last_deletion_hash = hash;
     settings::put(ctx, to, &account);
-    Ok(done(false))
+    Ok(done())
 }

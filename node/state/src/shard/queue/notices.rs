@@ -2,6 +2,7 @@
 //! not have a sender, so they do not generate receipts.
 
 use prost::Message as _;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Device, User};
 use roost_proto::v1::{
     BlockNotice, Contact, ContactNotice, DeviceNotice, Envelope, Kind, LockNotice, Notice,
@@ -10,6 +11,7 @@ use roost_proto::v1::{
 
 use super::{entries, eviction};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::results::Disposition;
 use crate::storage::Error;
 
 /// Time to live of a notice.
@@ -28,7 +30,7 @@ pub(crate) enum DeviceChange {
 /// `user`.
 pub(crate) fn notify_device_change(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     device: &Device,
     change: DeviceChange,
@@ -48,7 +50,7 @@ pub(crate) fn notify_device_change(
 /// Notifies the user's devices of a contact list change. The caller stores `user`.
 pub(crate) fn notify_contact_change(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     contact: Contact,
     action: Subscription,
@@ -63,9 +65,9 @@ pub(crate) fn notify_contact_change(
 /// Notifies the user's devices that a peer was blocked or unblocked. The caller stores `user`.
 pub(crate) fn notify_block_change(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
-    peer: &str,
+    peer: UserRef<'_>,
     blocked: bool,
 ) -> Result<(), Error> {
     let notice = notice::Notice::BlockChanged(BlockNotice {
@@ -79,7 +81,7 @@ pub(crate) fn notify_block_change(
 /// caller stores `user`.
 pub(crate) fn notify_lock_change(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     by_device: u32,
     is_set: bool,
@@ -94,23 +96,23 @@ pub(crate) fn notify_lock_change(
     append(ctx, user_id, user, notice)
 }
 
-/// Notifies a user that a group member will not receive a message. Returns false if the user does
-/// not exist.
+/// Notifies a user that a group member will not receive a message. Returns `Dropped` if the user
+/// does not exist.
 pub(crate) fn notify_undelivered(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     undelivered: &UndeliveredNotice,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if !ctx.owns(user_id) {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let Some(mut user) = ctx.account(user_id)? else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     let notice = notice::Notice::Undelivered(undelivered.clone());
     append(ctx, user_id, &mut user, notice)?;
     ctx.txn.put_user(user_id, user);
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Wraps a notice in an envelope.
@@ -129,7 +131,7 @@ pub(crate) fn envelope(ctx: &ApplyContext<'_, '_>, notice: notice::Notice) -> En
 /// Appends a notice. It is dropped if it does not fit in the queue or the user has no devices.
 fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     notice: notice::Notice,
 ) -> Result<(), Error> {
@@ -142,7 +144,7 @@ fn append(
             change
                 .contact
                 .as_ref()
-                .map(|peer| ctx.user_hash(&peer.user))
+                .map(|peer| ctx.user_hash(UserRef::new(&peer.user)))
         }
         _ => None,
     };

@@ -2,7 +2,7 @@
 //!
 //! A mark is stored with the reader's rows and reported to the sender as a *read* watermark.
 
-use roost_base::ids::{UserHash, UserId};
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, MarkRead, MembershipRow, Outcome, ReadMarkRow};
 use roost_proto::v1::{Code, Range, Status};
@@ -22,10 +22,12 @@ const READ_MARKS_MAX: u64 = 100_000;
 
 /// Marks a conversation as read up to an entry that this device has acknowledged.
 pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<Outcome, Error> {
-    let Some((mut user, index)) = ctx.device(&read.user, read.device)? else {
+    let user_id = UserRef::new(&read.user);
+    let from = UserRef::new(&read.from);
+    let Some((mut user, index)) = ctx.device(user_id, read.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
-    if !UserId::is_valid(&read.from) {
+    if !from.is_valid() {
         return Ok(rejected(Code::Invalid, "malformed sender user id"));
     }
     let up_to = read.up_to.unwrap_or_default();
@@ -36,7 +38,7 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
         ));
     }
     if seq_gaps::is_foreign(&user.lost_seqs, user.next_seq - 1, up_to.seq) {
-        return Ok(done(false));
+        return Ok(done());
     }
     // The cursor in an ack response skips expired entries, so a read mark up to that cursor is also
     // valid.
@@ -47,42 +49,44 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
             "only entries that this device has acknowledged can be marked as read",
         ));
     }
-    let is_group = UserId::is_group(&read.from);
+    let is_group = from.is_group();
     let ref_seq = if is_group {
         read.message_ref.unwrap_or_default().seq
     } else {
         up_to.seq
     };
-    if push_eligibility::withdraw_alert(ctx, &mut user, &read.from, ref_seq) {
-        ctx.txn.put_user(&read.user, user.clone());
+    if push_eligibility::withdraw_alert(ctx, &mut user, from, ref_seq) {
+        ctx.txn.put_user(user_id, user.clone());
     }
     if is_group {
         return mark_group_read(ctx, read, acked_seq);
     }
-    let sender = ctx.user_hash(&read.from);
-    let mark = read_up_to(ctx, &read.user, sender)?;
+    let sender = ctx.user_hash(from);
+    let mark = read_up_to(ctx, user_id, sender)?;
     // *Read* implies *delivered*, so cap the read mark at `delivered_seq`. Any entries between that
     // seq and the cursor have expired.
     let up_to_seq = up_to.seq.min(user.delivered_seq);
     if up_to_seq <= mark.unwrap_or(0) {
-        return Ok(done(false));
+        return Ok(done());
     }
     if mark.is_none() && user.read_marks >= READ_MARKS_MAX {
         return Ok(rejected(Code::QueueFull, "too many read marks"));
     }
-    let receipt = outbox::watermark(&read.user, &user, Status::Read, up_to_seq);
-    if !outbox::enqueue_receipts(ctx, vec![(read.from.clone(), Content::Receipt(receipt))])? {
+    let receipt = outbox::watermark(user_id, &user, Status::Read, up_to_seq);
+    if outbox::enqueue_receipts(ctx, vec![(read.from.clone(), Content::Receipt(receipt))])?
+        .is_outbox_full()
+    {
         return Ok(outbox::overloaded());
     }
-    let key = Key::ReadMark(ctx.prefix(), &read.user, sender);
+    let key = Key::ReadMark(ctx.prefix(), user_id, sender);
     ctx.txn.put_row(&key, &ReadMarkRow { up_to_seq });
     if mark.is_none() {
         user.read_marks += 1;
         let usage = UserUsage::ReadMarks(user.read_marks);
         ctx.effects.users.push(usage);
     }
-    ctx.txn.put_user(&read.user, user);
-    Ok(done(false))
+    ctx.txn.put_user(user_id, user);
+    Ok(done())
 }
 
 /// Reports to a group how far this member has read its messages. A read mark also accepts the
@@ -92,7 +96,8 @@ fn mark_group_read(
     read: &MarkRead,
     acked_seq: u64,
 ) -> Result<Outcome, Error> {
-    let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
+    let from = UserRef::new(&read.from);
+    let key = Key::Membership(ctx.prefix(), UserRef::new(&read.user), from);
     let Some(mut membership): Option<MembershipRow> = ctx.txn.row(&key)? else {
         return Ok(rejected(
             Code::NotFound,
@@ -106,7 +111,7 @@ fn mark_group_read(
         if was_message_request && acked_seq >= membership.joined_at.unwrap_or_default().seq {
             ctx.txn.put_row(&key, &membership);
         }
-        return Ok(done(false));
+        return Ok(done());
     }
     let receipt = Content::GroupReceipt(GroupReceipt {
         incarnation: message_ref.incarnation,
@@ -117,29 +122,31 @@ fn mark_group_read(
         }),
         ..GroupReceipt::default()
     });
-    if !outbox::has_capacity_for_read_marks(ctx, &read.from)?
-        || !outbox::enqueue_receipts(ctx, vec![(read.from.clone(), receipt)])?
+    if !outbox::has_capacity_for_read_marks(ctx, from)?
+        || outbox::enqueue_receipts(ctx, vec![(read.from.clone(), receipt)])?.is_outbox_full()
     {
         return Ok(outbox::overloaded());
     }
     membership.read_seq = message_ref.seq;
     ctx.txn.put_row(&key, &membership);
-    Ok(done(false))
+    Ok(done())
 }
 
 /// Returns the current seq of the read mark that `read` would advance, or 0 if there is none. A
 /// group has no mark while it is a message request. This seq never decreases.
 pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<u64, Error> {
-    if ctx.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
+    let user_id = UserRef::new(&read.user);
+    let from = UserRef::new(&read.from);
+    if ctx.device(user_id, read.device)?.is_none() || !from.is_valid() {
         return Ok(0);
     }
-    if UserId::is_group(&read.from) {
-        let key = Key::Membership(ctx.prefix(), &read.user, &read.from);
+    if from.is_group() {
+        let key = Key::Membership(ctx.prefix(), user_id, from);
         let membership: Option<MembershipRow> = ctx.txn.row(&key)?;
         let accepted = membership.filter(|membership| !membership.is_message_request);
         return Ok(accepted.map_or(0, |membership| membership.read_seq));
     }
-    let read_seq = read_up_to(ctx, &read.user, ctx.user_hash(&read.from))?;
+    let read_seq = read_up_to(ctx, user_id, ctx.user_hash(from))?;
     Ok(read_seq.unwrap_or(0))
 }
 
@@ -147,7 +154,7 @@ pub(crate) fn current_mark(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> R
 /// mark.
 pub(crate) fn read_up_to(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     sender: UserHash,
 ) -> Result<Option<u64>, Error> {
     let mark: Option<ReadMarkRow> = ctx.txn.row(&Key::ReadMark(ctx.prefix(), user_id, sender))?;

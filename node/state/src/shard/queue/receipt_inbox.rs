@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use roost_base::ids::UserId;
+use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::{Number, Outcome, ReceiptAck, ReceiptRow, User};
 use roost_proto::v1::service_event::Event;
 use roost_proto::v1::{Code, Receipt};
@@ -24,6 +24,7 @@ use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::numbered_rows;
 use crate::shard::engine::outbox::is_watermark;
 use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::results::{Disposition, Progress, Update};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -39,14 +40,15 @@ const EVICT_ROWS_MAX: usize = 4096;
 
 /// Advances a device's receipt revision and deletes the rows that every device has acknowledged.
 pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Outcome, Error> {
-    let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
+    let user_id = UserRef::new(&ack.user);
+    let Some((mut user, index)) = ctx.device(user_id, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     if ack.revision >= user.next_revision {
         return Ok(rejected(Code::BadCursor, "no such receipt revision"));
     }
     if ack.revision <= user.devices[index].receipt_revision {
-        return Ok(done(false));
+        return Ok(done());
     }
     let trimmed_revision = if user.trimming {
         // A trim is still in progress, so rows that all devices acknowledged earlier might still
@@ -56,18 +58,18 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
         trimmable_revision(&user).unwrap_or_default()
     };
     user.devices[index].receipt_revision = ack.revision;
-    if !trim_from(ctx, &ack.user, &mut user, trimmed_revision)? {
-        cleanup_schedule::schedule_trim(ctx, &ack.user, &mut user);
+    if trim_from(ctx, user_id, &mut user, trimmed_revision)? == Progress::More {
+        cleanup_schedule::schedule_trim(ctx, user_id, &mut user);
     }
-    ctx.txn.put_user(&ack.user, user);
-    Ok(done(false))
+    ctx.txn.put_user(user_id, user);
+    Ok(done())
 }
 
 /// Moves the history window past a bounded number of old receipts, and schedules the pass that
 /// continues. The caller stores `user`.
 pub(crate) fn advance_history_window(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
     let Some(mut window) = user.history_window else {
@@ -90,36 +92,37 @@ pub(crate) fn advance_history_window(
 /// Starts deleting the rows that every device has acknowledged. The caller stores `user`.
 pub(crate) fn start_trim(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
 ) -> Result<(), Error> {
-    if !trim(ctx, user_id, user)? {
+    if trim(ctx, user_id, user)? == Progress::More {
         cleanup_schedule::schedule_trim(ctx, user_id, user);
     }
     Ok(())
 }
 
 /// Deletes a bounded number of rows that every device has acknowledged or that belong to a removed
-/// account. Returns true if no such rows remain.
+/// account. Returns `Done` if no such rows remain.
 pub(crate) fn trim(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
-) -> Result<bool, Error> {
+) -> Result<Progress, Error> {
     trim_from(ctx, user_id, user, 0)
 }
 
-/// Stores a receipt from any shard's outbox for a user. Returns false if the user does not exist.
+/// Stores a receipt from any shard's outbox for a user. Returns `Dropped` if the user does not
+/// exist.
 pub(crate) fn merge(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     receipt: &Receipt,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if !ctx.owns(user_id) || !UserId::is_valid(&receipt.peer) {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     let revision = user.next_revision;
     if devices::is_api_only(user_id, &user) {
@@ -131,10 +134,10 @@ pub(crate) fn merge(
         };
         service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt()))?;
         ctx.txn.put_user(user_id, user);
-        return Ok(true);
+        return Ok(Disposition::Applied);
     }
-    if !replace_watermark(ctx, user_id, &mut user, receipt)? {
-        return Ok(true);
+    if replace_watermark(ctx, user_id, &mut user, receipt)? == Update::Skipped {
+        return Ok(Disposition::Applied);
     }
     evict_oldest(ctx, user_id, &mut user, receipt_bytes(receipt))?;
     let receipt = Receipt {
@@ -153,20 +156,20 @@ pub(crate) fn merge(
     service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt.clone()))?;
     ctx.txn.put_user(user_id, user);
     ctx.emit_receipt(user_id, receipt);
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Prepares for a new receipt: deletes the previous row of its watermark, if any, and indexes the
-/// receipt that is no longer the newest. Returns false and writes nothing if the receipt is a
+/// receipt that is no longer the newest. Returns `Skipped` and writes nothing if the receipt is a
 /// watermark that does not advance. The caller stores `user`.
 fn replace_watermark(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     receipt: &Receipt,
-) -> Result<bool, Error> {
+) -> Result<Update, Error> {
     if user.receipt_bytes == 0 {
-        return Ok(true);
+        return Ok(Update::Applied);
     }
     let index = index_key(ctx, user_id, receipt);
     let mut newest = load_receipt(ctx, user_id, user.next_revision - 1)?;
@@ -186,7 +189,7 @@ fn replace_watermark(
     };
     if let Some(old) = previous {
         if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
-            return Ok(false);
+            return Ok(Update::Skipped);
         }
         // A receipt from an earlier incarnation refers to different messages, so its row is
         // retained until it is acknowledged.
@@ -200,12 +203,12 @@ fn replace_watermark(
         let number = newest.revision;
         ctx.txn.put_short_lived_row(&index, &Number { number })?;
     }
-    Ok(true)
+    Ok(Update::Applied)
 }
 
 fn load_receipt(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     revision: u64,
 ) -> Result<Option<Receipt>, Error> {
     let row: Option<ReceiptRow> = ctx
@@ -217,11 +220,11 @@ fn load_receipt(
 /// Returns the key of a watermark's index row, or `None` for other receipts.
 fn index_key<'k>(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &'k str,
+    user_id: UserRef<'k>,
     receipt: &Receipt,
 ) -> Option<Key<'k>> {
     is_watermark(receipt).then(|| {
-        let peer = ctx.user_hash(&receipt.peer);
+        let peer = ctx.user_hash(UserRef::new(&receipt.peer));
         Key::ReceiptIndex(ctx.prefix(), user_id, peer, receipt.status())
     })
 }
@@ -242,18 +245,22 @@ pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
 /// Rescanning that range would iterate over all of its tombstones.
 fn trim_from(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     trimmed_revision: u64,
-) -> Result<bool, Error> {
+) -> Result<Progress, Error> {
     let up_to = match trimmable_revision(user) {
         Some(revision) => revision,
         None if user.removed => user.next_revision,
-        None => return Ok(true),
+        None => return Ok(Progress::Done),
     };
     let revisions = trimmed_revision.saturating_add(1)..up_to.saturating_add(1);
     let rows = load_rows(ctx, user_id, revisions, TRIM_STEP_ROWS_MAX)?;
-    let is_done = rows.len() < TRIM_STEP_ROWS_MAX;
+    let progress = if rows.len() < TRIM_STEP_ROWS_MAX {
+        Progress::Done
+    } else {
+        Progress::More
+    };
     for (revision, row) in rows {
         delete_receipt(
             ctx,
@@ -263,7 +270,7 @@ fn trim_from(
             &row.receipt.unwrap_or_default(),
         )?;
     }
-    Ok(is_done)
+    Ok(progress)
 }
 
 /// Returns the highest revision that every device has acknowledged and that the history no longer
@@ -278,7 +285,7 @@ fn trimmable_revision(user: &User) -> Option<u64> {
 /// older than the maximum message lifetime. The caller stores `user`.
 fn evict_oldest(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     bytes: u64,
 ) -> Result<(), Error> {
@@ -314,7 +321,7 @@ fn evict_oldest(
 /// Loads up to `max` existing rows with these revisions.
 fn load_rows(
     ctx: &ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     revisions: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, ReceiptRow)>, Error> {
@@ -346,7 +353,7 @@ fn subtract_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Rec
 /// stores `user`.
 fn delete_receipt(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     revision: u64,
     receipt: &Receipt,

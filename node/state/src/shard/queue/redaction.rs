@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
+use roost_base::ids::UserRef;
 use roost_proto::storage::{GroupReceipts, SendItem, User};
 use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Kind, Reference, Relation};
 
@@ -11,6 +12,7 @@ use super::{entries, message_index};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
+use crate::shard::engine::results::Verdict;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -23,13 +25,13 @@ pub(crate) const MODERATOR: &str = "#moderator";
 
 /// Returns the part of a queue that is reserved for moderators' deletions.
 pub(crate) fn moderator_share(ctx: &ApplyContext<'_, '_>) -> Share {
-    Share::Reserved(ctx.user_hash(MODERATOR))
+    Share::Reserved(ctx.secret.user_hash(MODERATOR))
 }
 
 /// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
-pub(crate) fn authorize(from: &str, item: &SendItem) -> Result<(), Rejection> {
+pub(crate) fn authorize(from: UserRef<'_>, item: &SendItem) -> Result<(), Rejection> {
     match &item.relates_to {
-        Some(relates_to) if relates_to.redacts() && relates_to.author != from => {
+        Some(relates_to) if relates_to.redacts() && from != relates_to.author => {
             Err(not_author_error())
         }
         _ => Ok(()),
@@ -55,17 +57,17 @@ pub(crate) fn is_edit_for_former_owner(recipient: &User, item: &SendItem) -> boo
 /// days.
 pub(crate) fn authorize_in_group(
     ctx: &ApplyContext<'_, '_>,
-    (group, incarnation): (&str, u64),
+    (group, incarnation): (UserRef<'_>, u64),
     (sender, role): (u64, GroupRole),
     relates_to: Option<&Reference>,
-) -> Result<Result<(), Rejection>, Error> {
+) -> Result<Verdict, Error> {
     let Some(relates_to) = relates_to.filter(|relates_to| relates_to.redacts()) else {
-        return Ok(Ok(()));
+        return Ok(Verdict::Accepted(()));
     };
     let target = relates_to.message_ref.unwrap_or_default();
     // Devices would ignore such a deletion, although it would redact the queues.
     if ![0, incarnation].contains(&target.incarnation) {
-        return Ok(Err(not_author_error()));
+        return Ok(Verdict::Rejected(not_author_error()));
     }
     let receipts: Option<GroupReceipts> =
         ctx.txn
@@ -74,14 +76,18 @@ pub(crate) fn authorize_in_group(
     let is_allowed = receipts
         .is_some_and(|receipts| sender == receipts.sender && !receipts.is_deleted)
         || is_admin && relates_to.relation() == Relation::Deletion;
-    Ok(is_allowed.then_some(()).ok_or_else(not_author_error))
+    Ok(if is_allowed {
+        Verdict::Accepted(())
+    } else {
+        Verdict::Rejected(not_author_error())
+    })
 }
 
 /// Redacts the message that `envelope` edits or deletes, and its earlier edits, in a user's queue.
 /// If the user sent the message, deleting it also deletes its file. The caller stores `user`.
 pub(crate) fn redact(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     envelope: &Envelope,
 ) -> Result<(), Error> {
@@ -105,7 +111,7 @@ pub(crate) fn redact(
     if !is_direct && relates_to.relation() == Relation::Deletion {
         media::delete_for_message(ctx, user_id, envelope, message_ref.seq)?;
     }
-    let author = is_direct.then_some(&envelope.from[..]);
+    let author = is_direct.then_some(UserRef::new(&envelope.from));
     for seq in seqs {
         if seq > user.trimmable_seq {
             entries::redact_body(ctx, user_id, user, seq, author, |target| {

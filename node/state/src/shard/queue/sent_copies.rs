@@ -9,6 +9,7 @@
 //! A read mark reaches the other devices as a notice that is addressed like a copy, so the same
 //! rules apply.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::{MarkRead, MessageCopy, Outcome, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
@@ -16,17 +17,18 @@ use super::eviction::{Capacity, Share};
 use super::{delivery_tracking, entries, eviction, history, notices, read_marks, redaction};
 use crate::shard::accounts::{devices, media};
 use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::results::Disposition;
 use crate::storage::Error;
 
 /// Appends a copy to its sender's queue. A copy that does not fit is dropped and counted. Returns
-/// false if the sender's account or the sending device does not exist.
+/// `Dropped` if the sender's account or the sending device does not exist.
 pub(crate) fn accept(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     copy: &MessageCopy,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     let Some(envelope) = copy.envelope.clone().filter(|_| ctx.owns(user_id)) else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     // Device numbers are never reused, so a recreated account does not receive copies of the old
     // account's messages.
@@ -36,7 +38,7 @@ pub(crate) fn accept(
         ctx.device(user_id, envelope.device)?.map(|(user, _)| user)
     };
     let Some(mut user) = user else {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     };
     // Apply the redaction even if the copy has expired or does not fit.
     redaction::redact(ctx, user_id, &mut user, &envelope)?;
@@ -46,7 +48,7 @@ pub(crate) fn accept(
         append(ctx, user_id, &mut user, envelope, ttl_ms)?;
     }
     ctx.txn.put_user(user_id, user);
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Sets a read mark and notifies the user's other devices if it advanced.
@@ -65,7 +67,8 @@ pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Resu
 /// Notifies the other devices of a read mark. The notice is dropped if the queue is more than half
 /// full, so that it never displaces a message.
 fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Error> {
-    let Some((mut user, _)) = ctx.device(&read.user, read.device)? else {
+    let user_id = UserRef::new(&read.user);
+    let Some((mut user, _)) = ctx.device(user_id, read.device)? else {
         return Ok(());
     };
     let notice = notice::Notice::Read(ReadNotice {
@@ -78,21 +81,26 @@ fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &MarkRead) -> Result<(), Er
         to: read.from.clone(),
         ..notices::envelope(ctx, notice)
     };
-    if is_needed(ctx, &read.user, &user, &envelope)
+    if is_needed(ctx, user_id, &user, &envelope)
         && eviction::is_half_free(ctx, &user, entries::entry_bytes(&envelope))
     {
         let ttl_ms = notices::TTL_MS.max(ctx.limits.history_ms);
-        let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
+        let seq = entries::append(ctx, user_id, &mut user, envelope, ttl_ms, None)?;
         delivery_tracking::mark_newest_delivered(&mut user, seq);
-        eviction::move_to_history(ctx, &read.user, &mut user)?;
-        ctx.txn.put_user(&read.user, user);
+        eviction::move_to_history(ctx, user_id, &mut user)?;
+        ctx.txn.put_user(user_id, user);
     }
     Ok(())
 }
 
 /// Whether another device, or the history, needs a copy. A copy behind an undelivered message
 /// counts against the queue's limits, so the history gets it only while the queue is nearly empty.
-fn is_needed(ctx: &ApplyContext<'_, '_>, user_id: &str, user: &User, copy: &Envelope) -> bool {
+fn is_needed(
+    ctx: &ApplyContext<'_, '_>,
+    user_id: UserRef<'_>,
+    user: &User,
+    copy: &Envelope,
+) -> bool {
     // An edit replaces the text that it has just removed from the history.
     let is_redaction = copy
         .relates_to
@@ -107,17 +115,17 @@ fn is_needed(ctx: &ApplyContext<'_, '_>, user_id: &str, user: &User, copy: &Enve
 /// Appends the copy to the queue if it fits. The caller stores `user`.
 pub(crate) fn append(
     ctx: &mut ApplyContext<'_, '_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &mut User,
     envelope: Envelope,
     ttl_ms: u64,
 ) -> Result<(), Error> {
     let bytes = entries::entry_bytes(&envelope);
     // The author must not be able to keep a moderator's deletion out by using up their share.
-    let sender = ctx.user_hash(if envelope.is_moderation {
+    let sender = ctx.secret.user_hash(if envelope.is_moderation {
         redaction::MODERATOR
     } else {
-        user_id
+        user_id.as_str()
     });
     match eviction::ensure_capacity(ctx, user_id, user, Share::Sender(sender), bytes)? {
         Capacity::Available { is_counted } => {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::{InvalidId, UserId};
+use roost_base::ids::{InvalidId, UserId, UserRef};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccessListEntry, AccessListPage, AccountState, DeviceSummary, EphemeralRequest, FindUsers,
@@ -49,10 +49,10 @@ pub enum Error {
 pub fn account(
     reader: &Reader<'_>,
     secret: &ClusterSecret,
-    user: &str,
+    user: UserRef<'_>,
 ) -> Result<AccountState, Error> {
-    let user = UserId::parse(user)?;
-    let (row, account) = (reader.user(user.as_str())?, reader.account(user.as_str())?);
+    let user = UserId::parse(user.as_str())?;
+    let (row, account) = (reader.user(user.to_ref())?, reader.account(user.to_ref())?);
     let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
         let key = Key::FormerAccount(reader.prefix, secret.user_hash(user.as_str()));
         let tombstone: FormerAccount = value::get(reader.store, &key)?.unwrap_or_default();
@@ -70,7 +70,7 @@ pub fn account(
         predecessor_erased_ms: account.predecessor_erased_ms,
         devices: row.devices,
         has_registration_lock: !account.lock_hash.is_empty(),
-        blocked: reader.blocked(user.as_str())?,
+        blocked: reader.blocked(user.to_ref())?,
         suspended: row.suspended,
     })
 }
@@ -83,7 +83,7 @@ pub fn lookups(
     request: ReadLookupBudget,
     now_ms: u64,
 ) -> Result<LookupBudget, storage::Error> {
-    let user = &request.user;
+    let user = UserRef::new(&request.user);
     let mut state = LookupBudget {
         wait_ms: lookup_wait_ms(&reader.account(user)?, now_ms),
         new_recipients: Vec::new(),
@@ -94,9 +94,9 @@ pub fn lookups(
     let charged_peers: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
     let is_small_lookup = request.recipients.len() <= RELATED_PEERS_MAX;
     for peer in request.recipients {
-        let is_known = peer == *user
-            || charged_peers.contains(&lookup_hash(secret, user, &peer))
-            || is_small_lookup && reader.is_known_peer(secret, user, &peer)?;
+        let is_known = user == peer
+            || charged_peers.contains(&lookup_hash(secret, user, UserRef::new(&peer)))
+            || is_small_lookup && reader.is_known_peer(secret, user, UserRef::new(&peer))?;
         if !is_known {
             state.new_recipients.push(peer);
         }
@@ -152,10 +152,10 @@ pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<Acce
             UserId::parse(&request.after)?;
         }
         let limit = (request.limit as usize).min(ACCESS_LIST_PAGE_MAX);
-        reader.access_list(owner.as_str(), list, &request.after, limit)?
+        reader.access_list(owner.to_ref(), list, &request.after, limit)?
     } else {
         let user = UserId::parse(&request.only_user)?.to_string();
-        let number = reader.access(owner.as_str(), list, &user)?;
+        let number = reader.access(owner.to_ref(), list, UserRef::new(&user))?;
         number.map(|number| (user, number)).into_iter().collect()
     };
     let entries = rows.into_iter().map(|(user, number)| AccessListEntry {
@@ -173,7 +173,7 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
     if request.id.contains('\0') {
         return Ok(None);
     }
-    Ok(reader.media(user.as_str(), &request.id)?)
+    Ok(reader.media(user.to_ref(), &request.id)?)
 }
 
 /// Returns the members who were sent a file. If a recovery of this shard may have lost the record,
@@ -184,19 +184,25 @@ pub fn file_recipients(
     request: &ReadFileRecipients,
 ) -> Result<FileRecipients, Error> {
     let group = UserId::parse(&request.group)?;
-    let file = file_hash(secret, group.as_str(), &request.owner, &request.id);
+    let file = file_hash(
+        secret,
+        group.to_ref(),
+        UserRef::new(&request.owner),
+        &request.id,
+    );
     if let Some(record) = value::get(reader.store, &Key::FileRecipients(reader.prefix, file))? {
         return Ok(record);
     }
     let Some(gap) = reader
-        .user(group.as_str())?
+        .user(group.to_ref())?
         .and_then(|mut row| row.lost_seqs.pop())
     else {
         return Ok(FileRecipients::default());
     };
-    let members = reader.group(group.as_str())?.1.into_iter();
+    let members = reader.group(group.to_ref())?.1.into_iter();
     let members = members.filter(|(_, member)| member.added_at_seq <= gap.last);
-    let incarnations = members.map(|(_, member)| (recipient_hash(secret, &member.user), 0));
+    let incarnations =
+        members.map(|(_, member)| (recipient_hash(secret, UserRef::new(&member.user)), 0));
     Ok(FileRecipients {
         incarnations: incarnations.collect(),
         sent_ms: 0,
@@ -217,7 +223,11 @@ pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Er
 pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
     for user in request.users {
-        if is_listed(reader, &user, &request.requester)? {
+        if is_listed(
+            reader,
+            UserRef::new(&user),
+            UserRef::new(&request.requester),
+        )? {
             users.push(user);
         }
     }
@@ -234,7 +244,7 @@ pub fn published(
         UserId::parse(&request.requester)?,
     );
     let mut published = PublishedItems::default();
-    let Some(contact) = reader.contact(user.as_str(), requester.as_str())? else {
+    let Some(contact) = reader.contact(user.to_ref(), requester.to_ref())? else {
         return Ok(published);
     };
     if request.with_profile {
@@ -244,12 +254,12 @@ pub fn published(
     }
     let is_listing = request.topics.is_empty();
     let names = if is_listing {
-        reader.topics(user.as_str())?
+        reader.topics(user.to_ref())?
     } else {
         request.topics.clone()
     };
     for name in names {
-        let Some(row) = reader.topic(user.as_str(), &name)? else {
+        let Some(row) = reader.topic(user.to_ref(), &name)? else {
             continue;
         };
         let options = row.options.unwrap_or(TOPIC_DEFAULT);
@@ -264,7 +274,7 @@ pub fn published(
         let mut items = if is_listing {
             Vec::new()
         } else {
-            reader.items(user.as_str(), &name)?
+            reader.items(user.to_ref(), &name)?
         };
         items.retain(|(id, _)| request.items.is_empty() || request.items.contains(id));
         if request.items_max > 0 {
@@ -287,19 +297,19 @@ pub fn published(
 /// Returns a group with its members, or an empty group if the requester is not a member.
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     let (group, requester) = (UserId::parse(&request.group)?, &request.requester);
-    let (row, members) = reader.group(group.as_str())?;
+    let (row, members) = reader.group(group.to_ref())?;
     let members: Vec<_> = members
         .iter()
         .filter(|(_, row)| !(request.is_for_backend && UserId::is_phone_user(&row.user)))
         .map(|(_, row)| to_group_member(row))
         .collect();
     if !requester.is_empty() && !members.iter().any(|member| member.user == *requester)
-        || request.is_for_backend && !moderation::is_in_reach(group.as_str(), &row)
+        || request.is_for_backend && !moderation::is_in_reach(group.to_ref(), &row)
     {
         return Ok(Group::default());
     }
-    let mute_ends_ms = reader.access(group.as_str(), AccessList::Mutes, requester)?;
-    let Some(user) = reader.user(group.as_str())? else {
+    let mute_ends_ms = reader.access(group.to_ref(), AccessList::Mutes, UserRef::new(requester))?;
+    let Some(user) = reader.user(group.to_ref())? else {
         return Ok(Group::default());
     };
     Ok(Group {
@@ -307,7 +317,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
-        avatar_id: summarize_profile(reader.profile(group.as_str())?).avatar_id,
+        avatar_id: summarize_profile(reader.profile(group.to_ref())?).avatar_id,
         newest_seq: user.next_seq - 1,
         mute_ends_ms: mute_ends_ms.unwrap_or(0),
         ..Group::default()
@@ -324,8 +334,8 @@ pub fn message_receipts(
         UserId::parse(&request.group)?,
         UserId::parse(&request.requester)?,
     );
-    let receipts = reader.group_receipts(group.as_str(), request.seq)?;
-    let (_, members) = reader.group(group.as_str())?;
+    let receipts = reader.group_receipts(group.to_ref(), request.seq)?;
+    let (_, members) = reader.group(group.to_ref())?;
     let Some(receipts) = receipts else {
         return Ok(GroupReceipts::default());
     };
@@ -353,8 +363,8 @@ pub fn message_receipts(
 }
 
 /// Returns the groups that a user belongs to, without their members.
-pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
-    let groups = reader.memberships(UserId::parse(user)?.as_str())?;
+pub fn groups(reader: &Reader<'_>, user: UserRef<'_>) -> Result<GroupList, Error> {
+    let groups = reader.memberships(UserId::parse(user.as_str())?.to_ref())?;
     let groups = groups.into_iter().map(|(group, row)| Group {
         group,
         name: row.name,
@@ -367,12 +377,16 @@ pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
 }
 
 /// Returns the states of a user's chats.
-pub fn chat_states(reader: &Reader<'_>, user: &str) -> Result<ChatStates, Error> {
-    let chats = reader.chat_states(UserId::parse(user)?.as_str())?;
+pub fn chat_states(reader: &Reader<'_>, user: UserRef<'_>) -> Result<ChatStates, Error> {
+    let chats = reader.chat_states(UserId::parse(user.as_str())?.to_ref())?;
     Ok(ChatStates { chats })
 }
 
-fn is_listed(reader: &Reader<'_>, user: &str, requester: &str) -> Result<bool, storage::Error> {
+fn is_listed(
+    reader: &Reader<'_>,
+    user: UserRef<'_>,
+    requester: UserRef<'_>,
+) -> Result<bool, storage::Error> {
     let row = reader.user(user)?;
     let exists = row.is_some_and(|row| !row.removed && !row.devices.is_empty());
     Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, requester)?.is_some())
@@ -383,12 +397,12 @@ fn visible_profile(
     user: &UserId,
     requester: &UserId,
 ) -> Result<Profile, storage::Error> {
-    let profile = reader.profile(user.as_str())?;
+    let profile = reader.profile(user.to_ref())?;
     if user == requester {
         return Ok(profile);
     }
     if UserId::is_group(user.as_str()) {
-        let (row, members) = reader.group(user.as_str())?;
+        let (row, members) = reader.group(user.to_ref())?;
         let mut members = members.iter().map(|(_, member)| &member.user);
         return Ok(if members.any(|member| member == requester.as_str()) {
             Profile {
@@ -399,7 +413,7 @@ fn visible_profile(
             Profile::default()
         });
     }
-    let Some(contact) = reader.contact(user.as_str(), requester.as_str())? else {
+    let Some(contact) = reader.contact(user.to_ref(), requester.to_ref())? else {
         return Ok(Profile::default());
     };
     let visible_fields = if contact.is_listed || !profile.contacts_only {
@@ -409,7 +423,7 @@ fn visible_profile(
     };
     Ok(Profile {
         last_seen_ms: if contact.is_subscriber {
-            reader.account(user.as_str())?.last_seen_ms
+            reader.account(user.to_ref())?.last_seen_ms
         } else {
             0
         },
@@ -448,10 +462,10 @@ pub fn filter_ephemeral(
     mut request: EphemeralRequest,
     restricts_app_users: bool,
 ) -> Result<Option<EphemeralRequest>, storage::Error> {
-    let Some(contact) = reader.contact(to.as_str(), from.as_str())? else {
+    let Some(contact) = reader.contact(to.to_ref(), from.to_ref())? else {
         return Ok(None);
     };
-    if restricts_app_users && !reader.may_contact(from.as_str(), to.as_str())? {
+    if restricts_app_users && !reader.may_contact(from.to_ref(), to.to_ref())? {
         request.wants_presence = false;
         request.event.take_if(|ephemeral| {
             !matches!(

@@ -1,6 +1,7 @@
 //! Read access to contacts, profiles, topics and groups.
 
 use roost_base::auth::ClusterSecret;
+use roost_base::ids::UserRef;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
     AccessList, ChargedLookups, GroupReceipts, GroupRow, ItemRow, MemberRow, MembershipRow, Number,
@@ -19,7 +20,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn blocked(&self, user_id: &str) -> Result<Vec<String>, Error> {
+    pub fn blocked(&self, user_id: UserRef<'_>) -> Result<Vec<String>, Error> {
         let rows = self
             .store
             .scan(Column::State, keys::blocks_of(self.prefix, user_id));
@@ -38,7 +39,7 @@ impl Reader<'_> {
     /// Fails if the store fails or a row is corrupt.
     pub fn access_list(
         &self,
-        owner: &str,
+        owner: UserRef<'_>,
         list: AccessList,
         after: &str,
         limit: usize,
@@ -59,7 +60,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails.
-    pub fn may_contact(&self, from: &str, to: &str) -> Result<bool, Error> {
+    pub fn may_contact(&self, from: UserRef<'_>, to: UserRef<'_>) -> Result<bool, Error> {
         Ok(!peers::needs_permission(from, to)
             || self.access(to, AccessList::Peers, from)?.is_some())
     }
@@ -67,9 +68,9 @@ impl Reader<'_> {
     /// Returns the number that an access list stores for a user, if it has them.
     pub(super) fn access(
         &self,
-        owner: &str,
+        owner: UserRef<'_>,
         list: AccessList,
-        user: &str,
+        user: UserRef<'_>,
     ) -> Result<Option<u64>, Error> {
         let key = Key::Access(self.prefix, owner, list, user);
         Ok(value::get(self.store, &key)?.map(|Number { number }| number))
@@ -79,7 +80,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn contacts(&self, user_id: &str) -> Result<Vec<Contact>, Error> {
+    pub fn contacts(&self, user_id: UserRef<'_>) -> Result<Vec<Contact>, Error> {
         let rows = self
             .store
             .scan(Column::State, keys::contacts_of(self.prefix, user_id));
@@ -100,7 +101,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn chat_states(&self, user_id: &str) -> Result<Vec<ChatState>, Error> {
+    pub fn chat_states(&self, user_id: UserRef<'_>) -> Result<Vec<ChatState>, Error> {
         let range = keys::chat_states_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let rows = decode_rows(rows, usize::MAX, |key, bytes, value| {
@@ -120,7 +121,11 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn contact(&self, user_id: &str, other: &str) -> Result<Option<Contact>, Error> {
+    pub fn contact(
+        &self,
+        user_id: UserRef<'_>,
+        other: UserRef<'_>,
+    ) -> Result<Option<Contact>, Error> {
         let block = Key::Block(self.prefix, user_id, other);
         if self.store.get(Column::State, &block.bytes())?.is_some() {
             return Ok(None);
@@ -133,7 +138,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn lookups(&self, user_id: &str) -> Result<Vec<u64>, Error> {
+    pub fn lookups(&self, user_id: UserRef<'_>) -> Result<Vec<u64>, Error> {
         let row: Option<ChargedLookups> =
             value::get(self.store, &Key::Lookups(self.prefix, user_id))?;
         Ok(row.unwrap_or_default().recipient_hashes)
@@ -146,8 +151,8 @@ impl Reader<'_> {
     pub fn is_known_peer(
         &self,
         secret: &ClusterSecret,
-        user_id: &str,
-        peer: &str,
+        user_id: UserRef<'_>,
+        peer: UserRef<'_>,
     ) -> Result<bool, Error> {
         let contact = self.contact(user_id, peer)?.unwrap_or_default();
         if contact.is_subscribed || contact.is_subscriber || contact.is_pending_in {
@@ -155,8 +160,8 @@ impl Reader<'_> {
         }
         let range = keys::senders_of(
             self.prefix,
-            secret.user_hash(user_id),
-            secret.user_hash(peer),
+            secret.user_hash(user_id.as_str()),
+            secret.user_hash(peer.as_str()),
         );
         let first = self.store.scan(Column::State, range).next();
         Ok(first.transpose()?.is_some())
@@ -166,7 +171,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn profile(&self, user_id: &str) -> Result<Profile, Error> {
+    pub fn profile(&self, user_id: UserRef<'_>) -> Result<Profile, Error> {
         Ok(value::get(self.store, &Key::Profile(self.prefix, user_id))?.unwrap_or_default())
     }
 
@@ -174,7 +179,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn topic(&self, user_id: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
+    pub fn topic(&self, user_id: UserRef<'_>, topic: &str) -> Result<Option<TopicRow>, Error> {
         value::get(self.store, &Key::Topic(self.prefix, user_id, topic))
     }
 
@@ -182,7 +187,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn topics(&self, user_id: &str) -> Result<Vec<String>, Error> {
+    pub fn topics(&self, user_id: UserRef<'_>) -> Result<Vec<String>, Error> {
         let range = keys::topics_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let names = decode_rows(rows, usize::MAX, |key, _, _| {
@@ -199,7 +204,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn group(&self, user_id: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
+    pub fn group(&self, user_id: UserRef<'_>) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
         let (prefix, store) = (self.prefix, self.store);
         let row: GroupRow = value::get(store, &Key::Group(prefix, user_id))?.unwrap_or_default();
         let key = |number| Key::Member(prefix, user_id, number);
@@ -211,7 +216,11 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn group_receipts(&self, user_id: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
+    pub fn group_receipts(
+        &self,
+        user_id: UserRef<'_>,
+        seq: u64,
+    ) -> Result<Option<GroupReceipts>, Error> {
         value::get(self.store, &Key::GroupReceipts(self.prefix, user_id, seq))
     }
 
@@ -219,7 +228,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn memberships(&self, user_id: &str) -> Result<Vec<(String, MembershipRow)>, Error> {
+    pub fn memberships(&self, user_id: UserRef<'_>) -> Result<Vec<(String, MembershipRow)>, Error> {
         let range = keys::memberships_of(self.prefix, user_id);
         let rows = self.store.scan(Column::State, range);
         let groups = decode_rows(rows, usize::MAX, |key, bytes, value| {
@@ -236,7 +245,11 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn items(&self, user_id: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
+    pub fn items(
+        &self,
+        user_id: UserRef<'_>,
+        topic: &str,
+    ) -> Result<Vec<(String, ItemRow)>, Error> {
         let range = keys::items_of(self.prefix, user_id, topic);
         let rows = self.store.scan(Column::State, range);
         let items = decode_rows(rows, usize::MAX, |key, bytes, value| {

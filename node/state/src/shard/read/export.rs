@@ -7,6 +7,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use roost_base::ids::UserRef;
 use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
 use roost_proto::content::{Body, Content};
@@ -31,7 +32,7 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns a page of the user's data. The page is empty if the account does not exist.
 pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
-    export_page(reader, &request.user, &request.page_token)
+    export_page(reader, UserRef::new(&request.user), &request.page_token)
 }
 
 /// Returns a page of the user's bans and mutes in this shard's groups. They have no index, because
@@ -59,13 +60,14 @@ pub fn export_restrictions(
         {
             let Number { number } = value::decode("restriction", &key, value)?;
             page.rows.push(match list {
-                AccessList::Mutes => {
-                    json_row("mute", &json!({ "group": group, "ends_ms": number }))
-                }
-                AccessList::Bans => json_row("ban", &json!({ "group": group })),
+                AccessList::Mutes => json_row(
+                    "mute",
+                    &json!({ "group": group.as_str(), "ends_ms": number }),
+                ),
+                AccessList::Bans => json_row("ban", &json!({ "group": group.as_str() })),
                 AccessList::FormerMembers => json_row(
                     "former_membership",
-                    &json!({ "group": group, "left_ms": number }),
+                    &json!({ "group": group.as_str(), "left_ms": number }),
                 ),
                 AccessList::Peers | AccessList::Unspecified => continue,
             });
@@ -76,7 +78,7 @@ pub fn export_restrictions(
 
 fn export_page(
     reader: &Reader<'_>,
-    user_id: &str,
+    user_id: UserRef<'_>,
     from: &[u8],
 ) -> Result<UserExport, storage::Error> {
     let mut page = UserExport::default();
@@ -103,7 +105,7 @@ fn export_page(
 
 /// Converts a stored row to exported rows. Index rows are not exported.
 fn export_row(
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
     row: &UserRow,
 ) -> Result<Vec<ExportedRow>, storage::Error> {
@@ -149,9 +151,12 @@ fn export_row(
             vec![json_row("lookups", &json)]
         }
         Key::Block(_, _, blocked) => {
-            vec![json_row("blocked_user", &json!({ "user": blocked }))]
+            vec![json_row(
+                "blocked_user",
+                &json!({ "user": blocked.as_str() }),
+            )]
         }
-        Key::Access(_, _, _, peer) => vec![json_row("peer", &json!({ "user": peer }))],
+        Key::Access(_, _, _, peer) => vec![json_row("peer", &json!({ "user": peer.as_str() }))],
         Key::Contact(_, _, user) => {
             let contact: Contact = value::decode(row_kind, &row.key, value)?;
             vec![json_row("contact", &contact_json(user, &contact))]
@@ -159,7 +164,7 @@ fn export_row(
         Key::ChatState(_, _, chat) => {
             let state: ChatState = value::decode(row_kind, &row.key, value)?;
             let json = json!({
-                "chat": chat,
+                "chat": chat.as_str(),
                 "is_pinned": state.is_pinned(),
                 "is_muted": state.is_muted(),
                 "is_archived": state.is_archived(),
@@ -196,7 +201,7 @@ fn export_row(
         }
         Key::Membership(_, _, group) => {
             let row: MembershipRow = value::decode(row_kind, &row.key, value)?;
-            let json = json!({ "group": group, "name": row.name });
+            let json = json!({ "group": group.as_str(), "name": row.name });
             vec![json_row("group", &json)]
         }
         Key::Media(_, _, id) => {
@@ -305,9 +310,9 @@ fn json_row(kind: &str, json: &Value) -> ExportedRow {
     }
 }
 
-fn account_json(user_id: &str, user: &User) -> Value {
+fn account_json(user_id: UserRef<'_>, user: &User) -> Value {
     json!({
-        "user": user_id,
+        "user": user_id.as_str(),
         "incarnation": user.incarnation,
         "queued_entries": user.entries,
         "queued_bytes": user.bytes,
@@ -326,7 +331,7 @@ fn device_json(device: &Device) -> Value {
     })
 }
 
-fn contact_json(user: &str, contact: &Contact) -> Value {
+fn contact_json(user: UserRef<'_>, contact: &Contact) -> Value {
     let Contact {
         user: _,
         name,
@@ -338,7 +343,7 @@ fn contact_json(user: &str, contact: &Contact) -> Value {
         is_listed,
     } = contact;
     json!({
-        "user": user,
+        "user": user.as_str(),
         "name": name,
         "groups": groups,
         "is_subscribed": is_subscribed,
@@ -459,14 +464,17 @@ mod tests {
         };
         let mut txn = Txn::new(&store, STATE_PREFIX);
         machine.apply(&mut txn, &batch).unwrap();
-        let mark = Key::ReadMark(STATE_PREFIX, "bob", UserHash([0xab; 16]));
+        let mark = Key::ReadMark(STATE_PREFIX, UserRef::new("bob"), UserHash([0xab; 16]));
         txn.put_row(&mark, &ReadMarkRow { up_to_seq: 3 });
         store.write(WriteBatch(txn.into_ops())).unwrap();
         store
     }
 
     /// Returns all pages, and their rows as (kind, JSON).
-    fn export(store: &MemoryStore, user_id: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
+    fn export(
+        store: &MemoryStore,
+        user_id: UserRef<'_>,
+    ) -> (Vec<UserExport>, Vec<(String, Value)>) {
         let reader = Reader::new(store, STATE_PREFIX);
         let mut pages = vec![export_page(&reader, user_id, b"").unwrap()];
         while let Some(last) = pages.last().filter(|last| !last.next_page_token.is_empty()) {
@@ -481,7 +489,7 @@ mod tests {
     #[test]
     fn export_contains_everything_except_device_keys() {
         let store = store_with(vec![add("bob"), add("bobby"), messages("bob", 1..=2)]);
-        let (_, rows) = export(&store, "bob");
+        let (_, rows) = export(&store, UserRef::new("bob"));
         let kinds: Vec<&str> = rows.iter().map(|(kind, _)| kind.as_str()).collect();
         assert_eq!(
             kinds,
@@ -495,7 +503,7 @@ mod tests {
         assert_eq!(message["body_base64"], STANDARD.encode("ten bytes!"));
         assert_eq!(rows[4].1["sender_hash"], "ab".repeat(16));
         assert!(rows[1].1.get("key_hash").is_none());
-        assert_eq!(export(&store, "carol").1, []);
+        assert_eq!(export(&store, UserRef::new("carol")).1, []);
     }
 
     /// Pages are limited in size, and together they contain each row exactly once.
@@ -505,7 +513,7 @@ mod tests {
         let sends = (1..=count).step_by(100);
         let sends = sends.map(|first| messages("bob", first..=first + 99));
         let store = store_with(std::iter::once(add("bob")).chain(sends).collect());
-        let (pages, rows) = export(&store, "bob");
+        let (pages, rows) = export(&store, UserRef::new("bob"));
         assert_eq!(pages.len(), 3);
         assert!(pages.iter().all(|page| page.rows.len() <= EXPORT_ROWS_MAX));
         assert!(

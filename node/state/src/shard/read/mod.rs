@@ -10,7 +10,7 @@ use bytes::Bytes;
 pub use export::{EXPORT_ROWS_MAX, export, export_restrictions};
 pub use queue::{OLDEST_QUEUES_MAX, Slice};
 use roost_base::admission_policy::queue_count;
-use roost_base::ids::{DeviceId, ShardId, UserId};
+use roost_base::ids::{DeviceId, OutboxId, ShardId, UserId, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AccountSettings, AppliedState, FormerDevice, Inbound, InboundItem, Job, JobId, Media,
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn user(&self, user_id: &str) -> Result<Option<User>, Error> {
+    pub fn user(&self, user_id: UserRef<'_>) -> Result<Option<User>, Error> {
         value::get(self.store, &Key::User(self.prefix, user_id))
     }
 
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn account(&self, user_id: &str) -> Result<AccountSettings, Error> {
+    pub fn account(&self, user_id: UserRef<'_>) -> Result<AccountSettings, Error> {
         Ok(
             value::get(self.store, &Key::AccountSettings(self.prefix, user_id))?
                 .unwrap_or_default(),
@@ -86,7 +86,11 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn former_device(&self, user_id: &str, device: u32) -> Result<Option<FormerDevice>, Error> {
+    pub fn former_device(
+        &self,
+        user_id: UserRef<'_>,
+        device: u32,
+    ) -> Result<Option<FormerDevice>, Error> {
         let key = Key::FormerDevice(self.prefix, user_id, DeviceId(device));
         value::get(self.store, &key)
     }
@@ -95,7 +99,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn media(&self, user: &str, id: &str) -> Result<Option<Media>, Error> {
+    pub fn media(&self, user: UserRef<'_>, id: &str) -> Result<Option<Media>, Error> {
         value::get(self.store, &Key::Media(self.prefix, user, id))
     }
 
@@ -116,7 +120,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn media_page(&self, after: &mut Option<(String, String)>) -> Result<MediaPage, Error> {
-        let last = after.as_ref().map(|(user, id)| (&**user, &**id));
+        let last = after.as_ref().map(|(user, id)| (UserRef::new(user), &**id));
         let rows = self
             .store
             .scan(Column::State, keys::media(self.prefix, last));
@@ -169,7 +173,7 @@ impl<'a> Reader<'a> {
     /// Fails if the store fails or a row is corrupt.
     pub fn outbox(
         &self,
-        destination: ShardId,
+        destination: OutboxId,
         from_number: u64,
         max: usize,
         bytes_max: u64,
@@ -197,7 +201,7 @@ impl<'a> Reader<'a> {
     /// Fails if the store fails or a row is corrupt.
     pub fn next_inbound(
         &self,
-        (shard, destination): (ShardId, ShardId),
+        (shard, destination): (ShardId, OutboxId),
         from_number: u64,
         max: usize,
         bytes_max: u64,
@@ -219,7 +223,7 @@ impl<'a> Reader<'a> {
         let source = if destination.is_copy_outbox() {
             source.copy_outbox()
         } else {
-            source
+            source.receipt_outbox()
         };
         Ok(Some(Inbound {
             source: source.0,
@@ -232,7 +236,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or the row is corrupt.
-    pub fn outbox_head(&self, destination: ShardId) -> Result<OutboxHead, Error> {
+    pub fn outbox_head(&self, destination: OutboxId) -> Result<OutboxHead, Error> {
         let key = Key::OutboxHead(self.prefix, destination);
         Ok(value::get(self.store, &key)?.unwrap_or_default())
     }
@@ -241,7 +245,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
-    pub fn outbox_heads(&self) -> Result<Vec<(ShardId, OutboxHead)>, Error> {
+    pub fn outbox_heads(&self) -> Result<Vec<(OutboxId, OutboxHead)>, Error> {
         let range = keys::outbox_heads(self.prefix);
         let rows = self.store.scan(Column::State, range);
         let rows = decode_rows(rows, usize::MAX, |decoded_key, key, value| {
@@ -275,7 +279,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Vec<(u64, UserId)>, Error> {
         let mut range = keys::expiry_until(self.prefix, u64::MAX);
         if let Some((due_ms, user)) = after {
-            range.start = key_after(&Key::Expiry(self.prefix, *due_ms, user.as_str()));
+            range.start = key_after(&Key::Expiry(self.prefix, *due_ms, user.to_ref()));
         }
         let rows = self.store.scan(Column::State, range);
         let rows = decode_rows(rows, max, |decoded_key, key, _| {
@@ -295,7 +299,7 @@ impl<'a> Reader<'a> {
     pub fn pending_trims(&self, after: Option<&UserId>, max: usize) -> Result<Vec<UserId>, Error> {
         let mut range = keys::trims(self.prefix);
         if let Some(user) = after {
-            range.start = key_after(&Key::Trim(self.prefix, user.as_str()));
+            range.start = key_after(&Key::Trim(self.prefix, user.to_ref()));
         }
         self.scan_user_ids(range, max)
     }
@@ -328,7 +332,7 @@ impl<'a> Reader<'a> {
     /// [position](UserRow::position). An empty position starts at the beginning.
     pub fn rows_of_user(
         &self,
-        user_id: &str,
+        user_id: UserRef<'_>,
         from: &[u8],
     ) -> impl Iterator<Item = Result<UserRow, Error>> + use<'a> {
         let Self { store, prefix } = *self;
@@ -422,7 +426,7 @@ fn key_after(key: &Key<'_>) -> Bytes {
 fn user_id_from_key(key: &[u8]) -> Result<Option<UserId>, Error> {
     Ok(match Key::decode(Column::State, key)? {
         Key::User(_, user) | Key::Trim(_, user) | Key::Expiry(_, _, user) => {
-            UserId::parse(user).ok()
+            UserId::parse(user.as_str()).ok()
         }
         _ => None,
     })

@@ -3,7 +3,7 @@
 //! The user's row determines which entries are visible: entries at or below `trimmable_seq` count
 //! as deleted, even if their rows still exist.
 
-use roost_base::ids::DeviceId;
+use roost_base::ids::{DeviceId, UserRef};
 use roost_proto::storage::{Device, Entry, ReceiptRow};
 use roost_proto::v1::{Kind, Range, Receipt, Receipts};
 
@@ -52,7 +52,7 @@ impl Reader<'_> {
     /// Fails if the store fails or a row is corrupt.
     pub fn entries(
         &self,
-        user_id: &str,
+        user_id: UserRef<'_>,
         from_seq: u64,
         entries_max: usize,
         bytes_max: u64,
@@ -77,7 +77,7 @@ impl Reader<'_> {
 
     fn read_slice(
         &self,
-        user_id: &str,
+        user_id: UserRef<'_>,
         from_seq: u64,
         entries_max: usize,
         bytes_max: u64,
@@ -126,7 +126,7 @@ impl Reader<'_> {
     /// Fails if the store fails or a row is corrupt.
     pub fn receipts(
         &self,
-        user_id: &str,
+        user_id: UserRef<'_>,
         after_revision: u64,
         max: usize,
         bytes_max: u64,
@@ -186,8 +186,8 @@ impl Reader<'_> {
     pub fn oldest_accepted_ms(&self) -> Result<Option<u64>, Error> {
         let mut oldest: Option<u64> = None;
         for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
-            let first = self.user(user.as_str())?.map_or(0, |row| row.history_seq) + 1;
-            for (_, entry) in self.entries(user.as_str(), first, 1, u64::MAX)?.entries {
+            let first = self.user(user.to_ref())?.map_or(0, |row| row.history_seq) + 1;
+            for (_, entry) in self.entries(user.to_ref(), first, 1, u64::MAX)?.entries {
                 let accepted_ms = entry.accepted_ms;
                 oldest = Some(oldest.map_or(accepted_ms, |oldest_ms| oldest_ms.min(accepted_ms)));
             }

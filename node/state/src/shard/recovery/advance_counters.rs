@@ -98,7 +98,7 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
     };
     txn.put_hot(&key, applied);
     let outboxes = (0..shards).map(ShardId);
-    for outbox in outboxes.flat_map(|shard| [shard, shard.copy_outbox()]) {
+    for outbox in outboxes.flat_map(|shard| [shard.receipt_outbox(), shard.copy_outbox()]) {
         let key = Key::OutboxHead(prefix, outbox);
         let mut head: OutboxHead = txn.hot(&key)?.unwrap_or_default();
         head.next_number = head.next_number.max(1) + distance;

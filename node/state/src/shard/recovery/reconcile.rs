@@ -17,7 +17,7 @@
 //! view of that state through the outbox. The rolled-back shard sends its view to all shards, and
 //! every other shard sends its view to the rolled-back shard.
 
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     AppliedState, GroupResponse, Job, JobId, OutboxItem, Reconciliation, User, job,
@@ -26,6 +26,7 @@ use roost_proto::v1::Contact;
 
 use super::seq_gaps::Leap;
 use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::results::Disposition;
 use crate::shard::engine::txn::Txn;
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::group_state::GroupState;
@@ -67,13 +68,13 @@ pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut AppliedState, le
 }
 
 /// Schedules reconciliation with a recovered shard. If a scan is already in progress, it restarts
-/// with that shard included. Returns false if the shard does not exist.
+/// with that shard included. Returns `Dropped` if the shard does not exist.
 pub(crate) fn start_for_shard(
     ctx: &mut ApplyContext<'_, '_>,
     recovered_shard: u32,
-) -> Result<bool, Error> {
+) -> Result<Disposition, Error> {
     if recovered_shard >= ctx.shards() {
-        return Ok(false);
+        return Ok(Disposition::Dropped);
     }
     let mut scan = Reconciliation {
         shards: vec![recovered_shard],
@@ -92,7 +93,7 @@ pub(crate) fn start_for_shard(
         timers::remove(ctx, id);
     }
     schedule(ctx, ctx.now(), scan);
-    Ok(true)
+    Ok(Disposition::Applied)
 }
 
 /// Runs job `id` by scanning the next batch of users. The job's row has already been deleted.
@@ -113,9 +114,9 @@ pub(crate) fn run(
             return Ok(());
         };
         let result = if user.is_group {
-            reconcile_group(ctx, &scan, &user_id, user)?
+            reconcile_group(ctx, &scan, UserRef::new(&user_id), user)?
         } else {
-            reconcile_account(ctx, &scan, &user_id, &user)?
+            reconcile_account(ctx, &scan, UserRef::new(&user_id), &user)?
         };
         let Some(rows_read) = result else {
             schedule(ctx, ctx.now().saturating_add(RESUME_DELAY_MS), scan);
@@ -166,12 +167,12 @@ fn next_user(ctx: &ApplyContext<'_, '_>, after: &str) -> Result<Option<(String, 
 fn reconcile_group(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: User,
 ) -> Result<Option<usize>, Error> {
     let group = GroupState::load(ctx, user_id, user)?;
     let mut members = group.recipients(|_| true);
-    members.retain(|member| includes_shard(scan, ctx.shard_of(&member.user)));
+    members.retain(|member| includes_shard(scan, ctx.shard_of(UserRef::new(&member.user))));
     if has_backlog(ctx, members.iter().map(|member| &member.user))? {
         return Ok(None);
     }
@@ -183,7 +184,7 @@ fn reconcile_group(
 fn reconcile_account(
     ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
-    user_id: &str,
+    user_id: UserRef<'_>,
     user: &User,
 ) -> Result<Option<usize>, Error> {
     if user.removed {
@@ -194,11 +195,11 @@ fn reconcile_account(
         load_contacts(ctx, user_id)?,
     );
     let rows_read = groups.len() + contacts.len();
-    groups.retain(|(group, _)| includes_shard(scan, ctx.shard_of(group)));
+    groups.retain(|(group, _)| includes_shard(scan, ctx.shard_of(UserRef::new(group))));
     contacts.retain(|entry| {
         entry.is_subscribed || entry.is_subscriber || entry.is_pending_out || entry.is_pending_in
     });
-    contacts.retain(|entry| includes_shard(scan, ctx.shard_of(&entry.user)));
+    contacts.retain(|entry| includes_shard(scan, ctx.shard_of(UserRef::new(&entry.user))));
     let peers = groups.iter().map(|(group, _)| group);
     if has_backlog(ctx, peers.chain(contacts.iter().map(|entry| &entry.user)))? {
         return Ok(None);
@@ -211,18 +212,24 @@ fn reconcile_account(
         };
         (group, Content::GroupResponse(response))
     });
-    let is_enqueued = outbox::enqueue_receipts(ctx, responses.collect())?;
-    debug_assert!(is_enqueued, "group responses always fit in the outbox");
+    let admission = outbox::enqueue_receipts(ctx, responses.collect())?;
+    debug_assert!(
+        !admission.is_outbox_full(),
+        "group responses always fit in the outbox"
+    );
     for mut contact in contacts {
         let to = std::mem::replace(&mut contact.user, user_id.to_owned());
-        let (shard, content) = (ctx.shard_of(&to), Some(Content::ContactCheck(contact)));
+        let (shard, content) = (
+            ctx.shard_of(UserRef::new(&to)),
+            Some(Content::ContactCheck(contact)),
+        );
         outbox::enqueue_item(ctx, shard, OutboxItem { to, content })?;
     }
     Ok(Some(rows_read))
 }
 
 /// Loads a user's contacts without the names and groups that the user assigned to them.
-fn load_contacts(ctx: &ApplyContext<'_, '_>, user_id: &str) -> Result<Vec<Contact>, Error> {
+fn load_contacts(ctx: &ApplyContext<'_, '_>, user_id: UserRef<'_>) -> Result<Vec<Contact>, Error> {
     let mut contacts = Vec::new();
     for row in ctx.txn.scan(keys::contacts_of(ctx.prefix(), user_id)) {
         let (key, bytes) = row?;
@@ -247,7 +254,7 @@ fn has_backlog<'a>(
     users: impl Iterator<Item = &'a String>,
 ) -> Result<bool, Error> {
     for user in users {
-        if outbox::backlog(ctx, ctx.shard_of(user))? >= BACKLOG_ROWS_MAX {
+        if outbox::backlog(ctx, ctx.shard_of(UserRef::new(user)))? >= BACKLOG_ROWS_MAX {
             return Ok(true);
         }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::{AppliedState, InheritedRows, Job, User, job};
 
 use crate::shard::engine::apply_context::subtract;
@@ -287,8 +287,8 @@ impl SplitCopy {
         })
     }
 
-    fn half_of_user(&self, user: &str) -> Half {
-        if ShardId::of_str(user, self.child.0 + 1) == self.child {
+    fn half_of_user(&self, user: UserRef<'_>) -> Half {
+        if ShardId::of_str(user.as_str(), self.child.0 + 1) == self.child {
             Half::Child
         } else {
             Half::Parent
@@ -332,14 +332,14 @@ impl Totals {
 }
 
 /// Returns the user that a job belongs to, or `None` if both halves must run it.
-fn user_of_job(job: &job::Job) -> Option<&str> {
+fn user_of_job(job: &job::Job) -> Option<UserRef<'_>> {
     match job {
-        job::Job::SendPin(pin) => Some(&pin.user),
-        job::Job::SendPush(push) => Some(&push.user),
+        job::Job::SendPin(pin) => Some(UserRef::new(&pin.user)),
+        job::Job::SendPush(push) => Some(UserRef::new(&push.user)),
         job::Job::RemoveIdleDevices(user)
         | job::Job::MaintainGroup(user)
         | job::Job::ExpireFiles(user)
-        | job::Job::CallWebhook(user) => Some(user),
+        | job::Job::CallWebhook(user) => Some(UserRef::new(user)),
         job::Job::ExpireSignUp(_)
         | job::Job::ExpireFileRecipients(_)
         | job::Job::ForgetUpload(_)

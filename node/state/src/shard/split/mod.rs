@@ -17,7 +17,7 @@ mod copy;
 
 pub use copy::SplitCopy;
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::ShardId;
+use roost_base::ids::{OutboxId, ShardId};
 use roost_proto::storage::{
     AppliedState, Job, Moved, OutboxHead, OutboxRow, Outcome, Split, job, outcome,
 };
@@ -39,7 +39,7 @@ pub(crate) fn request(ctx: &mut ApplyContext<'_, '_>, split: &Split) -> Outcome 
     if child.0 == ctx.shards() {
         ctx.effects.split = Some(child);
     }
-    done(false)
+    done()
 }
 
 /// Returns the outcome of a command whose sender and this shard disagree on the shard count.
@@ -68,13 +68,15 @@ pub(crate) fn learn_count(ctx: &mut ApplyContext<'_, '_>, shards: u32) -> Result
 
 /// Increments the shard count, and extends all work that is pending for the new shard's parent to
 /// the new shard. Returns the new outboxes that have rows. The caller stores `applied`.
-fn add_shard(txn: &mut Txn<'_>, applied: &mut AppliedState) -> Result<Vec<ShardId>, Error> {
+fn add_shard(txn: &mut Txn<'_>, applied: &mut AppliedState) -> Result<Vec<OutboxId>, Error> {
     let child = ShardId(applied.shards);
     let parent = child.or_ancestor(applied.shards);
     applied.shards += 1;
     extend_reconciliation(txn, applied, parent, child)?;
     let (prefix, mut pending) = (txn.prefix(), Vec::new());
-    for (from, to) in [(parent, child), (parent.copy_outbox(), child.copy_outbox())] {
+    for outbox_of in [ShardId::receipt_outbox, ShardId::copy_outbox] {
+        let from = outbox_of(parent);
+        let to = outbox_of(child);
         let Some(mut head) = txn.hot::<OutboxHead>(&Key::OutboxHead(prefix, from))? else {
             continue;
         };

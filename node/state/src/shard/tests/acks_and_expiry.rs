@@ -99,7 +99,10 @@ fn expired_entries_are_reported_once_and_skipped() {
         [expired("alice", &[(2, 3), (5, 5)])]
     );
     assert_eq!(shard.send_one("alice", "bob", item(2)), Ok(Status::Expired));
-    let slice = shard.reader().entries("bob", 1, 10, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("bob".into(), 1, 10, u64::MAX)
+        .unwrap();
     assert_eq!(shard.seqs("bob"), [1, 4]);
     assert_eq!(
         slice.skipped,

@@ -38,7 +38,10 @@ fn device_receives_all_messages_sent_after_recovery() {
     let expected_seqs: Vec<u64> = (first..first + 100).collect();
     assert_eq!(shard.ack("bob", 1, 51), Ok((first - 1, false)));
     assert_eq!(shard.seqs("bob"), expected_seqs);
-    let slice = shard.reader().entries("bob", 52, 1, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("bob".into(), 52, 1, u64::MAX)
+        .unwrap();
     let skipped = Range {
         first: 52,
         last: first - 1,
@@ -215,7 +218,7 @@ fn devices_are_notified_of_lost_receipts() {
     shard.relay_outbox();
     shard.renumber();
     let read = |shard: &Shard, after| {
-        let receipts = shard.reader().receipts("alice", after, 99, u64::MAX);
+        let receipts = shard.reader().receipts("alice".into(), after, 99, u64::MAX);
         let receipts = receipts.unwrap();
         let revisions = receipts.receipts.iter().map(|receipt| receipt.revision);
         (receipts.missed_up_to, revisions.collect::<Vec<_>>())

@@ -154,7 +154,7 @@ fn only_service_accounts_manage_app_groups() {
         assert_eq!(shard.execute(manage(TEAM, add)), Ok(false));
         shard.drain_outbox();
     }
-    let (_, members) = shard.reader().group(TEAM).unwrap();
+    let (_, members) = shard.reader().group(TEAM.into()).unwrap();
     let members: Vec<_> = members
         .iter()
         .map(|(_, row)| (&row.user[..], row.role()))

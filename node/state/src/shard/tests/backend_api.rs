@@ -1,6 +1,7 @@
 //! The rules that an app's backend imposes: pairs, moderation, sign-out and events.
 
 use prost::Message as _;
+use roost_base::ids::UserRef;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::moderation::Action::{DeleteGroup, DeleteMessage, Restrict};
@@ -96,14 +97,16 @@ fn allow_pair(shard: &mut Shard, first: &str, second: &str) {
 }
 
 fn list(shard: &Shard, owner: &str, list: AccessList) -> Vec<String> {
-    let rows = shard.reader().access_list(owner, list, "", usize::MAX);
+    let rows = shard
+        .reader()
+        .access_list(UserRef::new(owner), list, "", usize::MAX);
     rows.unwrap().into_iter().map(|(user, _)| user).collect()
 }
 
 fn events(shard: &Shard) -> Vec<Event> {
     let entries = shard
         .reader()
-        .entries(SHOP, 1, usize::MAX, u64::MAX)
+        .entries(SHOP.into(), 1, usize::MAX, u64::MAX)
         .unwrap()
         .entries;
     let notices = entries
@@ -159,7 +162,7 @@ fn restriction_covers_typing_and_subscription_requests() {
             }),
         );
         assert_eq!(
-            shard.reader().contacts(ANN).unwrap().len(),
+            shard.reader().contacts(ANN.into()).unwrap().len(),
             usize::from(is_allowed)
         );
         allow_pair(&mut shard, ANN, EVE);
@@ -329,9 +332,9 @@ fn backend_moderates_an_app_users_group_but_not_its_phone_users() {
         &mut shard,
         in_group(FORUM, ANN, Action::Edit(adding(&[EVE]))),
     );
-    assert_eq!(shard.reader().group(FORUM).unwrap().1.len(), 2);
+    assert_eq!(shard.reader().group(FORUM.into()).unwrap().1.len(), 2);
     run(&mut shard, moderate_in(FORUM, DeleteGroup(true)));
-    let (_, members) = shard.reader().group(FORUM).unwrap();
+    let (_, members) = shard.reader().group(FORUM.into()).unwrap();
     assert!(matches!(&members[..], [(_, member)] if member.user == PHONE));
 }
 
@@ -345,7 +348,7 @@ fn ban_outlasts_the_account_and_the_last_member() {
     }
     run(&mut shard, add_user(EVE, None));
     run(&mut shard, edit(adding(&[EVE])));
-    assert_eq!(shard.reader().group(TEAM).unwrap().1, []);
+    assert_eq!(shard.reader().group(TEAM.into()).unwrap().1, []);
     run(&mut shard, restrict(AccessList::Bans, EVE, false));
     run(&mut shard, edit(adding(&[EVE])));
     assert_eq!(shard.send_one(EVE, TEAM, item(2)), Ok(Status::Accepted));
@@ -399,8 +402,8 @@ fn deleted_group_leaves_no_members_or_mutes() {
     let mut shard = restricted_app();
     run(&mut shard, restrict(AccessList::Mutes, EVE, true));
     run(&mut shard, moderate(DeleteGroup(true)));
-    assert_eq!(shard.reader().user(TEAM).unwrap(), None);
-    assert_eq!(shard.reader().memberships(ANN).unwrap(), []);
+    assert_eq!(shard.reader().user(TEAM.into()).unwrap(), None);
+    assert_eq!(shard.reader().memberships(ANN.into()).unwrap(), []);
     assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
     let mut removal = GroupEdit::default();
     removal.remove.push(EVE.into());
@@ -546,7 +549,7 @@ fn deletion_reaches_those_who_have_left_until_they_are_forgotten() {
         shard.advance_days(31);
         shard.run_jobs();
         assert!(list(&shard, FORUM, AccessList::FormerMembers).is_empty());
-        let exists = shard.reader().user(FORUM).unwrap().is_some();
+        let exists = shard.reader().user(FORUM.into()).unwrap().is_some();
         assert_eq!(exists, removals.len() == 1);
     }
 }

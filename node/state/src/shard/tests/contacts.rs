@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use prost::Message as _;
+use roost_base::ids::UserRef;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{SetBlocked, SetContact, SetProfile, Subscribe};
@@ -37,12 +38,19 @@ fn set_contact(user: &str, peer: &str, removed: bool) -> Command {
 }
 
 fn contact(shard: &Shard, user: &str, peer: &str) -> Contact {
-    shard.reader().contact(user, peer).unwrap().unwrap()
+    shard
+        .reader()
+        .contact(UserRef::new(user), UserRef::new(peer))
+        .unwrap()
+        .unwrap()
 }
 
 /// Returns Alice's subscription actions, as reported to Bob's devices.
 fn notices_to_bob(shard: &Shard) -> Vec<Subscription> {
-    let slice = shard.reader().entries("bob", 1, 99, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("bob".into(), 1, 99, u64::MAX)
+        .unwrap();
     let notices = slice.entries.into_iter().map(|(_, entry)| {
         let notice = Notice::decode(entry.envelope.unwrap().body).unwrap();
         match notice.notice.unwrap() {
@@ -102,7 +110,7 @@ fn users_subscribe_to_each_other() {
         ..Contact::default()
     };
     assert_eq!(contact(&shard, "bob", "alice"), listed_only);
-    let row = shard.reader().account("alice").unwrap();
+    let row = shard.reader().account("alice".into()).unwrap();
     assert_eq!((row.contacts, row.subscription_requests), (0, 0));
 }
 
@@ -144,8 +152,14 @@ fn blocked_user_cannot_subscribe() {
         .execute(subscription("alice", "bob", Subscription::Subscribe))
         .unwrap();
     shard.relay_outbox();
-    assert_eq!(shard.reader().contacts("bob").unwrap(), []);
-    assert_eq!(shard.reader().contact("bob", "alice").unwrap(), None);
+    assert_eq!(shard.reader().contacts("bob".into()).unwrap(), []);
+    assert_eq!(
+        shard
+            .reader()
+            .contact("bob".into(), "alice".into())
+            .unwrap(),
+        None
+    );
     for peer in ["bob", "", "with\0nul"] {
         let result = shard.execute(subscription("bob", peer, Subscription::Subscribe));
         assert_eq!(result, Err(Code::Invalid), "{peer:?}");
@@ -188,7 +202,7 @@ fn sets_and_clears_profile() {
             profile: Some(profile.clone()),
         };
         assert_eq!(shard.execute(Command::SetProfile(set_profile)), Ok(false));
-        assert_eq!(shard.reader().profile("bob").unwrap(), profile);
+        assert_eq!(shard.reader().profile("bob".into()).unwrap(), profile);
     }
 }
 
@@ -216,7 +230,7 @@ proptest! {
                 prop_assert!(!(one.is_subscribed && one.is_pending_out));
             }
             for (user, contact) in [("alice", &alice), ("bob", &bob)] {
-                let row = shard.reader().account(user).unwrap();
+                let row = shard.reader().account(UserRef::new(user)).unwrap();
                 let is_request = contact.is_pending_in && !contact.is_listed;
                 prop_assert_eq!(row.contacts, u32::from(contact.is_listed));
                 prop_assert_eq!(row.subscription_requests, u32::from(is_request));

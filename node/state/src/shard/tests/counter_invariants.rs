@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use roost_base::ids::{ShardId, UserHash};
+use roost_base::ids::{OutboxId, UserHash, UserRef};
 use roost_proto::storage::*;
 use roost_proto::v1::Contact;
 
@@ -40,7 +40,7 @@ struct Totals {
     items: BTreeMap<(String, String), u32>,
     published_bytes: BTreeMap<String, u64>,
     media_bytes: BTreeMap<String, u64>,
-    outbox: BTreeMap<ShardId, u64>,
+    outbox: BTreeMap<OutboxId, u64>,
     /// Rows and bytes of copies in all outboxes.
     all_outboxes: (u64, u64),
 }
@@ -65,61 +65,74 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 let user = decode!(User);
                 actual.accounts += u64::from(!user.removed && !user.is_group);
                 let queue = (user.entries, user.bytes);
-                recorded.queues.insert(user_id.into(), queue);
+                recorded.queues.insert(user_id.to_owned(), queue);
                 let history = (user.history_entries, user.history_bytes);
-                recorded.histories.insert(user_id.into(), history);
-                recorded.read_marks.insert(user_id.into(), user.read_marks);
-                recorded.blocked.insert(user_id.into(), user.blocked_count);
+                recorded.histories.insert(user_id.to_owned(), history);
+                recorded
+                    .read_marks
+                    .insert(user_id.to_owned(), user.read_marks);
+                recorded
+                    .blocked
+                    .insert(user_id.to_owned(), user.blocked_count);
             }
             Key::AccountSettings(_, user_id) => {
                 let row = decode!(AccountSettings);
-                recorded.chat_states.insert(user_id.into(), row.chat_states);
-                recorded.contacts.insert(user_id.into(), row.contacts);
+                recorded
+                    .chat_states
+                    .insert(user_id.to_owned(), row.chat_states);
+                recorded.contacts.insert(user_id.to_owned(), row.contacts);
                 recorded
                     .subscription_requests
-                    .insert(user_id.into(), row.subscription_requests);
+                    .insert(user_id.to_owned(), row.subscription_requests);
                 recorded
                     .groups
-                    .insert(user_id.into(), row.groups + row.app_groups);
+                    .insert(user_id.to_owned(), row.groups + row.app_groups);
                 let stranger_groups = row.groups_added_by_strangers;
                 recorded
                     .groups_of_strangers
-                    .insert(user_id.into(), stranger_groups);
-                recorded.topics.insert(user_id.into(), row.topics);
+                    .insert(user_id.to_owned(), stranger_groups);
+                recorded.topics.insert(user_id.to_owned(), row.topics);
                 let bytes = row.published_bytes;
-                recorded.published_bytes.insert(user_id.into(), bytes);
-                recorded.media_bytes.insert(user_id.into(), row.media_bytes);
+                recorded.published_bytes.insert(user_id.to_owned(), bytes);
+                recorded
+                    .media_bytes
+                    .insert(user_id.to_owned(), row.media_bytes);
                 recorded
                     .history_media_bytes
-                    .insert(user_id.into(), row.history_media_bytes);
+                    .insert(user_id.to_owned(), row.history_media_bytes);
             }
             Key::Entry(_, user_id, seq) => {
                 let entry = decode!(Entry);
                 let bytes = entries::entry_bytes(entry.envelope.as_ref().unwrap());
-                let is_history = seq <= shard.user(user_id).history_seq;
+                let is_history = seq <= shard.user(user_id.as_str()).history_seq;
                 let totals = if is_history {
                     &mut actual.histories
                 } else {
                     &mut actual.queues
                 };
-                let queue = totals.entry(user_id.into()).or_default();
+                let queue = totals.entry(user_id.to_owned()).or_default();
                 *queue = (queue.0 + 1, queue.1 + bytes);
                 if let Some(holder) = entries::holder(&entry).filter(|_| !is_history) {
-                    let share = actual.shares.entry((user_id.into(), holder)).or_default();
+                    let share = actual
+                        .shares
+                        .entry((user_id.to_owned(), holder))
+                        .or_default();
                     *share = (share.0 + 1, share.1 + bytes);
                 }
             }
             Key::QueueShare(_, user_id, from) => {
                 let share = decode!(QueueShare);
                 let share = (share.entries, share.bytes);
-                recorded.shares.insert((user_id.into(), from), share);
+                recorded.shares.insert((user_id.to_owned(), from), share);
             }
             Key::ReadMark(_, user_id, _) => {
-                *actual.read_marks.entry(user_id.into()).or_default() += 1
+                *actual.read_marks.entry(user_id.to_owned()).or_default() += 1
             }
-            Key::Block(_, user_id, _) => *actual.blocked.entry(user_id.into()).or_default() += 1,
+            Key::Block(_, user_id, _) => {
+                *actual.blocked.entry(user_id.to_owned()).or_default() += 1
+            }
             Key::ChatState(_, user_id, _) => {
-                *actual.chat_states.entry(user_id.into()).or_default() += 1
+                *actual.chat_states.entry(user_id.to_owned()).or_default() += 1
             }
             Key::Contact(_, user_id, _) => {
                 let counts = if decode!(Contact).is_listed {
@@ -127,40 +140,47 @@ fn compute_totals(shard: &Shard) -> (Totals, Totals) {
                 } else {
                     &mut actual.subscription_requests
                 };
-                *counts.entry(user_id.into()).or_default() += 1;
+                *counts.entry(user_id.to_owned()).or_default() += 1;
             }
             Key::Membership(_, user_id, _) => {
                 let row = decode!(MembershipRow);
-                *actual.groups.entry(user_id.into()).or_default() += 1;
-                let stranger_groups = actual.groups_of_strangers.entry(user_id.into());
+                *actual.groups.entry(user_id.to_owned()).or_default() += 1;
+                let stranger_groups = actual.groups_of_strangers.entry(user_id.to_owned());
                 *stranger_groups.or_default() += u32::from(row.is_inviter_stranger);
                 if let Ok(inviter) = <[u8; 16]>::try_from(&row.inviter_hash[..]) {
-                    let inviter = (user_id.into(), UserHash(inviter));
+                    let inviter = (user_id.to_owned(), UserHash(inviter));
                     *actual.inviters.entry(inviter).or_default() += 1;
                 }
             }
             Key::InviterShare(_, user_id, inviter) => {
                 let share = decode!(Number).number;
-                recorded.inviters.insert((user_id.into(), inviter), share);
+                recorded
+                    .inviters
+                    .insert((user_id.to_owned(), inviter), share);
             }
             Key::Topic(_, user_id, topic) => {
-                *actual.topics.entry(user_id.into()).or_default() += 1;
+                *actual.topics.entry(user_id.to_owned()).or_default() += 1;
                 let items = decode!(TopicRow).items;
-                recorded.items.insert((user_id.into(), topic.into()), items);
+                recorded
+                    .items
+                    .insert((user_id.to_owned(), topic.into()), items);
             }
             Key::Item(_, user_id, topic, id) => {
                 let bytes = pubsub::item_bytes(id, &decode!(ItemRow));
-                *actual.published_bytes.entry(user_id.into()).or_default() += bytes;
-                let topic = (user_id.into(), topic.into());
+                *actual
+                    .published_bytes
+                    .entry(user_id.to_owned())
+                    .or_default() += bytes;
+                let topic = (user_id.to_owned(), topic.into());
                 *actual.items.entry(topic).or_default() += 1;
             }
             Key::Media(_, user_id, _) => {
                 let bytes = media::charged_bytes(&decode!(Media));
-                *actual.media_bytes.entry(user_id.into()).or_default() += bytes;
+                *actual.media_bytes.entry(user_id.to_owned()).or_default() += bytes;
                 if decode!(Media).is_history {
                     *actual
                         .history_media_bytes
-                        .entry(user_id.into())
+                        .entry(user_id.to_owned())
                         .or_default() += bytes;
                 }
             }
@@ -235,8 +255,8 @@ proptest! {
         }
         assert_counters_match_rows(&shard);
         for user_id in command_generator::USERS {
-            if shard.reader().user(user_id).unwrap().is_none() {
-                let rows = keys::rows_of_user(STATE_PREFIX, user_id).into_iter()
+            if shard.reader().user(UserRef::new(user_id)).unwrap().is_none() {
+                let rows = keys::rows_of_user(STATE_PREFIX, UserRef::new(user_id)).into_iter()
                     .map(|range| shard.store.scan(Column::State, range));
                 prop_assert_eq!(rows.flatten().count(), 0, "{}", user_id);
             }

@@ -59,7 +59,10 @@ fn touch_device(device: u32) -> Command {
 
 /// Returns Bob's notices as (seq, event, device name).
 fn notices(shard: &Shard) -> Vec<(u64, &'static str, String)> {
-    let slice = shard.reader().entries("bob", 1, 99, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("bob".into(), 1, 99, u64::MAX)
+        .unwrap();
     let notices = slice.entries.into_iter().filter_map(|(seq, entry)| {
         let envelope = entry.envelope.unwrap();
         if envelope.kind() != Kind::Notice {
@@ -289,7 +292,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
         assert_eq!(shard.execute(block("alice", true)), Ok(false));
         assert_eq!(shard.user("bob").blocked_count, 1);
     }
-    assert_eq!(shard.reader().blocked("bob").unwrap(), ["alice"]);
+    assert_eq!(shard.reader().blocked("bob".into()).unwrap(), ["alice"]);
     assert_eq!(
         shard.send_one("alice", "bob", item(2)),
         Ok(Status::Accepted)

@@ -54,7 +54,7 @@ fn multi_step_removal_ends_in_erasure() {
     assert_eq!(shard.execute(trim()), Err(Code::Overloaded));
     shard.limits.outbox_rows_max = 10;
     assert_eq!(shard.execute(trim()), Ok(false));
-    assert_eq!(shard.reader().user("bob").unwrap(), None);
+    assert_eq!(shard.reader().user("bob".into()).unwrap(), None);
     assert_eq!(shard.reader().pending_trims(None, 9).unwrap(), []);
     assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     assert_eq!(shard.execute(remove_account("carol")), Err(Code::NotFound));

@@ -104,7 +104,10 @@ fn evicts_delivered_entries_for_new_messages() {
     );
 
     // The tablet sees which range it missed and receives the rest.
-    let slice = shard.reader().entries("bob", 1, 200, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("bob".into(), 1, 200, u64::MAX)
+        .unwrap();
     let first = slice.entries[0].0;
     assert_eq!(
         slice.skipped,

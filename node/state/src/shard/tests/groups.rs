@@ -1,7 +1,7 @@
 //! Groups: delivery, ordering and permissions.
 
 use prost::Message as _;
-use roost_base::ids::ShardId;
+use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
@@ -78,7 +78,7 @@ fn set_role(actor: &str, user: &str, role: GroupRole) -> Command {
 }
 
 fn members(shard: &Shard) -> Vec<GroupMember> {
-    let (_, members) = shard.reader().group(GROUP).unwrap();
+    let (_, members) = shard.reader().group(GROUP.into()).unwrap();
     members
         .iter()
         .map(|(_, row)| to_group_member(row))
@@ -86,7 +86,10 @@ fn members(shard: &Shard) -> Vec<GroupMember> {
 }
 
 fn queue(shard: &Shard, user: &str) -> Vec<Envelope> {
-    let slice = shard.reader().entries(user, 1, 9999, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries(UserRef::new(user), 1, 9999, u64::MAX)
+        .unwrap();
     let envelopes = slice.entries.into_iter().map(|(_, entry)| entry.envelope);
     envelopes.flatten().collect()
 }
@@ -116,7 +119,11 @@ fn notices(shard: &Shard, user: &str) -> Vec<notice::Notice> {
 }
 
 fn memberships(shard: &Shard, user: &str) -> Vec<(String, String)> {
-    let rows = shard.reader().memberships(user).unwrap().into_iter();
+    let rows = shard
+        .reader()
+        .memberships(UserRef::new(user))
+        .unwrap()
+        .into_iter();
     rows.map(|(group, row)| (group, row.name)).collect()
 }
 
@@ -198,7 +205,7 @@ fn first_read_mark_accepts_group_on_all_devices() {
     let mut shard = shard_with_group();
     shard.add("bob", "laptop");
     let is_message_request = |shard: &Shard, user| {
-        shard.reader().memberships(user).unwrap()[0]
+        shard.reader().memberships(UserRef::new(user)).unwrap()[0]
             .1
             .is_message_request
     };
@@ -298,7 +305,7 @@ fn joins_are_announced_despite_unresponsive_shard() {
             response.non_members.clear();
         }
     }
-    shard.apply_one(inbound(ShardId(0), responses));
+    shard.apply_one(inbound(ShardId(0).receipt_outbox(), responses));
     let is_notified = |shard: &Shard| notices(shard, "bob").contains(&group_notice(&["dave"], &[]));
     assert!(!is_notified(&shard));
     shard.now_ms += 1_000;
@@ -344,7 +351,7 @@ fn roles_restrict_changes_but_anyone_may_leave() {
     assert_eq!(members(&shard), [member("bob", GroupRole::Owner)]);
     assert_eq!(shard.execute(change("bob", &[], &["bob"])), Ok(false));
     shard.drain_outbox();
-    assert_eq!(shard.reader().user(GROUP).unwrap(), None);
+    assert_eq!(shard.reader().user(GROUP.into()).unwrap(), None);
     assert_eq!(members(&shard), []);
     assert_eq!(shard.send_one("bob", GROUP, item(1)), Err(Code::NotFound));
 }
@@ -480,7 +487,11 @@ fn sender_gets_receipt_once_all_members_have_message() {
     shard.relay_outbox();
     ack_all(&mut shard, "bob");
     assert_eq!(group_receipts(&shard, "alice"), []);
-    let receipts: GroupReceipts = shard.reader().group_receipts(GROUP, 3).unwrap().unwrap();
+    let receipts: GroupReceipts = shard
+        .reader()
+        .group_receipts(GROUP.into(), 3)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         (count(&receipts.recipients), count(&receipts.delivered)),
         (2, 1)
@@ -731,7 +742,11 @@ fn new_member_reuses_slot_of_former_member() {
     );
     let seq = shard.user(GROUP).next_seq - 1;
     shard.drain_outbox();
-    let receipts = shard.reader().group_receipts(GROUP, seq).unwrap().unwrap();
+    let receipts = shard
+        .reader()
+        .group_receipts(GROUP.into(), seq)
+        .unwrap()
+        .unwrap();
     assert_eq!(receipts.recipients.len(), 1);
     ack_all(&mut shard, "bob");
     assert_eq!(
@@ -761,7 +776,7 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
         Ok(Status::Accepted)
     );
     let remaining = |shard: &Shard| {
-        let rows = [3, 4].map(|seq| shard.reader().group_receipts(GROUP, seq).unwrap());
+        let rows = [3, 4].map(|seq| shard.reader().group_receipts(GROUP.into(), seq).unwrap());
         rows.map(|receipts| receipts.is_some())
     };
     shard.now_ms += 29 * DAY_MS;

@@ -1,6 +1,6 @@
 //! Server-side history.
 
-use roost_base::ids::DeviceId;
+use roost_base::ids::{DeviceId, UserRef};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{AddDevice, SendItem, Trim};
 use roost_proto::v1::{Code, Reference, Relation, Status};
@@ -28,9 +28,12 @@ fn shard_with_history(count: u64) -> Shard {
 /// Returns the ids of the messages that the user's newest device receives. There must be no gaps.
 pub(super) fn received_ids(shard: &Shard, user: &str) -> Vec<String> {
     let device = shard.user(user).devices.pop().unwrap();
-    let read = shard
-        .reader()
-        .entries(user, device.cursor_seq + 1, usize::MAX, u64::MAX);
+    let read = shard.reader().entries(
+        UserRef::new(user),
+        device.cursor_seq + 1,
+        usize::MAX,
+        u64::MAX,
+    );
     let mut slice = read.unwrap();
     slice.remove_own_copies(DeviceId(device.device), &mut Vec::new());
     assert_eq!(slice.skipped, []);
@@ -227,7 +230,10 @@ fn deletion_does_not_hit_a_message_to_a_recreated_account() {
         )
         .unwrap();
     shard.drain_outbox();
-    let copies = shard.reader().entries("alice", 1, 2, u64::MAX).unwrap();
+    let copies = shard
+        .reader()
+        .entries("alice".into(), 1, 2, u64::MAX)
+        .unwrap();
     let are_redacted = copies
         .entries
         .into_iter()

@@ -38,7 +38,7 @@ fn begin(id: &str, size: u64) -> Command {
 #[test]
 fn files_count_toward_quota_until_deleted() {
     let mut shard = Shard::new();
-    let bytes = |shard: &Shard| shard.reader().account("alice").unwrap().media_bytes;
+    let bytes = |shard: &Shard| shard.reader().account("alice".into()).unwrap().media_bytes;
     for _ in 0..2 {
         assert_eq!(shard.execute(begin("a", 100_000)), Ok(false));
         assert_eq!(shard.execute(begin("b", 1)), Ok(false));
@@ -59,7 +59,7 @@ fn file_expires_after_ttl() {
     assert_eq!(shard.execute(begin("a", 5)), Ok(false));
     let complete = || change("a", Step::Complete(b"digest".as_slice().into()));
     assert_eq!(shard.execute(complete()), Ok(false));
-    let exists = |shard: &Shard| shard.reader().media("alice", "a").unwrap().is_some();
+    let exists = |shard: &Shard| shard.reader().media("alice".into(), "a").unwrap().is_some();
     shard.now_ms += TTL_MS - 1;
     run_jobs(&mut shard);
     assert!(exists(&shard));
@@ -67,7 +67,7 @@ fn file_expires_after_ttl() {
     run_jobs(&mut shard);
     assert!(!exists(&shard));
     assert_eq!(shard.execute(complete()), Err(Code::NotFound));
-    let account = shard.reader().account("alice").unwrap();
+    let account = shard.reader().account("alice".into()).unwrap();
     assert_eq!(
         account,
         AccountSettings::default(),
@@ -98,7 +98,8 @@ fn many_files_expire_in_bounded_steps() {
     let (first, _) = shard.reader().due_jobs(shard.now_ms, None, 9).unwrap()[0];
     let jobs = vec![first];
     assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
-    let file_count = |shard: &Shard| shard.reader().account("alice").unwrap().media_bytes >> 16;
+    let file_count =
+        |shard: &Shard| shard.reader().account("alice".into()).unwrap().media_bytes >> 16;
     assert_eq!(file_count(&shard), FILES as u64 - 1_024);
     assert_eq!(shard.execute(begin("a", 1)), Ok(false));
     run_jobs(&mut shard);
@@ -150,7 +151,7 @@ fn file_records_its_reader_and_releasing_devices() {
         let release = change("a", Step::Release(bob_device.clone()));
         assert_eq!(shard.execute(release), Ok(false));
     }
-    let file = shard.reader().media("alice", "a").unwrap().unwrap();
+    let file = shard.reader().media("alice".into(), "a").unwrap().unwrap();
     let alice_device = DeviceRef {
         user: "alice".into(),
         device: 1,
@@ -198,11 +199,14 @@ fn deleting_message_deletes_its_file() {
             })),
             ..item(if deleter == "alice" { 2 } else { 1 })
         };
-        assert!(shard.reader().media("alice", "a").unwrap().is_some());
+        assert!(shard.reader().media("alice".into(), "a").unwrap().is_some());
         assert_eq!(shard.send_one(deleter, to, deletion), Ok(Status::Accepted));
         shard.drain_outbox();
-        assert_eq!(shard.reader().media("alice", "a").unwrap(), None);
-        assert_eq!(shard.reader().account("alice").unwrap().media_bytes, 0);
+        assert_eq!(shard.reader().media("alice".into(), "a").unwrap(), None);
+        assert_eq!(
+            shard.reader().account("alice".into()).unwrap().media_bytes,
+            0
+        );
     }
 }
 
@@ -220,7 +224,7 @@ fn history_files_make_room_for_uploads_and_expire_with_the_window() {
         ]);
     }
     let exist = |shard: &Shard| {
-        ["old", "new"].map(|id| shard.reader().media("alice", id).unwrap().is_some())
+        ["old", "new"].map(|id| shard.reader().media("alice".into(), id).unwrap().is_some())
     };
     assert_eq!(shard.execute(begin("huge", 200_001)), Err(Code::QueueFull));
     assert_eq!(exist(&shard), [true, true]);
@@ -304,7 +308,10 @@ fn edits_remove_only_the_caption_of_a_queued_file() {
                 };
                 assert_eq!(shard.send_one("alice", to, revision), Ok(Status::Accepted));
                 shard.drain_outbox();
-                let mut queue = shard.reader().entries("bob", seq, 1, u64::MAX).unwrap();
+                let mut queue = shard
+                    .reader()
+                    .entries("bob".into(), seq, 1, u64::MAX)
+                    .unwrap();
                 let message = queue.entries.remove(0).1.envelope.unwrap();
                 assert_eq!(
                     (&message.body[..], message.is_redacted),
@@ -336,7 +343,7 @@ fn recipients_of_a_group_file_are_recorded_until_it_has_expired() {
     run_jobs(&mut shard);
     assert_eq!(
         recipients(&shard, "alice"),
-        [recipient_hash(&secret, "bob")]
+        [recipient_hash(&secret, "bob".into())]
     );
     shard.now_ms += 2 * DAY_MS;
     run_jobs(&mut shard);

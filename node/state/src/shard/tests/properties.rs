@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Kind, Receipt, Status};
@@ -468,7 +468,12 @@ impl Fixture {
 
     fn ack_receipts(&mut self, user: &str, device: usize) {
         let (device, ..) = self.lookup_device(user, device);
-        let row = self.shard.reader().user(user).unwrap().unwrap_or_default();
+        let row = self
+            .shard
+            .reader()
+            .user(UserRef::new(user))
+            .unwrap()
+            .unwrap_or_default();
         let device_exists = row
             .devices
             .iter()
@@ -651,7 +656,10 @@ impl Fixture {
         }
         for (user_id, expected) in &self.model.users {
             if expected.removed {
-                assert_eq!(self.shard.reader().user(user_id).unwrap(), None);
+                assert_eq!(
+                    self.shard.reader().user(UserRef::new(user_id)).unwrap(),
+                    None
+                );
                 continue;
             }
             let user = self.shard.user(user_id);
@@ -669,7 +677,7 @@ impl Fixture {
             let slice = self
                 .shard
                 .reader()
-                .entries(user_id, 1, 99, u64::MAX)
+                .entries(UserRef::new(user_id), 1, 99, u64::MAX)
                 .unwrap();
             let skipped = slice
                 .skipped
@@ -706,7 +714,7 @@ impl Fixture {
             match decoded_key {
                 Key::Entry(_, user_id, seq) => {
                     let entry: Entry = value::decode("entry", key, row.clone()).unwrap();
-                    let user = self.shard.user(user_id);
+                    let user = self.shard.user(user_id.as_str());
                     assert!((user.trimmed_seq + 1..user.next_seq).contains(&seq));
                     assert!(exists(Key::Expiry(
                         STATE_PREFIX,
@@ -720,12 +728,12 @@ impl Fixture {
                     bytes += crate::shard::queue::entries::entry_bytes(&entry.envelope.unwrap());
                 }
                 Key::Expiry(_, due_ms, user_id) => {
-                    let user = self.shard.user(user_id);
+                    let user = self.shard.user(user_id.as_str());
                     assert_eq!(user.expiry_due_ms, due_ms);
                     assert!(user.entries > 0);
                 }
                 Key::User(_, user_id) => {
-                    let user = self.shard.user(user_id);
+                    let user = self.shard.user(user_id.as_str());
                     accounts += u64::from(!user.removed);
                     assert!(user.delivered_seq >= user.trimmed_seq);
                 }
@@ -747,7 +755,7 @@ impl Fixture {
                     assert!(exists(Key::Receipt(STATE_PREFIX, user_id, number.number)));
                 }
                 Key::Receipt(_, user_id, _) | Key::ReadMark(_, user_id, _) => {
-                    assert!(!self.shard.user(user_id).removed);
+                    assert!(!self.shard.user(user_id.as_str()).removed);
                 }
                 Key::Trim(..) => panic!("queues this short should not have a pending trim"),
                 Key::QueueShare(_, user_id, from) => {
@@ -755,7 +763,7 @@ impl Fixture {
                     let secret = &self.shard.machine.secret;
                     let from = USERS.iter().find(|user| secret.user_hash(user) == from);
                     let from = from.unwrap();
-                    let expected_share = self.model.sender_share(user_id, from);
+                    let expected_share = self.model.sender_share(user_id.as_str(), from);
                     assert_eq!((share.entries, share.bytes), expected_share);
                     shares += 1;
                 }

@@ -27,7 +27,7 @@ fn retract(topic: &str, item: &str) -> Command {
 
 /// Returns the ids of a topic's items, oldest first.
 fn items(shard: &Shard, topic: &str) -> Vec<String> {
-    let items = shard.reader().items("bob", topic).unwrap();
+    let items = shard.reader().items("bob".into(), topic).unwrap();
     items.into_iter().map(|(id, _)| id).collect()
 }
 
@@ -53,19 +53,22 @@ fn topic_retains_newest_items() {
     assert_eq!(items(&shard, "rooms"), ["a", "c"]);
     let options = shard
         .reader()
-        .topic("bob", "rooms")
+        .topic("bob".into(), "rooms")
         .unwrap()
         .unwrap()
         .options;
     assert_eq!(options, Some(keep_two), "the options should be unchanged");
-    assert_eq!(shard.reader().topics("bob").unwrap(), ["keys", "rooms"]);
+    assert_eq!(
+        shard.reader().topics("bob".into()).unwrap(),
+        ["keys", "rooms"]
+    );
     assert_eq!(items(&shard, "keys"), ["k"]);
 }
 
 #[test]
 fn retracted_items_free_their_bytes() {
     let mut shard = Shard::new();
-    let initial_account = shard.reader().account("bob").unwrap();
+    let initial_account = shard.reader().account("bob".into()).unwrap();
     for item in ["a", "b"] {
         let publish = Publish {
             options: Some(TopicOptions {
@@ -76,14 +79,24 @@ fn retracted_items_free_their_bytes() {
         };
         shard.execute(Command::Publish(publish)).unwrap();
     }
-    assert_eq!(shard.reader().account("bob").unwrap().published_bytes, 14);
+    assert_eq!(
+        shard
+            .reader()
+            .account("bob".into())
+            .unwrap()
+            .published_bytes,
+        14
+    );
     for (item, remaining) in [("a", vec!["b"]), ("unknown", vec!["b"]), ("", vec![])] {
         assert_eq!(shard.execute(retract("keys", item)), Ok(false));
         assert_eq!(items(&shard, "keys"), remaining);
     }
     assert_eq!(shard.execute(retract("keys", "")), Ok(false));
-    assert_eq!(shard.reader().topic("bob", "keys").unwrap(), None);
-    assert_eq!(shard.reader().account("bob").unwrap(), initial_account);
+    assert_eq!(shard.reader().topic("bob".into(), "keys").unwrap(), None);
+    assert_eq!(
+        shard.reader().account("bob".into()).unwrap(),
+        initial_account
+    );
 }
 
 #[test]

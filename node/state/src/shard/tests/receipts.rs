@@ -218,7 +218,10 @@ fn receipts_are_limited_and_drops_are_reported() {
         shard.reader().applied().unwrap().receipt_bytes,
         alice.receipt_bytes
     );
-    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let page = shard
+        .reader()
+        .receipts("alice".into(), 0, 99, u64::MAX)
+        .unwrap();
     let first = page.receipts.first().unwrap().revision;
     assert_eq!(
         page.missed_up_to,
@@ -232,7 +235,7 @@ fn receipts_are_limited_and_drops_are_reported() {
     // A reader that has already seen the dropped receipts has not missed any.
     let page = shard
         .reader()
-        .receipts("alice", first - 1, 99, u64::MAX)
+        .receipts("alice".into(), first - 1, 99, u64::MAX)
         .unwrap();
     assert_eq!((page.missed_up_to, page.receipts.len()), (0, 4));
     assert_eq!(shard.execute(receipt_ack("alice", 1, last)), Ok(false));
@@ -250,7 +253,10 @@ fn new_receipt_evicts_receipts_past_age_limit() {
     send_now(&mut shard, 4);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     shard.relay_outbox();
-    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let page = shard
+        .reader()
+        .receipts("alice".into(), 0, 99, u64::MAX)
+        .unwrap();
     let revisions: Vec<_> = page
         .receipts
         .iter()
@@ -276,8 +282,14 @@ fn trimmed_receipts_count_as_missed_for_later_watch() {
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.relay_outbox();
     assert_eq!(shard.execute(receipt_ack("alice", 1, 1)), Ok(false));
-    let page = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let page = shard
+        .reader()
+        .receipts("alice".into(), 0, 99, u64::MAX)
+        .unwrap();
     assert_eq!((page.missed_up_to, page.receipts.len()), (1, 0));
-    let page = shard.reader().receipts("alice", 1, 99, u64::MAX).unwrap();
+    let page = shard
+        .reader()
+        .receipts("alice".into(), 1, 99, u64::MAX)
+        .unwrap();
     assert_eq!(page.missed_up_to, 0);
 }

@@ -1,6 +1,7 @@
 //! Edits and deletions of earlier messages.
 
 use bytes::Bytes;
+use roost_base::ids::UserRef;
 use roost_proto::storage::{Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Envelope, Reference, Relation, Status};
 
@@ -25,7 +26,9 @@ fn related_item(relation: Relation, author: &str, seq: u64, position: u64, text:
 
 /// Returns the text of each message in a user's queue and whether it was redacted.
 fn queued_messages(shard: &Shard, user: &str) -> Vec<(String, bool)> {
-    let slice = shard.reader().entries(user, 1, usize::MAX, u64::MAX);
+    let slice = shard
+        .reader()
+        .entries(UserRef::new(user), 1, usize::MAX, u64::MAX);
     let envelopes = slice.unwrap().entries.into_iter();
     let envelopes = envelopes.filter_map(|(_, entry)| entry.envelope);
     let messages = envelopes.filter(|envelope| !envelope.from.is_empty());

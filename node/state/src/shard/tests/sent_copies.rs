@@ -48,7 +48,9 @@ fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
 /// Returns the seqs that one of Alice's devices receives, and the ranges reported as its own
 /// copies.
 fn visible_seqs(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
-    let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
+    let read = shard
+        .reader()
+        .entries("alice".into(), 1, usize::MAX, u64::MAX);
     let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
     slice.remove_own_copies(device, &mut own_seqs);
     let seqs = slice.entries.iter().map(|(seq, _)| *seq);
@@ -74,7 +76,10 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     );
     shard.relay_outbox();
     assert_eq!(pending_copies(&shard), []);
-    let slice = shard.reader().entries("alice", 3, 9, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("alice".into(), 3, 9, u64::MAX)
+        .unwrap();
     let copy = slice.entries[0].1.envelope.clone().unwrap();
     let message_ref = Cursor {
         incarnation: 1,
@@ -134,7 +139,9 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     assert_eq!(shard.ack("alice", LAPTOP.0, 4), Ok((4, false)));
     assert_eq!(shard.seqs("alice"), [1, 3]);
 
-    let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
+    let read = shard
+        .reader()
+        .entries("alice".into(), 1, usize::MAX, u64::MAX);
     let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
     slice.remove_own_copies(PHONE, &mut own_seqs);
     assert_eq!(slice.skipped, [Range { first: 2, last: 2 }]);
@@ -156,11 +163,17 @@ fn gap_is_short_lived_only_if_every_ttl_was_under_an_hour() {
         );
         shard.now_ms += ttl_ms + 60_000;
         assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
-        let slice = shard.reader().entries("alice", 1, 9, u64::MAX).unwrap();
+        let slice = shard
+            .reader()
+            .entries("alice".into(), 1, 9, u64::MAX)
+            .unwrap();
         assert_eq!(slice.skipped.last().map(|gap| gap.last), Some(position));
         assert_eq!(slice.are_gaps_short_lived(), is_short_lived);
     }
-    let slice = shard.reader().entries("alice", 3, 9, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("alice".into(), 3, 9, u64::MAX)
+        .unwrap();
     assert!(slice.are_gaps_short_lived());
 }
 
@@ -191,7 +204,10 @@ fn advancing_read_mark_notifies_other_devices_once() {
     let own_seqs = Range { first: 2, last: 2 };
     assert_eq!(visible_seqs(&shard, PHONE), (vec![1], vec![own_seqs]));
     assert_eq!(visible_seqs(&shard, LAPTOP), (vec![1, 2], vec![]));
-    let slice = shard.reader().entries("alice", 2, 9, u64::MAX).unwrap();
+    let slice = shard
+        .reader()
+        .entries("alice".into(), 2, 9, u64::MAX)
+        .unwrap();
     let body = slice.entries[0].1.envelope.clone().unwrap().body;
     let expected = notice::Notice::Read(ReadNotice {
         from: "bob".into(),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use roost_base::auth::ClusterSecret;
-use roost_base::ids::DeviceId;
+use roost_base::ids::{DeviceId, UserRef};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::notice::Notice as NoticeKind;
@@ -226,7 +226,11 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
         closed_sessions,
         [(1, expected_reason), (2, expected_reason)]
     );
-    let former_device = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
+    let former_device = shard
+        .reader()
+        .former_device(PHONE.into(), 1)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         (former_device.reason(), former_device.key_hash[0]),
         (expected_reason, 1)
@@ -271,13 +275,22 @@ fn contacts_survive_registration_only_with_the_lock_code() {
         shard.drain_outbox();
 
         let is_kept = !code.is_empty();
-        let contact = |user, peer| shard.reader().contact(user, peer).unwrap().unwrap();
+        let contact = |user, peer| {
+            shard
+                .reader()
+                .contact(UserRef::new(user), UserRef::new(peer))
+                .unwrap()
+                .unwrap()
+        };
         assert_eq!(contact(PHONE, "bob").is_listed, is_kept);
         assert_eq!(contact(PHONE, "alice").is_pending_in, is_kept);
         assert_eq!(contact("bob", PHONE).is_subscriber, is_kept);
         assert_eq!(contact("alice", PHONE).is_pending_out, is_kept);
         // The queued notices would reveal the contacts. Only the replaced device is reported.
-        let mut slice = shard.reader().entries(PHONE, 1, 99, u64::MAX).unwrap();
+        let mut slice = shard
+            .reader()
+            .entries(PHONE.into(), 1, 99, u64::MAX)
+            .unwrap();
         slice.remove_own_copies(DeviceId(2), &mut Vec::new());
         assert_eq!(slice.entries.len(), 1);
     }
@@ -317,7 +330,11 @@ fn lock_code_is_required_and_wrong_codes_back_off() {
     }
     assert_eq!(register(&mut shard, with_lock_code("right")), Ok(2));
     assert_eq!(
-        shard.reader().account(PHONE).unwrap().registration_attempts,
+        shard
+            .reader()
+            .account(PHONE.into())
+            .unwrap()
+            .registration_attempts,
         None
     );
 }
@@ -379,7 +396,9 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
             Ok(false),
             "a retry should succeed"
         );
-        let entries = shard.reader().entries(PHONE, 1, usize::MAX, u64::MAX);
+        let entries = shard
+            .reader()
+            .entries(PHONE.into(), 1, usize::MAX, u64::MAX);
         let entries = entries.unwrap().entries.into_iter();
         let notices = entries.filter_map(|(_, entry)| {
             let notice = Notice::decode(entry.envelope?.body).ok()?;
@@ -397,7 +416,7 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), response);
         if response.is_ok() {
-            let account = shard.reader().account(PHONE).unwrap();
+            let account = shard.reader().account(PHONE.into()).unwrap();
             assert!(
                 account.lock_hash.is_empty(),
                 "the stranger's lock should be removed"
@@ -456,20 +475,24 @@ fn registration_after_long_inactivity_resets_account() {
 
         let reader = shard.reader();
         let is_retained = [
-            !reader.blocked(PHONE).unwrap().is_empty(),
-            !reader.profile(PHONE).unwrap().name.is_empty(),
-            !reader.memberships(PHONE).unwrap().is_empty(),
+            !reader.blocked(PHONE.into()).unwrap().is_empty(),
+            !reader.profile(PHONE.into()).unwrap().name.is_empty(),
+            !reader.memberships(PHONE.into()).unwrap().is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
         assert_eq!(is_retained, [!is_reset; 4], "after {days} days");
-        assert_eq!(reader.contacts(PHONE).unwrap(), []);
+        assert_eq!(reader.contacts(PHONE.into()).unwrap(), []);
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
         assert_eq!(user.incarnation, 1 + u64::from(is_reset));
-        let former_device = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
+        let former_device = shard
+            .reader()
+            .former_device(PHONE.into(), 1)
+            .unwrap()
+            .unwrap();
         assert_eq!(former_device.reason(), Code::RegisteredElsewhere);
         shard.relay_outbox();
-        let members = shard.reader().group("group.friends").unwrap().1;
+        let members = shard.reader().group("group.friends".into()).unwrap().1;
         assert_eq!(members.len(), 2 - usize::from(is_reset));
     }
 }

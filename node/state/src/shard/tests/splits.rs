@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use roost_base::admission_policy::command_policy;
-use roost_base::ids::{ReplicaId, ShardId};
+use roost_base::ids::{OutboxId, ReplicaId, ShardId, UserRef};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::*;
 
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     /// Forwards one batch of one outbox, as the relay does. Returns false if it is empty.
-    fn forward(&mut self, source: ShardId, outbox: ShardId) -> bool {
+    fn forward(&mut self, source: ShardId, outbox: OutboxId) -> bool {
         let inbound = self
             .reader(source)
             .next_inbound((source, outbox), 1, 3, u64::MAX);
@@ -118,7 +118,7 @@ impl Cluster {
             return false;
         };
         let (destination, number) = (outbox.0, inbound.items.last().unwrap().number);
-        match self.apply(ShardId::of_outbox(outbox), Kind::Inbound(inbound)) {
+        match self.apply(outbox.shard(), Kind::Inbound(inbound)) {
             outcome::Outcome::Moved(_) => self.announce_count(source),
             _ => drop(self.apply(
                 source,
@@ -169,7 +169,7 @@ impl Cluster {
     fn queue(&self, user: &str) -> Vec<(u64, Entry)> {
         let reader = self.reader(self.shard_of(user));
         reader
-            .entries(user, 1, usize::MAX, u64::MAX)
+            .entries(UserRef::new(user), 1, usize::MAX, u64::MAX)
             .unwrap()
             .entries
     }

@@ -1,7 +1,7 @@
 //! Key encoding and decoding.
 
 use bytes::Bytes;
-use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, OutboxId, ReplicaId, UserHash, UserRef};
 use roost_proto::storage::AccessList;
 use roost_proto::v1::Status;
 use smallvec::SmallVec;
@@ -164,10 +164,10 @@ impl<'a> Key<'a> {
 
             Self::AppliedState(prefix) => Writer::state(prefix, o::APPLIED),
             Self::RaftState(prefix) => Writer::state(prefix, o::RAFT_STATE),
-            Self::User(prefix, user) => Writer::state(prefix, o::USER).text(user),
-            Self::Entry(prefix, user, seq) => Writer::state(prefix, o::ENTRY).text(user).u64(seq),
+            Self::User(prefix, user) => Writer::state(prefix, o::USER).user(user),
+            Self::Entry(prefix, user, seq) => Writer::state(prefix, o::ENTRY).user(user).u64(seq),
             Self::Expiry(prefix, due_ms, user) => {
-                Writer::state(prefix, o::EXPIRY).u64(due_ms).text(user)
+                Writer::state(prefix, o::EXPIRY).u64(due_ms).user(user)
             }
             Self::DedupEntry(prefix, dedup) => Writer::state(prefix, o::DEDUP_ENTRY)
                 .u32(dedup.day)
@@ -184,14 +184,14 @@ impl<'a> Key<'a> {
                 .hash(sender)
                 .u32(device.0),
             Self::ReadMark(prefix, reader, sender) => Writer::state(prefix, o::READ_MARK)
-                .text(reader)
+                .user(reader)
                 .hash(sender),
             Self::Receipt(prefix, user, revision) => {
-                Writer::state(prefix, o::RECEIPT).text(user).u64(revision)
+                Writer::state(prefix, o::RECEIPT).user(user).u64(revision)
             }
             Self::ReceiptIndex(prefix, user, peer, status) => {
                 Writer::state(prefix, o::RECEIPT_INDEX)
-                    .text(user)
+                    .user(user)
                     .hash(peer)
                     .status(status)
             }
@@ -211,23 +211,23 @@ impl<'a> Key<'a> {
             Self::InboundMark(prefix, source) => {
                 Writer::state(prefix, o::INBOUND_MARK).u32(source.0)
             }
-            Self::Trim(prefix, user) => Writer::state(prefix, o::TRIM).text(user),
+            Self::Trim(prefix, user) => Writer::state(prefix, o::TRIM).user(user),
             Self::Cluster(prefix) => Writer::state(prefix, o::CLUSTER),
             Self::QueueShare(prefix, recipient, sender) => Writer::state(prefix, o::QUEUE_SHARE)
-                .text(recipient)
+                .user(recipient)
                 .hash(sender),
             Self::AccountSettings(prefix, user) => {
-                Writer::state(prefix, o::ACCOUNT_SETTINGS).text(user)
+                Writer::state(prefix, o::ACCOUNT_SETTINGS).user(user)
             }
             Self::Access(prefix, owner, list, user) => Writer::state(prefix, o::ACCESS)
-                .text(owner)
+                .user(owner)
                 .u8(list as u8)
-                .text(user),
+                .user(user),
             Self::Block(prefix, user, blocked) => {
-                Writer::state(prefix, o::BLOCK).text(user).text(blocked)
+                Writer::state(prefix, o::BLOCK).user(user).user(blocked)
             }
             Self::FormerDevice(prefix, user, device) => Writer::state(prefix, o::FORMER_DEVICE)
-                .text(user)
+                .user(user)
                 .u32(device.0),
             Self::SignUp(prefix, user) => Writer::state(prefix, o::SIGN_UP).hash(user),
             Self::Job(prefix, due_ms, number) => {
@@ -237,54 +237,54 @@ impl<'a> Key<'a> {
                 Writer::state(prefix, o::FORMER_ACCOUNT).hash(user)
             }
             Self::Contact(prefix, user, contact) => {
-                Writer::state(prefix, o::CONTACT).text(user).text(contact)
+                Writer::state(prefix, o::CONTACT).user(user).user(contact)
             }
-            Self::Profile(prefix, user) => Writer::state(prefix, o::PROFILE).text(user),
-            Self::Lookups(prefix, user) => Writer::state(prefix, o::LOOKUPS).text(user),
+            Self::Profile(prefix, user) => Writer::state(prefix, o::PROFILE).user(user),
+            Self::Lookups(prefix, user) => Writer::state(prefix, o::LOOKUPS).user(user),
             Self::Topic(prefix, user, topic) => {
-                Writer::state(prefix, o::TOPIC).text(user).text(topic)
+                Writer::state(prefix, o::TOPIC).user(user).text(topic)
             }
             Self::Item(prefix, user, topic, item) => Writer::state(prefix, o::ITEM)
-                .text(user)
+                .user(user)
                 .text(topic)
                 .text(item),
-            Self::Group(prefix, group) => Writer::state(prefix, o::GROUP).text(group),
+            Self::Group(prefix, group) => Writer::state(prefix, o::GROUP).user(group),
             Self::Member(prefix, group, number) => {
-                Writer::state(prefix, o::MEMBER).text(group).u64(number)
+                Writer::state(prefix, o::MEMBER).user(group).u64(number)
             }
             Self::GroupReceipts(prefix, group, seq) => Writer::state(prefix, o::GROUP_RECEIPTS)
-                .text(group)
+                .user(group)
                 .u64(seq),
-            Self::Media(prefix, user, id) => Writer::state(prefix, o::MEDIA).text(user).text(id),
+            Self::Media(prefix, user, id) => Writer::state(prefix, o::MEDIA).user(user).text(id),
             Self::Membership(prefix, user, group) => {
-                Writer::state(prefix, o::MEMBERSHIP).text(user).text(group)
+                Writer::state(prefix, o::MEMBERSHIP).user(user).user(group)
             }
             Self::MessageIndex(prefix, user, conversation, conversation_seq, is_edit) => {
                 Writer::state(prefix, o::MESSAGE_INDEX)
-                    .text(user)
+                    .user(user)
                     .hash(conversation)
                     .u64(conversation_seq)
                     .u8(is_edit.into())
             }
             Self::InviterShare(prefix, user, inviter) => Writer::state(prefix, o::INVITER_SHARE)
-                .text(user)
+                .user(user)
                 .hash(inviter),
             Self::MessageId(prefix, user, page, conversation, conversation_seq) => {
                 Writer::state(prefix, o::MESSAGE_ID)
-                    .text(user)
+                    .user(user)
                     .u64(page)
                     .hash(conversation)
                     .u64(conversation_seq)
             }
             Self::ChatState(prefix, user, chat) => {
-                Writer::state(prefix, o::CHAT_STATE).text(user).text(chat)
+                Writer::state(prefix, o::CHAT_STATE).user(user).user(chat)
             }
             Self::FileRecipients(prefix, file) => {
                 Writer::state(prefix, o::FILE_RECIPIENTS).hash(file)
             }
             Self::SentFile(prefix, user, conversation, conversation_seq) => {
                 Writer::state(prefix, o::SENT_FILE)
-                    .text(user)
+                    .user(user)
                     .hash(conversation)
                     .u64(conversation_seq)
             }
@@ -343,9 +343,9 @@ impl<'a> Key<'a> {
         Some(match reader.u8()? {
             ordinal::APPLIED => Self::AppliedState(prefix),
             ordinal::RAFT_STATE => Self::RaftState(prefix),
-            ordinal::USER => Self::User(prefix, reader.text()?),
-            ordinal::ENTRY => Self::Entry(prefix, reader.text()?, reader.u64()?),
-            ordinal::EXPIRY => Self::Expiry(prefix, reader.u64()?, reader.text()?),
+            ordinal::USER => Self::User(prefix, reader.user()?),
+            ordinal::ENTRY => Self::Entry(prefix, reader.user()?, reader.u64()?),
+            ordinal::EXPIRY => Self::Expiry(prefix, reader.u64()?, reader.user()?),
             ordinal::DEDUP_ENTRY => Self::DedupEntry(
                 prefix,
                 DedupKey {
@@ -366,62 +366,62 @@ impl<'a> Key<'a> {
             ordinal::DEDUP_USAGE => {
                 Self::DedupUsage(prefix, reader.hash()?, DeviceId(reader.u32()?))
             }
-            ordinal::READ_MARK => Self::ReadMark(prefix, reader.text()?, reader.hash()?),
-            ordinal::RECEIPT => Self::Receipt(prefix, reader.text()?, reader.u64()?),
+            ordinal::READ_MARK => Self::ReadMark(prefix, reader.user()?, reader.hash()?),
+            ordinal::RECEIPT => Self::Receipt(prefix, reader.user()?, reader.u64()?),
             ordinal::RECEIPT_INDEX => {
-                Self::ReceiptIndex(prefix, reader.text()?, reader.hash()?, reader.status()?)
+                Self::ReceiptIndex(prefix, reader.user()?, reader.hash()?, reader.status()?)
             }
-            ordinal::OUTBOX => Self::Outbox(prefix, ShardId(reader.u32()?), reader.u64()?),
+            ordinal::OUTBOX => Self::Outbox(prefix, OutboxId(reader.u32()?), reader.u64()?),
             ordinal::OUTBOX_INDEX => Self::OutboxIndex(
                 prefix,
-                ShardId(reader.u32()?),
+                OutboxId(reader.u32()?),
                 reader.hash()?,
                 reader.hash()?,
                 reader.status()?,
             ),
-            ordinal::OUTBOX_HEAD => Self::OutboxHead(prefix, ShardId(reader.u32()?)),
-            ordinal::INBOUND_MARK => Self::InboundMark(prefix, ShardId(reader.u32()?)),
-            ordinal::TRIM => Self::Trim(prefix, reader.text()?),
+            ordinal::OUTBOX_HEAD => Self::OutboxHead(prefix, OutboxId(reader.u32()?)),
+            ordinal::INBOUND_MARK => Self::InboundMark(prefix, OutboxId(reader.u32()?)),
+            ordinal::TRIM => Self::Trim(prefix, reader.user()?),
             ordinal::CLUSTER => Self::Cluster(prefix),
-            ordinal::QUEUE_SHARE => Self::QueueShare(prefix, reader.text()?, reader.hash()?),
-            ordinal::ACCOUNT_SETTINGS => Self::AccountSettings(prefix, reader.text()?),
-            ordinal::ACCESS => Self::Access(prefix, reader.text()?, reader.list()?, reader.text()?),
-            ordinal::BLOCK => Self::Block(prefix, reader.text()?, reader.text()?),
+            ordinal::QUEUE_SHARE => Self::QueueShare(prefix, reader.user()?, reader.hash()?),
+            ordinal::ACCOUNT_SETTINGS => Self::AccountSettings(prefix, reader.user()?),
+            ordinal::ACCESS => Self::Access(prefix, reader.user()?, reader.list()?, reader.user()?),
+            ordinal::BLOCK => Self::Block(prefix, reader.user()?, reader.user()?),
             ordinal::FORMER_DEVICE => {
-                Self::FormerDevice(prefix, reader.text()?, DeviceId(reader.u32()?))
+                Self::FormerDevice(prefix, reader.user()?, DeviceId(reader.u32()?))
             }
             ordinal::SIGN_UP => Self::SignUp(prefix, reader.hash()?),
             ordinal::JOB => Self::Job(prefix, reader.u64()?, reader.u64()?),
             ordinal::FORMER_ACCOUNT => Self::FormerAccount(prefix, reader.hash()?),
-            ordinal::CONTACT => Self::Contact(prefix, reader.text()?, reader.text()?),
-            ordinal::PROFILE => Self::Profile(prefix, reader.text()?),
-            ordinal::LOOKUPS => Self::Lookups(prefix, reader.text()?),
-            ordinal::TOPIC => Self::Topic(prefix, reader.text()?, reader.text()?),
-            ordinal::ITEM => Self::Item(prefix, reader.text()?, reader.text()?, reader.text()?),
-            ordinal::GROUP => Self::Group(prefix, reader.text()?),
-            ordinal::MEMBER => Self::Member(prefix, reader.text()?, reader.u64()?),
-            ordinal::GROUP_RECEIPTS => Self::GroupReceipts(prefix, reader.text()?, reader.u64()?),
-            ordinal::MEMBERSHIP => Self::Membership(prefix, reader.text()?, reader.text()?),
-            ordinal::MEDIA => Self::Media(prefix, reader.text()?, reader.text()?),
+            ordinal::CONTACT => Self::Contact(prefix, reader.user()?, reader.user()?),
+            ordinal::PROFILE => Self::Profile(prefix, reader.user()?),
+            ordinal::LOOKUPS => Self::Lookups(prefix, reader.user()?),
+            ordinal::TOPIC => Self::Topic(prefix, reader.user()?, reader.text()?),
+            ordinal::ITEM => Self::Item(prefix, reader.user()?, reader.text()?, reader.text()?),
+            ordinal::GROUP => Self::Group(prefix, reader.user()?),
+            ordinal::MEMBER => Self::Member(prefix, reader.user()?, reader.u64()?),
+            ordinal::GROUP_RECEIPTS => Self::GroupReceipts(prefix, reader.user()?, reader.u64()?),
+            ordinal::MEMBERSHIP => Self::Membership(prefix, reader.user()?, reader.user()?),
+            ordinal::MEDIA => Self::Media(prefix, reader.user()?, reader.text()?),
             ordinal::MESSAGE_INDEX => Self::MessageIndex(
                 prefix,
-                reader.text()?,
+                reader.user()?,
                 reader.hash()?,
                 reader.u64()?,
                 reader.flag()?,
             ),
-            ordinal::INVITER_SHARE => Self::InviterShare(prefix, reader.text()?, reader.hash()?),
+            ordinal::INVITER_SHARE => Self::InviterShare(prefix, reader.user()?, reader.hash()?),
             ordinal::MESSAGE_ID => Self::MessageId(
                 prefix,
-                reader.text()?,
+                reader.user()?,
                 reader.u64()?,
                 reader.hash()?,
                 reader.u64()?,
             ),
-            ordinal::CHAT_STATE => Self::ChatState(prefix, reader.text()?, reader.text()?),
+            ordinal::CHAT_STATE => Self::ChatState(prefix, reader.user()?, reader.user()?),
             ordinal::FILE_RECIPIENTS => Self::FileRecipients(prefix, reader.hash()?),
             ordinal::SENT_FILE => {
-                Self::SentFile(prefix, reader.text()?, reader.hash()?, reader.u64()?)
+                Self::SentFile(prefix, reader.user()?, reader.hash()?, reader.u64()?)
             }
             _ => return None,
         })
@@ -503,6 +503,10 @@ impl Writer {
         self.u8(0)
     }
 
+    pub(super) fn user(self, user: UserRef<'_>) -> Self {
+        self.text(user.as_str())
+    }
+
     pub(super) fn hash(mut self, user: UserHash) -> Self {
         self.0.extend_from_slice(&user.0);
         self
@@ -559,6 +563,10 @@ impl<'a> Reader<'a> {
         let (text, rest) = self.0.split_at(end);
         self.0 = &rest[1..];
         std::str::from_utf8(text).ok()
+    }
+
+    fn user(&mut self) -> Option<UserRef<'a>> {
+        self.text().map(UserRef::new)
     }
 
     fn hash(&mut self) -> Option<UserHash> {

@@ -13,7 +13,7 @@ mod ranges;
 #[cfg(test)]
 mod tests;
 
-use roost_base::ids::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, OutboxId, ReplicaId, UserHash, UserRef};
 use roost_proto::storage::AccessList;
 use roost_proto::v1::Status;
 
@@ -73,13 +73,13 @@ pub enum Key<'a> {
     RaftState(StatePrefix),
     /// State, `R G 3 user`: `storage.User`. Kept until the account is erased, when a
     /// `FormerAccount` row replaces it.
-    User(StatePrefix, &'a str),
+    User(StatePrefix, UserRef<'a>),
     /// State, `R G 4 user seq(8)`: `storage.Entry`. Kept until every device has acknowledged it or
     /// it expires.
-    Entry(StatePrefix, &'a str, u64),
+    Entry(StatePrefix, UserRef<'a>, u64),
     /// State, `R G 5 due_ms(8) user`: empty. At most one per user (`User.expiry_due_ms`), and none
     /// for an empty queue.
-    Expiry(StatePrefix, u64, &'a str),
+    Expiry(StatePrefix, u64, UserRef<'a>),
     /// State, `R G 6 day(4) #sender device(4) segment(1) #recipient id`: `storage.DedupEntry`. Kept
     /// until its day leaves the dedup window or newer ids from the same device evict it.
     DedupEntry(StatePrefix, DedupKey<'a>),
@@ -90,42 +90,42 @@ pub enum Key<'a> {
     DedupUsage(StatePrefix, UserHash, DeviceId),
     /// State, `R G 9 reader #sender`: `storage.ReadMarkRow`. Kept while the reader's account
     /// exists.
-    ReadMark(StatePrefix, &'a str, UserHash),
+    ReadMark(StatePrefix, UserRef<'a>, UserHash),
     /// State, `R G 10 user revision(8)`: `storage.ReceiptRow`. Kept until every device of the user
     /// has acknowledged it.
-    Receipt(StatePrefix, &'a str, u64),
+    Receipt(StatePrefix, UserRef<'a>, u64),
     /// State, `R G 11 user #peer status(1)`: `storage.Number`, the revision of the current
     /// watermark row, unless that is the user's newest receipt. Deleted with that row.
-    ReceiptIndex(StatePrefix, &'a str, UserHash, Status),
+    ReceiptIndex(StatePrefix, UserRef<'a>, UserHash, Status),
     /// State, `R G 12 destination(4) number(8)`: `storage.OutboxRow`. Kept until the destination
     /// has committed it. Receipts and copies use separate destination ids
-    /// ([`ShardId::copy_outbox`]), both in this key and in the outbox and inbound keys below.
-    Outbox(StatePrefix, ShardId, u64),
+    /// ([`OutboxId`]), both in this key and in the outbox and inbound keys below.
+    Outbox(StatePrefix, OutboxId, u64),
     /// State, `R G 13 destination(4) #to #peer status(1)`: `storage.Number`, the number of the
     /// current watermark row, if it was written during a backlog. Deleted with that row.
-    OutboxIndex(StatePrefix, ShardId, UserHash, UserHash, Status),
+    OutboxIndex(StatePrefix, OutboxId, UserHash, UserHash, Status),
     /// State, `R G 14 destination(4)`: `storage.OutboxHead`. Never deleted.
-    OutboxHead(StatePrefix, ShardId),
+    OutboxHead(StatePrefix, OutboxId),
     /// State, `R G 15 source(4)`: `storage.Number`, the number of the last applied row from the
     /// source. Never deleted.
-    InboundMark(StatePrefix, ShardId),
+    InboundMark(StatePrefix, OutboxId),
     /// State, `R G 16 user`: empty. Exists while the user has entries that are no longer needed but
     /// not yet deleted.
-    Trim(StatePrefix, &'a str),
+    Trim(StatePrefix, UserRef<'a>),
     /// State, `R G 17`: `storage.ClusterState`; meta shard only. Overwritten.
     Cluster(StatePrefix),
     /// State, `R G 18 recipient #holder`: `storage.QueueShare`. Exists while the queue has entries
     /// that count toward the holder's share.
-    QueueShare(StatePrefix, &'a str, UserHash),
+    QueueShare(StatePrefix, UserRef<'a>, UserHash),
     /// State, `R G 19 user`: `storage.AccountSettings`. Kept while the account exists and the row
     /// is not empty.
-    AccountSettings(StatePrefix, &'a str),
+    AccountSettings(StatePrefix, UserRef<'a>),
     /// State, `R G 20 user blocked`: empty. Kept until the user unblocks the other user;
     /// `User.blocked_count` counts these rows.
-    Block(StatePrefix, &'a str, &'a str),
+    Block(StatePrefix, UserRef<'a>, UserRef<'a>),
     /// State, `R G 21 user device(4)`: `storage.FormerDevice`. The newest 32 per account are
     /// retained.
-    FormerDevice(StatePrefix, &'a str, DeviceId),
+    FormerDevice(StatePrefix, UserRef<'a>, DeviceId),
     /// State, `R G 22 #user`: `storage.SignUp`. Kept until 24 hours after the last PIN request.
     SignUp(StatePrefix, UserHash),
     /// State, `R G 23 due_ms(8) number(8)`: `storage.Job`. Kept until the job completes.
@@ -136,56 +136,56 @@ pub enum Key<'a> {
     /// State, `R G 25 user contact`: `v1.Contact`, without the user id. Kept until the user removes
     /// the contact; `AccountSettings.contacts` and `AccountSettings.subscription_requests` count
     /// these rows.
-    Contact(StatePrefix, &'a str, &'a str),
+    Contact(StatePrefix, UserRef<'a>, UserRef<'a>),
     /// State, `R G 26 user`: `accounts.Profile`. Kept while the account exists and the profile is
     /// not empty.
-    Profile(StatePrefix, &'a str),
+    Profile(StatePrefix, UserRef<'a>),
     /// State, `R G 27 user topic`: `storage.TopicRow`. Kept until the user deletes the topic;
     /// `AccountSettings.topics` counts these rows.
-    Topic(StatePrefix, &'a str, &'a str),
+    Topic(StatePrefix, UserRef<'a>, &'a str),
     /// State, `R G 28 user topic item`: `storage.ItemRow`. Kept until the item or its topic is
     /// deleted, or newer items evict it; `TopicRow.items` counts these rows.
-    Item(StatePrefix, &'a str, &'a str, &'a str),
+    Item(StatePrefix, UserRef<'a>, &'a str, &'a str),
     /// State, `R G 29 group`: `storage.GroupRow`. Exists while the group has members. An app
     /// group exists until it is deleted.
-    Group(StatePrefix, &'a str),
+    Group(StatePrefix, UserRef<'a>),
     /// State, `R G 30 group number`: `storage.MemberRow`. Exists while the user is a member.
-    Member(StatePrefix, &'a str, u64),
+    Member(StatePrefix, UserRef<'a>, u64),
     /// State, `R G 31 group seq`: `storage.GroupReceipts`. Kept for 30 days, with at most
     /// [`TRACKED_MESSAGES_MAX`](crate::shard::groups::group_receipts::TRACKED_MESSAGES_MAX) rows
     /// per group.
-    GroupReceipts(StatePrefix, &'a str, u64),
+    GroupReceipts(StatePrefix, UserRef<'a>, u64),
     /// State, `R G 32 user group`: `storage.MembershipRow`. Exists while the user is a member.
-    Membership(StatePrefix, &'a str, &'a str),
+    Membership(StatePrefix, UserRef<'a>, UserRef<'a>),
     /// State, `R G 33 user id`: `storage.Media`. Kept until the file expires or its owner deletes
     /// it; `AccountSettings.media_bytes` counts these rows.
-    Media(StatePrefix, &'a str, &'a str),
+    Media(StatePrefix, UserRef<'a>, &'a str),
     /// State, `R G 34 user #conversation seq(8) is_edit(1)`: `storage.Number`. Maps a message's seq
     /// in the conversation to the seq of the queue entry that holds the message or, if `is_edit` is
     /// set, its latest edit. Exists while the entry is in the user's queue.
-    MessageIndex(StatePrefix, &'a str, UserHash, u64, bool),
+    MessageIndex(StatePrefix, UserRef<'a>, UserHash, u64, bool),
     /// State, `R G 35 user #inviter`: `storage.Number`, the number of groups that this inviter has
     /// added the user to. Exists while that number is nonzero.
-    InviterShare(StatePrefix, &'a str, UserHash),
+    InviterShare(StatePrefix, UserRef<'a>, UserHash),
     /// State, `R G 36 user #conversation seq(8)`: `storage.SentFile`, the file attached to the
     /// user's message with this seq. Kept while the file exists.
-    SentFile(StatePrefix, &'a str, UserHash, u64),
+    SentFile(StatePrefix, UserRef<'a>, UserHash, u64),
     /// State, `R G 37 user`: `storage.ChargedLookups`. Exists from the user's first lookup until
     /// the account is erased.
-    Lookups(StatePrefix, &'a str),
+    Lookups(StatePrefix, UserRef<'a>),
     /// State, `R G 38 user page(8) #conversation seq(8)`: `storage.MessageId`, the id under which a
     /// message is delivered to a webhook. Kept for two pages of seqs.
-    MessageId(StatePrefix, &'a str, u64, UserHash, u64),
+    MessageId(StatePrefix, UserRef<'a>, u64, UserHash, u64),
     /// State, `R G 39 owner list(1) user`: `storage.Number`, a peer's incarnation, the end of a
     /// mute, or 0. Kept until a service account removes it or the owner is erased. A peer is also
     /// removed when that peer is erased.
-    Access(StatePrefix, &'a str, AccessList, &'a str),
+    Access(StatePrefix, UserRef<'a>, AccessList, UserRef<'a>),
     /// State, `R G 40 #file`: `storage.FileRecipients`, under a hash of the group, the sender and
     /// the file's id. Kept until the file has expired, even if the group is deleted.
     FileRecipients(StatePrefix, UserHash),
     /// State, `R G 41 user chat`: `v1.ChatState`, without the chat's id. Kept until the account is
     /// erased or gets a new owner; `AccountSettings.chat_states` counts these rows.
-    ChatState(StatePrefix, &'a str, &'a str),
+    ChatState(StatePrefix, UserRef<'a>, UserRef<'a>),
 }
 
 impl<'a> Key<'a> {
@@ -193,7 +193,7 @@ impl<'a> Key<'a> {
     /// owner, and an export reads them; see [`rows_of_user`].
     #[must_use]
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub fn owner(&self) -> Option<&'a str> {
+    pub fn owner(&self) -> Option<UserRef<'a>> {
         match *self {
             Self::User(_, owner)
             | Self::Entry(_, owner, _)

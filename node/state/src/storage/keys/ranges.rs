@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use roost_base::ids::{DeviceId, GROUP_PREFIX, ReplicaId, ShardId, UserHash};
+use roost_base::ids::{DeviceId, GROUP_PREFIX, OutboxId, ReplicaId, UserHash, UserRef};
 use roost_proto::storage::AccessList;
 
 use super::codec::{Writer, ordinal};
@@ -76,14 +76,14 @@ pub fn users(prefix: StatePrefix, after: Option<&str>) -> Range<Bytes> {
 
 /// A user's entries with these seqs.
 #[must_use]
-pub fn entries_of(prefix: StatePrefix, user: &str, seqs: Range<u64>) -> Range<Bytes> {
+pub fn entries_of(prefix: StatePrefix, user: UserRef<'_>, seqs: Range<u64>) -> Range<Bytes> {
     Key::Entry(prefix, user, seqs.start).encode()..Key::Entry(prefix, user, seqs.end).encode()
 }
 
 /// All entries of a user.
 #[must_use]
-pub fn entries_of_user(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::ENTRY).text(user))
+pub fn entries_of_user(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::ENTRY).user(user))
 }
 
 /// Whether this key's row is written once and deleted once. This is true of entries, receipts and
@@ -144,7 +144,7 @@ pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
 
 /// All rows whose [owner](Key::owner) is `user`, in order, starting with the user row.
 #[must_use]
-pub fn rows_of_user(prefix: StatePrefix, user: &str) -> Vec<Range<Bytes>> {
+pub fn rows_of_user(prefix: StatePrefix, user: UserRef<'_>) -> Vec<Range<Bytes>> {
     // The ordinals come from decoding a sample key of each kind, so no second list can be
     // incomplete. An owner is the first component of its key, and zeros are valid for the others.
     static OWNED_KINDS: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -155,7 +155,7 @@ pub fn rows_of_user(prefix: StatePrefix, user: &str) -> Vec<Range<Bytes>> {
         };
         (0..u8::MAX).filter(has_owner).collect()
     });
-    let rows = |kind: &u8| prefix_range(Writer::state(prefix, *kind).text(user));
+    let rows = |kind: &u8| prefix_range(Writer::state(prefix, *kind).user(user));
     OWNED_KINDS.iter().map(rows).collect()
 }
 
@@ -244,21 +244,21 @@ pub fn dedup_usages(prefix: StatePrefix) -> Range<Bytes> {
 
 /// A user's receipts after a revision.
 #[must_use]
-pub fn receipts_of(prefix: StatePrefix, user: &str, after_revision: u64) -> Range<Bytes> {
-    let user_prefix = || Writer::state(prefix, ordinal::RECEIPT).text(user);
+pub fn receipts_of(prefix: StatePrefix, user: UserRef<'_>, after_revision: u64) -> Range<Bytes> {
+    let user_prefix = || Writer::state(prefix, ordinal::RECEIPT).user(user);
     successor(user_prefix().u64(after_revision))..prefix_range(user_prefix()).end
 }
 
 /// A destination's outbox rows, starting at `from_number`.
 #[must_use]
-pub fn outbox_of(prefix: StatePrefix, destination: ShardId, from_number: u64) -> Range<Bytes> {
+pub fn outbox_of(prefix: StatePrefix, destination: OutboxId, from_number: u64) -> Range<Bytes> {
     let destination_range = prefix_range(Writer::state(prefix, ordinal::OUTBOX).u32(destination.0));
     Key::Outbox(prefix, destination, from_number).encode()..destination_range.end
 }
 
 /// The watermark index of a destination's outbox rows.
 #[must_use]
-pub fn outbox_index_of(prefix: StatePrefix, destination: ShardId) -> Range<Bytes> {
+pub fn outbox_index_of(prefix: StatePrefix, destination: OutboxId) -> Range<Bytes> {
     prefix_range(Writer::state(prefix, ordinal::OUTBOX_INDEX).u32(destination.0))
 }
 
@@ -282,41 +282,41 @@ pub fn trims(prefix: StatePrefix) -> Range<Bytes> {
 
 /// The users that a user has blocked.
 #[must_use]
-pub fn blocks_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::BLOCK).text(user))
+pub fn blocks_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::BLOCK).user(user))
 }
 
 /// A user's contact list.
 #[must_use]
-pub fn contacts_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::CONTACT).text(user))
+pub fn contacts_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::CONTACT).user(user))
 }
 
 /// The states of a user's chats.
 #[must_use]
-pub fn chat_states_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::CHAT_STATE).text(user))
+pub fn chat_states_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::CHAT_STATE).user(user))
 }
 
 /// The topics that a user publishes.
 #[must_use]
-pub fn topics_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::TOPIC).text(user))
+pub fn topics_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::TOPIC).user(user))
 }
 
 /// The groups that a user belongs to.
 #[must_use]
-pub fn memberships_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::MEMBERSHIP).text(user))
+pub fn memberships_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::MEMBERSHIP).user(user))
 }
 
 /// The files of all users, from the start or after a given (user, id).
 #[must_use]
-pub fn media(prefix: StatePrefix, after: Option<(&str, &str)>) -> Range<Bytes> {
+pub fn media(prefix: StatePrefix, after: Option<(UserRef<'_>, &str)>) -> Range<Bytes> {
     let full_range = prefix_range(Writer::state(prefix, ordinal::MEDIA));
     match after {
         Some((user, id)) => {
-            successor(Writer::state(prefix, ordinal::MEDIA).text(user).text(id))..full_range.end
+            successor(Writer::state(prefix, ordinal::MEDIA).user(user).text(id))..full_range.end
         }
         None => full_range,
     }
@@ -324,8 +324,8 @@ pub fn media(prefix: StatePrefix, after: Option<(&str, &str)>) -> Range<Bytes> {
 
 /// A user's files after the given id.
 #[must_use]
-pub fn media_of(prefix: StatePrefix, user: &str, after: &str) -> Range<Bytes> {
-    let user_prefix = || Writer::state(prefix, ordinal::MEDIA).text(user);
+pub fn media_of(prefix: StatePrefix, user: UserRef<'_>, after: &str) -> Range<Bytes> {
+    let user_prefix = || Writer::state(prefix, ordinal::MEDIA).user(user);
     let full_range = prefix_range(user_prefix());
     match after {
         "" => full_range,
@@ -337,13 +337,13 @@ pub fn media_of(prefix: StatePrefix, user: &str, after: &str) -> Range<Bytes> {
 #[must_use]
 pub fn access_list_of(
     prefix: StatePrefix,
-    owner: &str,
+    owner: UserRef<'_>,
     list: AccessList,
     after: &str,
 ) -> Range<Bytes> {
     let list_prefix = || {
         Writer::state(prefix, ordinal::ACCESS)
-            .text(owner)
+            .user(owner)
             .u8(list as u8)
     };
     successor(list_prefix().text(after))..prefix_range(list_prefix()).end
@@ -358,14 +358,14 @@ pub fn group_access_lists(prefix: StatePrefix) -> Range<Bytes> {
 
 /// The items of one topic.
 #[must_use]
-pub fn items_of(prefix: StatePrefix, user: &str, topic: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::ITEM).text(user).text(topic))
+pub fn items_of(prefix: StatePrefix, user: UserRef<'_>, topic: &str) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::ITEM).user(user).text(topic))
 }
 
 /// The former devices of a user.
 #[must_use]
-pub fn former_devices_of(prefix: StatePrefix, user: &str) -> Range<Bytes> {
-    prefix_range(Writer::state(prefix, ordinal::FORMER_DEVICE).text(user))
+pub fn former_devices_of(prefix: StatePrefix, user: UserRef<'_>) -> Range<Bytes> {
+    prefix_range(Writer::state(prefix, ordinal::FORMER_DEVICE).user(user))
 }
 
 /// Jobs due at or before `due_ms`.

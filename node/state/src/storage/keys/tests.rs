@@ -51,13 +51,16 @@ fn layouts_are_frozen() {
         ),
         (Key::AppliedState(prefix), "0000000000000102 00000003 01"),
         (Key::RaftState(prefix), "0000000000000102 00000003 02"),
-        (Key::User(prefix, "u"), "0000000000000102 00000003 03 7500"),
         (
-            Key::Entry(prefix, "u", 9),
+            Key::User(prefix, "u".into()),
+            "0000000000000102 00000003 03 7500",
+        ),
+        (
+            Key::Entry(prefix, "u".into(), 9),
             "0000000000000102 00000003 04 7500 0000000000000009",
         ),
         (
-            Key::Expiry(prefix, 9, "u"),
+            Key::Expiry(prefix, 9, "u".into()),
             "0000000000000102 00000003 05 0000000000000009 7500",
         ),
         (
@@ -75,38 +78,41 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 08 73000000000000000000000000000000 00000004",
         ),
         (
-            Key::ReadMark(prefix, "r", hash("s")),
+            Key::ReadMark(prefix, "r".into(), hash("s")),
             "0000000000000102 00000003 09 7200 73000000000000000000000000000000",
         ),
         (
-            Key::Receipt(prefix, "u", 9),
+            Key::Receipt(prefix, "u".into(), 9),
             "0000000000000102 00000003 0a 7500 0000000000000009",
         ),
         (
-            Key::ReceiptIndex(prefix, "u", hash("p"), Status::Read),
+            Key::ReceiptIndex(prefix, "u".into(), hash("p"), Status::Read),
             "0000000000000102 00000003 0b 7500 70000000000000000000000000000000 03",
         ),
         (
-            Key::Outbox(prefix, ShardId(5), 9),
+            Key::Outbox(prefix, OutboxId(5), 9),
             "0000000000000102 00000003 0c 00000005 0000000000000009",
         ),
         (
-            Key::OutboxIndex(prefix, ShardId(5), hash("t"), hash("p"), Status::Expired),
+            Key::OutboxIndex(prefix, OutboxId(5), hash("t"), hash("p"), Status::Expired),
             "0000000000000102 00000003 0d 00000005 74000000000000000000000000000000 \
              70000000000000000000000000000000 04",
         ),
         (
-            Key::OutboxHead(prefix, ShardId(5)),
+            Key::OutboxHead(prefix, OutboxId(5)),
             "0000000000000102 00000003 0e 00000005",
         ),
         (
-            Key::InboundMark(prefix, ShardId::META),
+            Key::InboundMark(prefix, OutboxId(u32::MAX)),
             "0000000000000102 00000003 0f ffffffff",
         ),
-        (Key::Trim(prefix, "u"), "0000000000000102 00000003 10 7500"),
+        (
+            Key::Trim(prefix, "u".into()),
+            "0000000000000102 00000003 10 7500",
+        ),
         (Key::Cluster(prefix), "0000000000000102 00000003 11"),
         (
-            Key::QueueShare(prefix, "r", hash("s")),
+            Key::QueueShare(prefix, "r".into(), hash("s")),
             "0000000000000102 00000003 12 7200 73000000000000000000000000000000",
         ),
         (
@@ -114,19 +120,19 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 18 75000000000000000000000000000000",
         ),
         (
-            Key::AccountSettings(prefix, "u"),
+            Key::AccountSettings(prefix, "u".into()),
             "0000000000000102 00000003 13 7500",
         ),
         (
-            Key::Access(prefix, "g", AccessList::Bans, "u"),
+            Key::Access(prefix, "g".into(), AccessList::Bans, "u".into()),
             "0000000000000102 00000003 27 6700 02 7500",
         ),
         (
-            Key::Block(prefix, "u", "b"),
+            Key::Block(prefix, "u".into(), "b".into()),
             "0000000000000102 00000003 14 7500 6200",
         ),
         (
-            Key::FormerDevice(prefix, "u", DeviceId(4)),
+            Key::FormerDevice(prefix, "u".into(), DeviceId(4)),
             "0000000000000102 00000003 15 7500 00000004",
         ),
         (
@@ -138,58 +144,61 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 17 0000000000000009 0000000000000005",
         ),
         (
-            Key::Contact(prefix, "u", "c"),
+            Key::Contact(prefix, "u".into(), "c".into()),
             "0000000000000102 00000003 19 7500 6300",
         ),
         (
-            Key::Profile(prefix, "u"),
+            Key::Profile(prefix, "u".into()),
             "0000000000000102 00000003 1a 7500",
         ),
         (
-            Key::Topic(prefix, "u", "t"),
+            Key::Topic(prefix, "u".into(), "t"),
             "0000000000000102 00000003 1b 7500 7400",
         ),
         (
-            Key::Item(prefix, "u", "t", "i"),
+            Key::Item(prefix, "u".into(), "t", "i"),
             "0000000000000102 00000003 1c 7500 7400 6900",
         ),
-        (Key::Group(prefix, "g"), "0000000000000102 00000003 1d 6700"),
         (
-            Key::Member(prefix, "g", 2),
+            Key::Group(prefix, "g".into()),
+            "0000000000000102 00000003 1d 6700",
+        ),
+        (
+            Key::Member(prefix, "g".into(), 2),
             "0000000000000102 00000003 1e 6700 0000000000000002",
         ),
         (
-            Key::GroupReceipts(prefix, "g", 2),
+            Key::GroupReceipts(prefix, "g".into(), 2),
             "0000000000000102 00000003 1f 6700 0000000000000002",
         ),
         (
-            Key::Membership(prefix, "u", "g"),
+            Key::Membership(prefix, "u".into(), "g".into()),
             "0000000000000102 00000003 20 7500 6700",
         ),
         (
-            Key::Media(prefix, "u", "i"),
+            Key::Media(prefix, "u".into(), "i"),
             "0000000000000102 00000003 21 7500 6900",
         ),
         (
-            Key::MessageIndex(prefix, "u", hash("c"), 9, true),
+            Key::MessageIndex(prefix, "u".into(), hash("c"), 9, true),
             "0000000000000102 00000003 22 7500 63000000000000000000000000000000 0000000000000009 \
              01",
         ),
         (
-            Key::InviterShare(prefix, "u", hash("i")),
+            Key::InviterShare(prefix, "u".into(), hash("i")),
             "0000000000000102 00000003 23 7500 69000000000000000000000000000000",
         ),
         (
-            Key::SentFile(prefix, "u", hash("c"), 9),
+            Key::SentFile(prefix, "u".into(), hash("c"), 9),
             "0000000000000102 00000003 24 7500 63000000000000000000000000000000 0000000000000009",
         ),
         (
-            Key::MessageId(prefix, "u", 1, hash("c"), 9),
+            Key::MessageId(prefix, "u".into(), 1, hash("c"), 9),
             "0000000000000102 00000003 26 7500 0000000000000001 63000000000000000000000000000000 \
              0000000000000009",
         ),
         (
-            Key::Lookups(prefix, "u"),
+            Key::Lookups(prefix, "u".into()),
             "0000000000000102 00000003 25 7500",
         ),
         (
@@ -197,7 +206,7 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 28 63000000000000000000000000000000",
         ),
         (
-            Key::ChatState(prefix, "u", "c"),
+            Key::ChatState(prefix, "u".into(), "c".into()),
             "0000000000000102 00000003 29 7500 6300",
         ),
     ];
@@ -215,7 +224,7 @@ fn layouts_are_frozen() {
 
 #[test]
 fn malformed_keys_are_rejected() {
-    let entry = Key::Entry(STATE_PREFIX, "u", 9).encode();
+    let entry = Key::Entry(STATE_PREFIX, "u".into(), 9).encode();
     for end in 0..entry.len() {
         let key = Key::decode(Column::State, &entry[..end]);
         assert!(matches!(key, Err(Error::Corrupt { .. })), "{end}");
@@ -243,7 +252,9 @@ impl KeyParts {
     fn key(&self) -> Key<'_> {
         let (prefix, replica) = (self.prefix, self.prefix.replica);
         let [a, b, c] = self.texts.each_ref().map(String::as_str);
-        let shard = ShardId(self.small);
+        let user = UserRef::new(a);
+        let peer = UserRef::new(b);
+        let outbox = OutboxId(self.small);
         match self.kind {
             0 => Key::Identity,
             1 => Key::Plan,
@@ -255,9 +266,9 @@ impl KeyParts {
             7 => Key::LogEntry(replica, self.number),
             8 => Key::AppliedState(prefix),
             9 => Key::RaftState(prefix),
-            10 => Key::User(prefix, a),
-            11 => Key::Entry(prefix, a, self.number),
-            12 => Key::Expiry(prefix, self.number, a),
+            10 => Key::User(prefix, user),
+            11 => Key::Entry(prefix, user, self.number),
+            12 => Key::Expiry(prefix, self.number, user),
             13 => Key::DedupEntry(
                 prefix,
                 DedupKey {
@@ -271,40 +282,40 @@ impl KeyParts {
             ),
             14 => Key::Sender(prefix, hash(a), hash(b), self.device),
             15 => Key::DedupUsage(prefix, hash(a), self.device),
-            16 => Key::ReadMark(prefix, a, hash(b)),
-            17 => Key::Receipt(prefix, a, self.number),
-            18 => Key::ReceiptIndex(prefix, a, hash(b), self.status),
-            19 => Key::Outbox(prefix, shard, self.number),
-            20 => Key::OutboxIndex(prefix, shard, hash(a), hash(b), self.status),
-            21 => Key::OutboxHead(prefix, shard),
-            22 => Key::InboundMark(prefix, shard),
-            23 => Key::Trim(prefix, a),
+            16 => Key::ReadMark(prefix, user, hash(b)),
+            17 => Key::Receipt(prefix, user, self.number),
+            18 => Key::ReceiptIndex(prefix, user, hash(b), self.status),
+            19 => Key::Outbox(prefix, outbox, self.number),
+            20 => Key::OutboxIndex(prefix, outbox, hash(a), hash(b), self.status),
+            21 => Key::OutboxHead(prefix, outbox),
+            22 => Key::InboundMark(prefix, outbox),
+            23 => Key::Trim(prefix, user),
             24 => Key::Cluster(prefix),
             25 => Key::DeletedRange(Column::Log, a.as_bytes()),
-            26 => Key::QueueShare(prefix, a, hash(b)),
-            27 => Key::AccountSettings(prefix, a),
-            28 => Key::Block(prefix, a, b),
-            29 => Key::FormerDevice(prefix, a, self.device),
+            26 => Key::QueueShare(prefix, user, hash(b)),
+            27 => Key::AccountSettings(prefix, user),
+            28 => Key::Block(prefix, user, peer),
+            29 => Key::FormerDevice(prefix, user, self.device),
             30 => Key::SignUp(prefix, hash(a)),
             31 => Key::Job(prefix, self.number, self.small.into()),
             32 => Key::FormerAccount(prefix, hash(a)),
-            33 => Key::Contact(prefix, a, b),
-            34 => Key::Profile(prefix, a),
-            35 => Key::Topic(prefix, a, b),
-            36 => Key::Item(prefix, a, b, c),
-            37 => Key::Group(prefix, a),
-            38 => Key::Member(prefix, a, self.number),
-            39 => Key::GroupReceipts(prefix, a, self.number),
-            40 => Key::Membership(prefix, a, b),
-            41 => Key::Media(prefix, a, b),
-            42 => Key::MessageIndex(prefix, a, hash(b), self.number, self.small % 2 == 1),
-            43 => Key::InviterShare(prefix, a, hash(b)),
-            44 => Key::SentFile(prefix, a, hash(b), self.number),
-            45 => Key::Lookups(prefix, a),
-            46 => Key::MessageId(prefix, a, self.number, hash(b), self.number),
-            47 => Key::Access(prefix, a, AccessList::Bans, b),
+            33 => Key::Contact(prefix, user, peer),
+            34 => Key::Profile(prefix, user),
+            35 => Key::Topic(prefix, user, b),
+            36 => Key::Item(prefix, user, b, c),
+            37 => Key::Group(prefix, user),
+            38 => Key::Member(prefix, user, self.number),
+            39 => Key::GroupReceipts(prefix, user, self.number),
+            40 => Key::Membership(prefix, user, peer),
+            41 => Key::Media(prefix, user, b),
+            42 => Key::MessageIndex(prefix, user, hash(b), self.number, self.small % 2 == 1),
+            43 => Key::InviterShare(prefix, user, hash(b)),
+            44 => Key::SentFile(prefix, user, hash(b), self.number),
+            45 => Key::Lookups(prefix, user),
+            46 => Key::MessageId(prefix, user, self.number, hash(b), self.number),
+            47 => Key::Access(prefix, user, AccessList::Bans, peer),
             48 => Key::FileRecipients(prefix, hash(a)),
-            49 => Key::ChatState(prefix, a, b),
+            49 => Key::ChatState(prefix, user, peer),
             _ => unreachable!("`kind` is always less than KIND_COUNT"),
         }
     }
@@ -339,9 +350,9 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::LogEntry(replica, index) => vec![N(replica.0), N(3), N(index)],
         Key::AppliedState(state_prefix) => state(state_prefix, 1, vec![]),
         Key::RaftState(state_prefix) => state(state_prefix, 2, vec![]),
-        Key::User(state_prefix, a) => state(state_prefix, 3, vec![T(a)]),
-        Key::Entry(state_prefix, a, n) => state(state_prefix, 4, vec![T(a), N(n)]),
-        Key::Expiry(state_prefix, n, a) => state(state_prefix, 5, vec![N(n), T(a)]),
+        Key::User(state_prefix, a) => state(state_prefix, 3, vec![T(a.as_str())]),
+        Key::Entry(state_prefix, a, n) => state(state_prefix, 4, vec![T(a.as_str()), N(n)]),
+        Key::Expiry(state_prefix, n, a) => state(state_prefix, 5, vec![N(n), T(a.as_str())]),
         Key::DedupEntry(state_prefix, s) => state(
             state_prefix,
             6,
@@ -358,10 +369,10 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
             state(state_prefix, 7, vec![U(a), U(b), N(d.0.into())])
         }
         Key::DedupUsage(state_prefix, a, d) => state(state_prefix, 8, vec![U(a), N(d.0.into())]),
-        Key::ReadMark(state_prefix, a, b) => state(state_prefix, 9, vec![T(a), U(b)]),
-        Key::Receipt(state_prefix, a, n) => state(state_prefix, 10, vec![T(a), N(n)]),
+        Key::ReadMark(state_prefix, a, b) => state(state_prefix, 9, vec![T(a.as_str()), U(b)]),
+        Key::Receipt(state_prefix, a, n) => state(state_prefix, 10, vec![T(a.as_str()), N(n)]),
         Key::ReceiptIndex(state_prefix, a, b, s) => {
-            state(state_prefix, 11, vec![T(a), U(b), status(s)])
+            state(state_prefix, 11, vec![T(a.as_str()), U(b), status(s)])
         }
         Key::Outbox(state_prefix, d, n) => state(state_prefix, 12, vec![N(d.0.into()), N(n)]),
         Key::OutboxIndex(state_prefix, d, a, b, s) => {
@@ -369,38 +380,58 @@ fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         }
         Key::OutboxHead(state_prefix, d) => state(state_prefix, 14, vec![N(d.0.into())]),
         Key::InboundMark(state_prefix, d) => state(state_prefix, 15, vec![N(d.0.into())]),
-        Key::Trim(state_prefix, a) => state(state_prefix, 16, vec![T(a)]),
+        Key::Trim(state_prefix, a) => state(state_prefix, 16, vec![T(a.as_str())]),
         Key::Cluster(state_prefix) => state(state_prefix, 17, vec![]),
-        Key::QueueShare(state_prefix, a, b) => state(state_prefix, 18, vec![T(a), U(b)]),
-        Key::AccountSettings(state_prefix, a) => state(state_prefix, 19, vec![T(a)]),
-        Key::Access(state_prefix, a, list, b) => {
-            state(state_prefix, 39, vec![T(a), N(list as u64), T(b)])
+        Key::QueueShare(state_prefix, a, b) => state(state_prefix, 18, vec![T(a.as_str()), U(b)]),
+        Key::AccountSettings(state_prefix, a) => state(state_prefix, 19, vec![T(a.as_str())]),
+        Key::Access(state_prefix, a, list, b) => state(
+            state_prefix,
+            39,
+            vec![T(a.as_str()), N(list as u64), T(b.as_str())],
+        ),
+        Key::Block(state_prefix, a, b) => {
+            state(state_prefix, 20, vec![T(a.as_str()), T(b.as_str())])
         }
-        Key::Block(state_prefix, a, b) => state(state_prefix, 20, vec![T(a), T(b)]),
-        Key::FormerDevice(state_prefix, a, d) => state(state_prefix, 21, vec![T(a), N(d.0.into())]),
+        Key::FormerDevice(state_prefix, a, d) => {
+            state(state_prefix, 21, vec![T(a.as_str()), N(d.0.into())])
+        }
         Key::SignUp(state_prefix, a) => state(state_prefix, 22, vec![U(a)]),
         Key::Job(state_prefix, due, n) => state(state_prefix, 23, vec![N(due), N(n)]),
         Key::FormerAccount(state_prefix, a) => state(state_prefix, 24, vec![U(a)]),
-        Key::Contact(state_prefix, a, b) => state(state_prefix, 25, vec![T(a), T(b)]),
-        Key::Profile(state_prefix, a) => state(state_prefix, 26, vec![T(a)]),
-        Key::Lookups(state_prefix, a) => state(state_prefix, 37, vec![T(a)]),
-        Key::Topic(state_prefix, a, b) => state(state_prefix, 27, vec![T(a), T(b)]),
-        Key::Item(state_prefix, a, b, c) => state(state_prefix, 28, vec![T(a), T(b), T(c)]),
-        Key::Group(state_prefix, a) => state(state_prefix, 29, vec![T(a)]),
-        Key::Member(state_prefix, a, n) => state(state_prefix, 30, vec![T(a), N(n)]),
-        Key::GroupReceipts(state_prefix, a, n) => state(state_prefix, 31, vec![T(a), N(n)]),
-        Key::Membership(state_prefix, a, b) => state(state_prefix, 32, vec![T(a), T(b)]),
-        Key::Media(state_prefix, a, b) => state(state_prefix, 33, vec![T(a), T(b)]),
-        Key::MessageIndex(state_prefix, a, b, n, edit) => {
-            state(state_prefix, 34, vec![T(a), U(b), N(n), N(edit.into())])
+        Key::Contact(state_prefix, a, b) => {
+            state(state_prefix, 25, vec![T(a.as_str()), T(b.as_str())])
         }
-        Key::InviterShare(state_prefix, a, b) => state(state_prefix, 35, vec![T(a), U(b)]),
+        Key::Profile(state_prefix, a) => state(state_prefix, 26, vec![T(a.as_str())]),
+        Key::Lookups(state_prefix, a) => state(state_prefix, 37, vec![T(a.as_str())]),
+        Key::Topic(state_prefix, a, b) => state(state_prefix, 27, vec![T(a.as_str()), T(b)]),
+        Key::Item(state_prefix, a, b, c) => {
+            state(state_prefix, 28, vec![T(a.as_str()), T(b), T(c)])
+        }
+        Key::Group(state_prefix, a) => state(state_prefix, 29, vec![T(a.as_str())]),
+        Key::Member(state_prefix, a, n) => state(state_prefix, 30, vec![T(a.as_str()), N(n)]),
+        Key::GroupReceipts(state_prefix, a, n) => {
+            state(state_prefix, 31, vec![T(a.as_str()), N(n)])
+        }
+        Key::Membership(state_prefix, a, b) => {
+            state(state_prefix, 32, vec![T(a.as_str()), T(b.as_str())])
+        }
+        Key::Media(state_prefix, a, b) => state(state_prefix, 33, vec![T(a.as_str()), T(b)]),
+        Key::MessageIndex(state_prefix, a, b, n, edit) => state(
+            state_prefix,
+            34,
+            vec![T(a.as_str()), U(b), N(n), N(edit.into())],
+        ),
+        Key::InviterShare(state_prefix, a, b) => state(state_prefix, 35, vec![T(a.as_str()), U(b)]),
         Key::MessageId(state_prefix, a, p, b, n) => {
-            state(state_prefix, 38, vec![T(a), N(p), U(b), N(n)])
+            state(state_prefix, 38, vec![T(a.as_str()), N(p), U(b), N(n)])
         }
-        Key::ChatState(state_prefix, a, b) => state(state_prefix, 41, vec![T(a), T(b)]),
+        Key::ChatState(state_prefix, a, b) => {
+            state(state_prefix, 41, vec![T(a.as_str()), T(b.as_str())])
+        }
         Key::FileRecipients(state_prefix, a) => state(state_prefix, 40, vec![U(a)]),
-        Key::SentFile(state_prefix, a, b, n) => state(state_prefix, 36, vec![T(a), U(b), N(n)]),
+        Key::SentFile(state_prefix, a, b, n) => {
+            state(state_prefix, 36, vec![T(a.as_str()), U(b), N(n)])
+        }
     }
 }
 
@@ -508,6 +539,7 @@ proptest! {
     fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
         let (prefix, replica) = (one.prefix, one.prefix.replica);
         let [a, b, _] = one.texts.each_ref().map(String::as_str);
+        let user = UserRef::new(a);
         let (n, small, device) = (one.number, one.small, one.device);
         let up_to = n.saturating_add(2);
         let key = other.key();
@@ -528,12 +560,12 @@ proptest! {
             (Column::State, generation_range(prefix), in_prefix),
             (Column::State, users(prefix, None), in_prefix && matches!(key, Key::User(..))),
             (Column::State, users(prefix, Some(a)),
-                in_prefix && matches!(key, Key::User(_, u) if u > a)),
-            (Column::State, entries_of(prefix, a, n..up_to),
+                in_prefix && matches!(key, Key::User(_, u) if u > user)),
+            (Column::State, entries_of(prefix, user, n..up_to),
                 in_prefix && matches!(key, Key::Entry(_, u, s)
-                    if u == a && (n..up_to).contains(&s))),
-            (Column::State, entries_of_user(prefix, a),
-                in_prefix && matches!(key, Key::Entry(_, u, _) if u == a)),
+                    if u == user && (n..up_to).contains(&s))),
+            (Column::State, entries_of_user(prefix, user),
+                in_prefix && matches!(key, Key::Entry(_, u, _) if u == user)),
             (Column::State, all_entries(prefix), in_prefix && matches!(key, Key::Entry(..))),
             (Column::State, expiry_until(prefix, n),
                 in_prefix && matches!(key, Key::Expiry(_, due, _) if due <= n)),
@@ -547,30 +579,30 @@ proptest! {
                         && s.segment == n as u8)),
             (Column::State, senders(prefix), in_prefix && matches!(key, Key::Sender(..))),
             (Column::State, dedup_usages(prefix), in_prefix && matches!(key, Key::DedupUsage(..))),
-            (Column::State, receipts_of(prefix, a, n),
-                in_prefix && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
-            (Column::State, outbox_of(prefix, ShardId(small), n),
+            (Column::State, receipts_of(prefix, user, n),
+                in_prefix && matches!(key, Key::Receipt(_, u, rev) if u == user && rev > n)),
+            (Column::State, outbox_of(prefix, OutboxId(small), n),
                 in_prefix && matches!(key, Key::Outbox(_, d, number)
                     if d.0 == small && number >= n)),
-            (Column::State, outbox_index_of(prefix, ShardId(small)),
+            (Column::State, outbox_index_of(prefix, OutboxId(small)),
                 in_prefix && matches!(key, Key::OutboxIndex(_, d, ..) if d.0 == small)),
             (Column::State, outbox_heads(prefix), in_prefix && matches!(key, Key::OutboxHead(..))),
             (Column::State, inbound_marks(prefix),
                 in_prefix && matches!(key, Key::InboundMark(..))),
             (Column::State, trims(prefix), in_prefix && matches!(key, Key::Trim(..))),
-            (Column::State, blocks_of(prefix, a),
-                in_prefix && matches!(key, Key::Block(_, u, _) if u == a)),
-            (Column::State, contacts_of(prefix, a),
-                in_prefix && matches!(key, Key::Contact(_, u, _) if u == a)),
-            (Column::State, topics_of(prefix, a),
-                in_prefix && matches!(key, Key::Topic(_, u, _) if u == a)),
-            (Column::State, memberships_of(prefix, a),
-                in_prefix && matches!(key, Key::Membership(_, u, _) if u == a)),
+            (Column::State, blocks_of(prefix, user),
+                in_prefix && matches!(key, Key::Block(_, u, _) if u == user)),
+            (Column::State, contacts_of(prefix, user),
+                in_prefix && matches!(key, Key::Contact(_, u, _) if u == user)),
+            (Column::State, topics_of(prefix, user),
+                in_prefix && matches!(key, Key::Topic(_, u, _) if u == user)),
+            (Column::State, memberships_of(prefix, user),
+                in_prefix && matches!(key, Key::Membership(_, u, _) if u == user)),
             (Column::State, media(prefix, None), in_prefix && matches!(key, Key::Media(..))),
-            (Column::State, items_of(prefix, a, b),
-                in_prefix && matches!(key, Key::Item(_, u, t, _) if u == a && t == b)),
-            (Column::State, former_devices_of(prefix, a),
-                in_prefix && matches!(key, Key::FormerDevice(_, u, _) if u == a)),
+            (Column::State, items_of(prefix, user, b),
+                in_prefix && matches!(key, Key::Item(_, u, t, _) if u == user && t == b)),
+            (Column::State, former_devices_of(prefix, user),
+                in_prefix && matches!(key, Key::FormerDevice(_, u, _) if u == user)),
             (Column::State, jobs_until(prefix, n),
                 in_prefix && matches!(key, Key::Job(_, due, _) if due <= n)),
         ];
@@ -582,9 +614,9 @@ proptest! {
             );
             let is_timed = time_ordered_rows(&bytes).iter().any(|rows| rows.contains(&bytes));
             prop_assert_eq!(is_timed, matches!(key, Key::Expiry(..) | Key::Job(..)));
-            let user_ranges = rows_of_user(prefix, a);
+            let user_ranges = rows_of_user(prefix, user);
             prop_assert!(user_ranges.is_sorted_by(|one, next| one.end <= next.start));
-            let is_user_row = in_prefix && key.owner() == Some(a);
+            let is_user_row = in_prefix && key.owner() == Some(user);
             prop_assert_eq!(user_ranges.iter().any(|range| range.contains(&bytes)), is_user_row);
         }
         for (index, (range_column, range, expected)) in checks.into_iter().enumerate() {
