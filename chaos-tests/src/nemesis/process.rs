@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{Fault, FaultContext, FaultFuture};
-use roost_checker::history::Event;
 use crate::nemesis::EFFECT_TIMEOUT;
+use roost_checker::history::Event;
 use roost_test_harness::test_cluster::poll_until;
 
 /// Maximum number of attempts to find a node that does not lose leadership while its shards are

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use serde::Serialize;
 
 use super::SHARDS;
+use crate::workload::SdkWorkload;
 use roost_checker::history::{Event, Record};
 use roost_test_harness::test_cluster::shard_of;
-use crate::workload::SdkWorkload;
 
 /// A time interval, in microseconds since the start of the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -4,7 +4,7 @@
 //! Each run appends a line to a file. The remaining work and the table in `docs/reference/chaos.md` are
 //! computed from that file alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
@@ -44,6 +44,8 @@ pub struct Run {
     pub rate: f64,
     /// Total messages accepted.
     pub accepted: u64,
+    /// Files that were sent and downloaded intact.
+    pub files: u64,
     /// Lost messages.
     pub lost: usize,
     /// Duplicated messages.
@@ -71,7 +73,6 @@ pub struct FaultRecord {
     pub recovery_ms: u64,
     /// Time from a leader kill until the leader's shards accepted messages again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(alias = "served_again_ms")]
     pub failover_ms: Option<u64>,
 }
 
@@ -84,6 +85,7 @@ impl Run {
             seed: verdict.seed,
             rate,
             accepted: verdict.accepted,
+            files: verdict.files,
             lost: verdict.lost,
             duplicated: verdict.duplicated,
             reordered: verdict.reordered,
@@ -272,11 +274,16 @@ pub fn format_table(runs: &[Run]) -> String {
     }
     let passed_count = runs.iter().filter(|run| run.passed()).count();
     let accepted: u64 = runs.iter().map(|run| run.accepted).sum();
+    let commits: BTreeSet<&str> = runs.iter().map(|run| &*run.commit).collect();
     let saturating_count = runs.iter().filter(|run| run.rate == 0.0).count();
     table += &format!(
-        "\n{} runs, {accepted} messages accepted in total; {passed_count} runs passed. \
-         {saturating_count} of them saturated the cluster.\n",
-        runs.len()
+        "\n{} runs at commit {}, with {} faults: {accepted} messages accepted and {} files \
+         downloaded in total; {passed_count} runs passed. {saturating_count} of them saturated the \
+         cluster.\n",
+        runs.len(),
+        Vec::from_iter(commits).join(", "),
+        runs.iter().map(|run| run.faults.len()).sum::<usize>(),
+        runs.iter().map(|run| run.files).sum::<u64>(),
     );
     let records = runs.iter().flat_map(|run| &run.faults);
     let failovers = sorted(records.filter_map(|records| records.failover_ms));
@@ -330,6 +337,7 @@ mod tests {
             seed: 1,
             rate: 0.0,
             accepted: faults.iter().map(|(_, accepted)| accepted).sum(),
+            files: 0,
             lost,
             duplicated: 0,
             reordered: 0,

@@ -37,17 +37,17 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use verdict::evaluate;
 
-use roost_test_harness::accounts_client::Accounts;
-use roost_test_harness::fake_sms_inbox::SmsInbox;
-use roost_checker::history::Event;
 use crate::hosts::Hosts;
 use crate::nemesis::bootstrap_kills::BOOTSTRAP_NODES;
 use crate::nemesis::{self, FaultContext};
-use roost_test_harness::recording_client::RecordingClient;
-use roost_test_harness::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 use crate::workload::{
     GroupWorkload, OfflineUsers, ReadReceiptWorkload, SignUpWorkload, Workload, WorkloadConfig,
 };
+use roost_checker::history::Event;
+use roost_test_harness::accounts_client::Accounts;
+use roost_test_harness::fake_sms_inbox::SmsInbox;
+use roost_test_harness::recording_client::RecordingClient;
+use roost_test_harness::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
 /// Minimum number of messages accepted during a fault.
 pub const LIVENESS_ACCEPTED_MIN: u64 = 1_000;
@@ -170,10 +170,14 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         members: (1..=bootstrap_nodes).collect(),
         replicas: replicas as usize,
     };
-    let failure = run_workloads(options, &mut ctx, &participants, sms_inbox.as_ref());
-    let failure = failure.await.err();
+    let (files, failure) =
+        match run_workloads(options, &mut ctx, &participants, sms_inbox.as_ref()).await {
+            Ok(files) => (files, None),
+            Err(error) => (0, Some(error)),
+        };
     let failure = failure.or_else(|| panics.try_recv().ok().map(anyhow::Error::msg));
-    evaluate(options, ctx, failure).await
+    let verdict = evaluate(options, ctx, failure).await?;
+    Ok(verdict.with_files(files))
 }
 
 /// Returns a channel that receives a description of every later panic in this process. Tokio
@@ -242,12 +246,13 @@ fn workload_config(options: &Options) -> WorkloadConfig {
     }
 }
 
+/// Returns the number of files that were sent and downloaded intact.
 async fn run_workloads(
     options: &Options,
     ctx: &mut FaultContext,
     participants: &Participants,
     sms_inbox: Option<&SmsInbox>,
-) -> Result<()> {
+) -> Result<u64> {
     let Participants {
         xmpp_pair,
         group_members,
@@ -355,7 +360,8 @@ async fn run_workloads(
         "the main workload had {} messages accepted and received {} entries",
         totals.accepted, totals.received
     ));
-    drain(ctx, &servers, participants).await
+    drain(ctx, &servers, participants).await?;
+    Ok(files)
 }
 
 fn sign_up_workload<'a>(

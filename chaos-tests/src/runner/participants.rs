@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result, bail};
 use roost_client::{AccountClient, Accounts, Credentials, Trust};
 
-use roost_test_harness::test_cluster::TestCluster;
 use crate::workload::{MediaUser, MediaWorkload, SdkKind, SdkWorkload, XmppPair};
+use roost_test_harness::test_cluster::TestCluster;
 use roost_test_harness::xmpp_client::Account;
 
 /// Number of users in the main workload.

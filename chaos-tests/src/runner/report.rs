@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::fault_stats::{FaultStats, FaultSummary, Outage};
 use super::time_series::{Sample, per_second};
 use super::{Options, fault_stats};
-use roost_checker::{Subject, Violation};
 use roost_checker::history::{ClientId, Device, Event, Record};
+use roost_checker::{Subject, Violation};
 
 /// Maximum number of violations in the report, and of related events shown for each violation.
 const VIOLATIONS_SHOWN: usize = 20;
@@ -35,6 +35,8 @@ pub struct Verdict {
     pub seed: u64,
     /// Number of messages accepted.
     pub accepted: u64,
+    /// Number of files that were sent and downloaded intact. A lost file is one of the `failures`.
+    pub files: u64,
     /// Messages that were accepted and then lost, or removed before every device received them.
     pub lost: usize,
     /// Messages that a client received twice even though it kept its cursor.
@@ -87,6 +89,10 @@ fn longest_outages(outages: &[Outage]) -> Vec<OutageWindow> {
 }
 
 impl Verdict {
+    pub(super) fn with_files(self, files: u64) -> Self {
+        Self { files, ..self }
+    }
+
     pub(super) fn new(
         options: &Options,
         history: &[Record],
@@ -127,6 +133,7 @@ impl Verdict {
             scenario: options.scenario.name.clone(),
             seed: options.seed,
             accepted: accepted.len() as u64,
+            files: 0,
             lost,
             duplicated,
             reordered,

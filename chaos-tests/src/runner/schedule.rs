@@ -12,10 +12,10 @@ use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, LIVENESS_TIMEOUT, Options, RECOVERY_TIMEOUT,
     log_progress,
 };
-use roost_checker::history::Event;
 use crate::nemesis::{Fault, FaultContext};
-use roost_test_harness::test_cluster::{poll_until, with_timeout};
 use crate::workload::Workload;
+use roost_checker::history::Event;
+use roost_test_harness::test_cluster::{poll_until, with_timeout};
 
 /// Maximum number of times that a self-healing fault is injected to reach the minimum numbers of
 /// accepted and delivered messages.

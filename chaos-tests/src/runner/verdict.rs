@@ -7,8 +7,8 @@ use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, Options, SHARDS, Verdict, fault_stats,
     log_progress, report,
 };
-use roost_checker as checker;
 use crate::nemesis::{self, FaultContext};
+use roost_checker as checker;
 
 /// Longest allowed outage of a shard with a majority. Typical outages are far shorter.
 const UNAVAILABLE_MAX_MS: u64 = 30_000;

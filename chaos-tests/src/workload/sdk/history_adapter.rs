@@ -7,7 +7,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::message_text;
 use super::subprocess::{SendStatus, StoreSnapshot, StoredMessage};
-use roost_checker::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
+use roost_checker::history::{
+    ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef,
+};
 
 /// Minimum number of seqs that a recovery skips.
 const RECOVERY_GAP_MIN: u64 = 1 << 31;

@@ -12,9 +12,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use super::SdkKind;
+use crate::workload::DELIVERY_TIMEOUT;
 use roost_checker::history::MessageRef;
 use roost_test_harness::test_cluster::{TestCluster, with_timeout};
-use crate::workload::DELIVERY_TIMEOUT;
 
 const SCRIPT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
