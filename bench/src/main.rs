@@ -140,10 +140,7 @@ async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
 
 async fn run(args: &RunArgs) -> Result<()> {
     if !args.table.is_empty() {
-        return args
-            .table
-            .iter()
-            .try_for_each(|document| tables::write(document));
+        return tables::write(&args.table);
     }
     let mut default_scenarios = <Scenario as clap::ValueEnum>::value_variants().to_vec();
     default_scenarios.retain(|scenario| *scenario != Scenario::Soak);

@@ -1,4 +1,5 @@
-//! Documentation checks: every link and path resolves, and every command and option exists.
+//! Documentation checks: every link and path resolves, every command and option exists, and the
+//! book contains every page.
 
 use std::fs;
 use std::path::Path;
@@ -6,56 +7,107 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::book::{self, SUMMARY};
 use crate::help::{self, USAGE};
+use crate::tools;
 use crate::workspace::{Workspace, output};
 
-/// Checks all Markdown files in the checkout. `test_help` is the help text of `cargo xtask test`.
+/// Inline code that starts with one of these is a path in the checkout.
+const SOURCE_DIRECTORIES: [&str; 7] = [
+    "chaos-tests/",
+    "clients/",
+    "node/",
+    "proto/",
+    "tests/",
+    "web/",
+    "xtask/",
+];
+
+/// Checks the commands and source paths in all Markdown files, and that [`SUMMARY`] lists every
+/// page in `docs/`. `test_help` is the help text of `cargo xtask test`.
 ///
 /// # Errors
 ///
-/// Fails with a list of all broken links and invalid commands.
-pub(crate) fn check(workspace: &Workspace, test_help: &str) -> Result<()> {
-    let mut git = Command::new("git");
-    git.args(["ls-files", "*.md"]).current_dir(&workspace.root);
+/// Fails with a list of all problems.
+pub(crate) fn check_pages(workspace: &Workspace, test_help: &str) -> Result<()> {
     let roost = workspace.binaries().join("roost");
+    let summary = fs::read_to_string(workspace.root.join(SUMMARY)).context(SUMMARY)?;
     let mut problems = Vec::new();
-    for page in output(&mut git)?.lines() {
-        let file = workspace.root.join(page);
-        let text = fs::read_to_string(&file).with_context(|| page.to_owned())?;
-        let broken_links = links(&text).filter(|link| !is_valid_link(&file, link));
+    for page in pages(workspace)? {
+        let text = fs::read_to_string(workspace.root.join(&page)).with_context(|| page.clone())?;
+        if is_unlisted(&page, &summary) {
+            problems.push(format!("{page}: not listed in {SUMMARY}"));
+        }
+        let missing_paths = source_paths(&text).filter(|path| !workspace.root.join(path).exists());
+        problems.extend(missing_paths.map(|path| format!("{page}: no such path: {path}")));
         let invalid_roost_commands =
             commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
         let invalid_xtask_commands =
             commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args, test_help));
-        let missing_paths = source_paths(&text).filter(|path| !workspace.root.join(path).exists());
-        problems.extend(missing_paths.map(|path| format!("{page}: {path}")));
         problems.extend(
-            broken_links
-                .chain(invalid_roost_commands)
+            invalid_roost_commands
                 .chain(invalid_xtask_commands)
-                .map(|problem| format!("{page}: {problem}")),
+                .map(|args| format!("{page}: invalid command: {args}")),
         );
     }
+    ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    Ok(())
+}
+
+/// Checks the local links and their fragments, first in the Markdown files and then in the book.
+///
+/// # Errors
+///
+/// Fails if a link is broken, the book does not build, or lychee or mdBook is not available.
+pub(crate) fn check_links(workspace: &Workspace) -> Result<()> {
+    let pages = pages(workspace)?;
     ensure!(
-        problems.is_empty(),
-        "broken links or invalid commands:\n{}",
-        problems.join("\n")
+        lychee(workspace)?.args(&pages).status()?.success(),
+        "the Markdown files have broken links"
+    );
+
+    let book = book::build(workspace)?;
+    let chapters = pages
+        .iter()
+        .map(|page| book.join(page).with_extension("html"))
+        .filter(|chapter| chapter.exists());
+    let mut lychee = lychee(workspace)?;
+    // Reject links to directories, which a web server cannot be expected to list.
+    lychee.arg("--index-files=").args(chapters);
+    ensure!(
+        lychee.status()?.success(),
+        "the book has broken links; it has no pages for directories or for files outside {SUMMARY}"
     );
     Ok(())
 }
 
-/// Returns the targets of links to other pages and files.
-fn links(text: &str) -> impl Iterator<Item = &str> {
-    let targets = text
-        .split("](")
-        .skip(1)
-        .filter_map(|rest| rest.split(')').next());
-    targets.filter(|target| !target.contains(':'))
+fn lychee(workspace: &Workspace) -> Result<Command> {
+    let mut lychee = tools::lychee(workspace).context("lychee is not available")?;
+    lychee.args(["--offline", "--include-fragments", "--no-progress"]);
+    Ok(lychee)
 }
 
-/// Returns the server's source paths that appear as inline code, and expands `{a,b}` in them.
+/// Returns the Markdown files in the checkout.
+fn pages(workspace: &Workspace) -> Result<Vec<String>> {
+    let mut files = workspace.files()?;
+    files.retain(|file| Path::new(file).extension() == Some("md".as_ref()));
+    Ok(files)
+}
+
+/// Whether `page` is in `docs/` but not in the table of contents.
+fn is_unlisted(page: &str, summary: &str) -> bool {
+    page.starts_with("docs/")
+        && page != SUMMARY
+        && !book::relative_to_root(summary).contains(&format!("]({page})"))
+}
+
+/// Returns the source paths that appear as inline code, and expands `{a,b}` in them.
 fn source_paths(text: &str) -> impl Iterator<Item = String> {
-    let patterns = text.split('`').filter(|code| code.starts_with("node/"));
+    let patterns = text.split('`').filter(|code| {
+        SOURCE_DIRECTORIES
+            .iter()
+            .any(|directory| code.starts_with(directory))
+    });
     patterns.flat_map(|pattern| {
         // A path can end with the name of an item, as in `node/a.rs::item`.
         let pattern = pattern.split_once("::").map_or(pattern, |(path, _)| path);
@@ -64,31 +116,6 @@ fn source_paths(text: &str) -> impl Iterator<Item = String> {
         names
             .split(',')
             .map(move |name| format!("{prefix}{}{suffix}", name.trim()))
-    })
-}
-
-fn is_valid_link(page: &Path, link: &str) -> bool {
-    let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let target = match path {
-        "" => page.to_owned(),
-        path => page.with_file_name(path),
-    };
-    let has_anchor = || {
-        fs::read_to_string(&target)
-            .is_ok_and(|text| anchors(&text).any(|heading| heading == anchor))
-    };
-    target.exists() && (anchor.is_empty() || has_anchor())
-}
-
-/// Returns the heading anchors, as GitHub generates them.
-fn anchors(text: &str) -> impl Iterator<Item = String> {
-    let titles = text.lines().filter(|line| line.starts_with('#'));
-    titles.map(|title| {
-        let title = title.trim_start_matches('#').trim();
-        let chars = title
-            .chars()
-            .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-        chars.collect::<String>().to_lowercase().replace(' ', "-")
     })
 }
 
@@ -135,11 +162,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extracts_links_and_commands() {
-        let text = "# A `b` c\n[x](#a-b-c) [y](https://z)\nThe roost flies: `roost node list`\n\
-             sudo -E roost status  # all\n";
-        assert_eq!(links(text).collect::<Vec<_>>(), ["#a-b-c"]);
-        assert_eq!(anchors(text).next().as_deref(), Some("a-b-c"));
+    fn finds_pages_missing_from_the_summary() {
+        let is_missing = |page| is_unlisted(page, "- [A](start/a.md)");
+        assert!(is_missing("docs/a.md") && is_missing("docs/start/b.md"));
+        assert!(!is_missing("docs/start/a.md") && !is_missing(SUMMARY) && !is_missing("b.md"));
+    }
+
+    #[test]
+    fn extracts_commands() {
+        let text = "The roost flies: `roost node list`\nsudo -E roost status  # all\n";
         let invocations: Vec<&str> = commands(text, "roost ").collect();
         assert_eq!(invocations, ["node list", "status"]);
     }

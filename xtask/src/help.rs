@@ -21,6 +21,7 @@ Commands:
   build [--release] Build an optimized roost binary and print its path. Without --release, it
                     compiles faster and has assertions and failpoints
   web               Build the web app and print its directory
+  book              Build the manual as a website with search and print the path of its first page
   sdk [TARGET...]   Build the native SDK's packages and print their directory
   test [--extended | --full] [NAME...] [-- NEXTEST-ARGS]
                     Run the default checks, or only the named ones. --extended runs the rest of CI;

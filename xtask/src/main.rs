@@ -11,9 +11,10 @@
 //! commands in the documentation, [`checks`] implements `test`, [`mod@chaos`] injects faults into a
 //! cluster, [`fuzz`] fuzzes the decoders, [`mod@bench`] runs benchmarks, [`instruction_counts`]
 //! counts instructions, [`mod@web`] builds the web app, [`dist`] builds the release packages,
-//! [`chart`] checks the Helm chart, and [`up`] starts a local cluster.
+//! [`chart`] checks the Helm chart, [`book`] builds the manual, and [`up`] starts a local cluster.
 
 mod bench;
+mod book;
 mod chaos;
 mod chart;
 mod checks;
@@ -80,6 +81,9 @@ fn main() -> ExitCode {
             .and_then(|workspace| sdk::build(&workspace, targets))
             .map(|directory| println!("{}", directory.display())),
         ["web"] => web(),
+        ["book"] => Workspace::locate()
+            .and_then(|workspace| book::build(&workspace))
+            .map(|directory| println!("{}", directory.join("index.html").display())),
         ["dist", parts @ ..] => system_packages::ensure()
             .and_then(|()| Workspace::locate())
             .and_then(|workspace| dist::build(&workspace, parts))

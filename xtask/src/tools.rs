@@ -99,6 +99,16 @@ pub(crate) fn helm(workspace: &Workspace) -> Option<Command> {
     conda_tool(workspace, "helm", "kubernetes-helm=4")
 }
 
+/// Returns a command that runs lychee; see [`conda_tool`].
+pub(crate) fn lychee(workspace: &Workspace) -> Option<Command> {
+    conda_tool(workspace, "lychee", "lychee=0.23")
+}
+
+/// Returns a command that runs mdBook; see [`conda_tool`].
+pub(crate) fn mdbook(workspace: &Workspace) -> Option<Command> {
+    conda_tool(workspace, "mdbook", "mdbook=0.5")
+}
+
 /// Returns the path of the SeaweedFS binary: `ROOST_WEED`, or a download from conda-forge.
 ///
 /// # Errors

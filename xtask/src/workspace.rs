@@ -187,6 +187,18 @@ impl Workspace {
         Ok(commit.trim().to_owned())
     }
 
+    /// Returns the checkout's files that git does not ignore, relative to the root.
+    pub(crate) fn files(&self) -> Result<Vec<String>> {
+        let mut git = Command::new("git");
+        git.args(["ls-files", "-z", "-co", "--exclude-standard"]);
+        let list = output(git.current_dir(&self.root))?;
+        // git still lists a file whose deletion has not been staged.
+        let files = list
+            .split('\0')
+            .filter(|file| self.root.join(file).is_file());
+        Ok(files.map(str::to_owned).collect())
+    }
+
     /// Returns the locked version of `package`, which must appear exactly once in the lockfile.
     pub(crate) fn locked_version(&self, package: &str) -> Result<String> {
         let path = self.root.join("Cargo.lock");

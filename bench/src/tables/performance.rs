@@ -1,7 +1,5 @@
-//! Tables and charts for docs/internals/performance.md, comparing measurements with the goals and with other
+//! Tables for docs/internals/performance.md, comparing measurements with the goals and with other
 //! systems.
-
-use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
@@ -222,29 +220,6 @@ fn system_names(measurements: &[Measurement]) -> Vec<&str> {
         }
     }
     names
-}
-
-/// Renders a bar chart as Mermaid text, which Markdown viewers display as an image.
-pub(super) fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
-    let names: Vec<String> = steps
-        .iter()
-        .map(|(name, _)| format!("\"{name}\""))
-        .collect();
-    let values: Vec<String> = steps
-        .iter()
-        .map(|(_, value)| format!("{value:.0}"))
-        .collect();
-    let max = steps.iter().map(|(_, value)| *value).fold(0.0, f64::max);
-    let mut plot = String::new();
-    let _ = writeln!(
-        plot,
-        "```mermaid\n{kind}\n    title \"{title}\"\n    x-axis [{}]\n    y-axis 0 --> {:.0}\n    \
-         bar [{}]\n```",
-        names.join(", "),
-        max * 1.1,
-        values.join(", ")
-    );
-    plot
 }
 
 pub(super) fn format_value(result: &Measurement) -> String {

@@ -1,6 +1,7 @@
 //! Tables and charts for the realistic and soak scenarios.
 
-use super::performance::{format_value, plot};
+use super::performance::format_value;
+use super::svg::{self, Bar, BarChart, LineChart};
 use super::table::Table;
 use crate::baselines::Baseline;
 use crate::measurements::{Measurement, ROOST, find};
@@ -51,39 +52,38 @@ pub(super) fn table(measurements: &[Measurement]) -> String {
 pub(super) fn plots(measurements: &[Measurement]) -> String {
     let charts = [
         (DELIVERIES_METRIC, "Deliveries per server CPU-second"),
-        (P99_METRIC, "p99 delivery latency in ms"),
+        (P99_METRIC, "p99 delivery latency"),
     ];
-    let charts = charts.into_iter().filter_map(|(metric, title)| {
-        let bar = |(system, label)| {
-            Some((
-                label,
-                find(measurements, "realistic", system, metric)?.value,
-            ))
-        };
-        let bars: Vec<_> = systems().into_iter().filter_map(bar).collect();
-        (!bars.is_empty()).then(|| plot(title, &bars, "xychart-beta horizontal"))
+    let charts = charts.map(|(metric, title)| {
+        let bars = systems().into_iter().filter_map(|(system, label)| {
+            let result = find(measurements, "realistic", system, metric)?;
+            Some(Bar {
+                label: format!("{label}: {}", format_value(result)),
+                value: result.value,
+            })
+        });
+        BarChart {
+            title,
+            bars: bars.collect(),
+        }
     });
-    charts.collect::<Vec<_>>().join("\n")
+    svg::bar_charts(&charts)
 }
 
 /// Renders each curve of the soak as a line chart.
 pub(super) fn soak_plots(measurements: &[Measurement]) -> String {
     let lookup = |metric: &str| Some(find(measurements, "soak", ROOST, metric)?.value);
     let charts = CURVES.into_iter().filter_map(|(name, unit)| {
-        let (minutes, growth) = (lookup("duration")?, lookup(&format!("{name}: growth"))?);
-        let values: Vec<f64> = (1..)
-            .map_while(|round| lookup(&sample_metric(name, round)))
-            .collect();
-        let top = 1.1 * values.iter().copied().fold(0.0, f64::max);
-        let first_minute = minutes / values.len() as f64;
-        Some(format!(
-            "```mermaid\nxychart-beta\n    \
-             title \"{name}: {growth:+.0}% from the middle third to the last\"\n    \
-             x-axis \"minutes\" {first_minute:.1} --> {minutes:.1}\n    \
-             y-axis \"{unit}\" 0 --> {top:.2}\n    line {values:.2?}\n```\n"
-        ))
+        let growth = lookup(&format!("{name}: growth"))?;
+        Some(LineChart {
+            title: format!("{name} ({unit}): {growth:+.0}%"),
+            minutes: lookup("duration")?,
+            values: (1..)
+                .map_while(|round| lookup(&sample_metric(name, round)))
+                .collect(),
+        })
     });
-    charts.collect::<Vec<_>>().join("\n")
+    svg::line_charts(&charts.collect::<Vec<_>>())
 }
 
 /// Returns each system's name in the results, and its label.

@@ -14,8 +14,10 @@ use roost_client::{
 };
 use tokio::sync::Mutex;
 
-use roost_checker::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 use crate::test_cluster::{device, with_timeout};
+use roost_checker::history::{
+    ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef,
+};
 
 /// Number of entries between the acks of [`RecordingClient::auto_acked_entries`]. Must be smaller
 /// than the client's receive window.

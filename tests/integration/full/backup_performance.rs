@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use rand::RngCore as _;
+use roost_client::{Accounts, Client, SendOptions};
 use roost_test_harness::backups::{Backups, start_empty_nodes};
 use roost_test_harness::cli_runner;
 use roost_test_harness::seaweedfs::SeaweedFs;
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use roost_client::Credentials;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_client::Credentials;
 use tokio::time::Instant;
 
 const SENDERS: usize = 8;

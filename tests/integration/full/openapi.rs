@@ -48,10 +48,7 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
         .env("TOKEN", token_output.expect(cli_runner::OK)?.stdout.trim())
         .env(
             "CLIENT_TEST",
-            concat!(
-                env!("CARGO_MANIFEST_DIR"),
-                "/full/generated_client.py"
-            ),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/full/generated_client.py"),
         )
         .env(
             "REQUIREMENTS",

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::wire::accounts::PushService;
 use roost_client::{Accounts, Client, SendOptions};
 use roost_dev_cluster::SmsSink;
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
 const PHONES: usize = 100;
 const OUTAGE_DURATION: Duration = Duration::from_secs(600);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions};
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use tokio::time::{Instant, sleep};
 
 const OUTAGE_DURATION: Duration = Duration::from_secs(60);

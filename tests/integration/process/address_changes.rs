@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use roost_dev_cluster::free_base_port;
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_dev_cluster::free_base_port;
 use serde_json::Value;
 
 use crate::data_dir_scanner::copy_tree;

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use roost_admin_client::{Admin, AdminError};
+use roost_client::{Code, Credentials, ServerError};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_client::{Code, Credentials, ServerError};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

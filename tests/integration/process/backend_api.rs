@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_client::Accounts;
 use roost_test_harness::cli_runner;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_client::Accounts;
 use serde_json::{Value, json};
 
 use crate::media::SAMPLE_MEDIA_DIR;

@@ -16,14 +16,14 @@ use futures::StreamExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
-use roost_test_harness::backups::{Backups, start_empty_nodes};
-use roost_test_harness::seaweedfs::SeaweedFs;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_test_harness::{cli_runner, test_cluster};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{
     AttachOptions, Client, Credentials, File, Incoming, Options, SendOptions, Status,
 };
+use roost_test_harness::backups::{Backups, start_empty_nodes};
+use roost_test_harness::seaweedfs::SeaweedFs;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::{cli_runner, test_cluster};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::backups::{Backups, start_empty_nodes};
-use roost_test_harness::cli_runner::{Cli, Output};
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_test_harness::{cli_runner, test_cluster};
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
     SendOptions,
 };
+use roost_test_harness::backups::{Backups, start_empty_nodes};
+use roost_test_harness::cli_runner::{Cli, Output};
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::{cli_runner, test_cluster};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
@@ -875,7 +875,8 @@ async fn record_golden_backup(golden: &Path) -> Result<()> {
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn restores_golden_backup() -> Result<()> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../node/server/tests/golden/backup-1");
+    let golden =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../node/server/tests/golden/backup-1");
     if !golden.exists() {
         record_golden_backup(&golden).await?;
         anyhow::bail!(

@@ -3,10 +3,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::cli_runner;
-use roost_test_harness::cli_runner::Cli;
 use roost_chaos_tests::nemesis::clock_skew;
 use roost_chaos_tests::nemesis::clock_skew::ClockSkew;
+use roost_test_harness::cli_runner;
+use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
 

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::recording_client::{RecordingClient, record_drained};
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::workload::{self, WorkloadConfig};
 use roost_client::Credentials;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 
 use crate::data_dir_scanner::{
     BodyMarkers, MarkerMatch, copy_tree, flip_bit, list_files, random_bodies,
@@ -438,7 +438,7 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
                 async || {
                     let response = fixture.cluster.local.node(node_number).get("/readyz").await;
                     let has_advice =
-                        |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
+                        |body: &str| body.contains("delete nothing") && body.contains("runbook.md");
                     Ok(response
                         .is_ok_and(|reply| reply.status == 503 && has_advice(&reply.body))
                         .then_some(()))

@@ -7,10 +7,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use roost_client::{SendOptions, Status};
 use roost_test_harness::backups::Backups;
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::{SendOptions, Status};
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
@@ -25,7 +25,9 @@ const RUNBOOK_DASHBOARD: &str = "dashboards/grafana/runbook.json";
 const MESSAGES: usize = 50;
 
 fn project_path(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .join(path)
 }
 
 fn read_file(path: &str) -> Result<String> {
@@ -109,10 +111,12 @@ fn panel_text(dashboard: &Value, mut section: &str) -> Result<String> {
             format!("[{label}]({})", section_url(dashboard, anchor)?)
         } else if target.contains("://") {
             format!("[{label}]({target})")
-        } else if let Some(path) = target.strip_prefix("../") {
+        } else if let Some(path) = target.strip_prefix("../../") {
             format!("{label} (`{path}`)")
+        } else if let Some(path) = target.strip_prefix("../") {
+            format!("{label} (`docs/{path}`)")
         } else {
-            format!("{label} (`docs/{target}`)")
+            format!("{label} (`docs/operate/{target}`)")
         };
         section = after;
     }

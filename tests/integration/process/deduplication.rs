@@ -1,9 +1,9 @@
 //! Tests for deduplication when the same message ID is sent repeatedly.
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::SendResult;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_client::SendResult;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -7,9 +7,9 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::Trust;
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_client::Trust;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;

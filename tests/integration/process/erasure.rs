@@ -8,9 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_checker::history::Event;
+use roost_client::{Options, Status};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, device, with_timeout};
-use roost_client::{Options, Status};
 use tokio::time::{Instant, sleep};
 
 use crate::STEP_TIMEOUT;

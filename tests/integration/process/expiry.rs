@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use roost_client::{Incoming, Status};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_client::{Incoming, Status};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

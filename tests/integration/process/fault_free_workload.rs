@@ -1,8 +1,8 @@
 //! Tests a workload of many concurrent users, without injected faults.
 
 use anyhow::{Result, ensure};
-use roost_test_harness::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::workload::{self, WorkloadConfig};
+use roost_test_harness::test_cluster::{Setup, TestCluster};
 
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 

@@ -4,9 +4,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, ClientFrame, Code, ServerFrame, client_frame};
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 

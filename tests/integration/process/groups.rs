@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
+use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions, SendResult, Status};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::{Cli, Output};
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions, SendResult, Status};
 
 use crate::command_line::{column, start_with_users};
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};

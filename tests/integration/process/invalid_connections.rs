@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::recording_client::RecordingClient;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::Credentials;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{Code, Hello, ServerFrame};
+use roost_test_harness::recording_client::RecordingClient;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use roost_checker::history::{ClientId, Digest, Event, MessageRef};
+use roost_client::{Credentials, Incoming};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::{Cli, RunningCommand};
-use roost_checker::history::{ClientId, Digest, Event, MessageRef};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, device, with_timeout};
-use roost_client::{Credentials, Incoming};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
 use tokio::sync::watch;

@@ -1,8 +1,8 @@
 //! Tests that drive real node processes on this host through the client library and the CLI.
 //!
 //! `ROOST_BIN` names the binary under test, so a plain `cargo test` ignores these tests.
-//! `.config/nextest.toml` assigns each to a check. Tests that take minutes are in `tests/full` or
-//! end in `_slow`, and tests that require root are in `tests/root`.
+//! `.config/nextest.toml` assigns each to a check. Tests that take minutes are in `../full` or end
+//! in `_slow`, and tests that require root are in `../root`.
 
 mod abuse;
 mod address_changes;

@@ -5,10 +5,10 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
+use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, message_text};
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
 use roost_test_harness::xmpp_client::Account;
-use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, message_text};
 use tokio::process::Command;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};

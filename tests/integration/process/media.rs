@@ -9,13 +9,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_test_harness::xmpp_client::{Account, XmppClient};
-use roost_test_harness::{cli_runner, test_cluster};
 use roost_client::{
     Accounts, AttachOptions, Client, Code, Credentials, Error, File, Incoming, Kind, SendOptions,
     message_file,
 };
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::xmpp_client::{Account, XmppClient};
+use roost_test_harness::{cli_runner, test_cluster};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

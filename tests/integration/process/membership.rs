@@ -4,10 +4,10 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
+use roost_client::{AttachOptions, Client, Incoming};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::{AttachOptions, Client, Incoming};
 use serde_json::Value;
 
 use crate::dev_cluster::{dev_command, start, wait_for_nodes_to_exit};

@@ -2,9 +2,9 @@
 //! it.
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::{Credentials, Incoming, Status};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_client::{Credentials, Incoming, Status};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::Credentials;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_client::Credentials;
 use tokio::time::{Instant, sleep};
 
 use crate::data_dir_scanner::{BodyMarkers, random_bodies};

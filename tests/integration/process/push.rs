@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::wire::accounts::PushService;
 use roost_client::{Accounts, AttachOptions, Client, SendOptions, SendResult, Status};
 use roost_dev_cluster::{PushNotification, SmsSink};
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -4,9 +4,9 @@
 use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
 use roost_checker::history::Event;
+use roost_client::{Code, Incoming, SendResult};
 use roost_test_harness::recording_client::{PendingSend, RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_client::{Code, Incoming, SendResult};
 
 use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 

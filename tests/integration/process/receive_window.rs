@@ -2,9 +2,9 @@
 //! checker would report the messages behind the window as lost.
 
 use anyhow::Result;
+use roost_client::AttachOptions;
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_client::AttachOptions;
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
+use roost_client::{Event, Incoming};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_client::{Event, Incoming};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, anyhow, ensure};
 use roost_admin_client::Admin;
-use roost_test_harness::test_cluster::with_timeout;
 use roost_client::{Accounts, Options};
+use roost_test_harness::test_cluster::with_timeout;
 
 use crate::STEP_TIMEOUT;
 use crate::dev_cluster::start_with_output;

@@ -6,13 +6,13 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::cli_runner;
-use roost_test_harness::cli_runner::Cli;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::wire::accounts::TokenLoginRequest;
 use roost_client::wire::accounts::accounts_client::AccountsClient;
 use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, SendResult, Status};
 use roost_proto::v1::{Code, Relation};
+use roost_test_harness::cli_runner;
+use roost_test_harness::cli_runner::Cli;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use serde_json::{Value, json};
 
 use crate::doc_examples::project_root;

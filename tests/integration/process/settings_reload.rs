@@ -1,9 +1,9 @@
 //! Tests for settings that can be reloaded at runtime, and for settings that are immutable.
 
 use anyhow::{Result, ensure};
+use roost_client::{Client, Code, SendOptions};
 use roost_test_harness::cli_runner;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::{Client, Code, SendOptions};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::Credentials;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::Credentials;
 use tokio::sync::watch;
 
 use crate::data_dir_scanner::random_bodies;

@@ -4,10 +4,10 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use roost_dev_cluster::Overrides;
 use roost_test_harness::backups::Backups;
 use roost_test_harness::cli_runner;
 use roost_test_harness::test_cluster::{Setup, TestCluster, list_files, with_timeout};
-use roost_dev_cluster::Overrides;
 
 use crate::backups::{account_client, receive, restore, send, upload};
 use crate::media::{count_copies, file_content};

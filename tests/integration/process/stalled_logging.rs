@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::{Result, ensure};
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Client, SendOptions};
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use roost_client::{Client, Credentials, Options, Trust};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Certificate, Setup, TestCluster, poll_until, with_timeout};
-use roost_client::{Client, Credentials, Options, Trust};
 
 use crate::dev_cluster::start;
 use crate::rolling_restart::{GRACE_PERIOD, Load, MESSAGES_BETWEEN_RESTARTS, receive};

@@ -1,5 +1,5 @@
-//! Tests for attacks by unauthenticated clients on a node with TLS. `docs/operate/security.md` describes
-//! what an attacker could gain from each one.
+//! Tests for attacks by unauthenticated clients on a node with TLS. `docs/reference/attacks.md`
+//! describes each attack and its mitigation.
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
@@ -8,15 +8,15 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::channel::mpsc;
 use futures::future::try_join_all;
-use roost_test_harness::recording_client::RecordingClient;
-use roost_test_harness::test_cluster::{
-    Certificate, Servers, Setup, TestCluster, poll_until, with_timeout,
-};
 use roost_proto::peer::peer_client::PeerClient;
 use roost_proto::v1::client_frame::Frame as ClientFrameKind;
 use roost_proto::v1::messaging_client::MessagingClient;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{ClientFrame, Code, Hello, Ping};
+use roost_test_harness::recording_client::RecordingClient;
+use roost_test_harness::test_cluster::{
+    Certificate, Servers, Setup, TestCluster, poll_until, with_timeout,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};

@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::nemesis::clock_skew;
 use roost_chaos_tests::nemesis::clock_skew::ClockSkew;
+use roost_client::{Client, SendOptions};
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_client::{Client, SendOptions};
 
 use crate::{ANN, STEP_TIMEOUT};
 

@@ -1,10 +1,10 @@
 //! Tests for feature level upgrades while a node is down.
 
 use anyhow::{Result, ensure};
-use roost_test_harness::cli_runner;
-use roost_test_harness::cli_runner::Cli;
 use roost_chaos_tests::nemesis::clock_skew;
 use roost_chaos_tests::nemesis::clock_skew::ClockSkew;
+use roost_test_harness::cli_runner;
+use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
 
 use crate::STEP_TIMEOUT;

@@ -8,16 +8,16 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_test_harness::cli_runner;
-use roost_test_harness::cli_runner::Cli;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_test_harness::xmpp_client::Account;
 use roost_client::wire::accounts::Profile;
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Incoming, Kind, SendOptions,
     message_file,
 };
 use roost_dev_cluster::SmsSink;
+use roost_test_harness::cli_runner;
+use roost_test_harness::cli_runner::Cli;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::xmpp_client::Account;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
@@ -57,8 +57,8 @@ fn photo_path() -> PathBuf {
     Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg")
 }
 
-/// Runs a script from `tests/browser` against a cluster that serves the web app. The script's arguments
-/// are the node's URL, two phone numbers and `extra_arg`.
+/// Runs a script from `tests/browser` against a cluster that serves the web app. The script's
+/// arguments are the node's URL, two phone numbers and `extra_arg`.
 async fn run_script(script: &str, files: &Path, extra_arg: &Path) -> Result<()> {
     run_script_with("", "", script, files, extra_arg).await
 }
@@ -273,8 +273,8 @@ async fn web_app_works_in_webkit() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
-/// The example bot and page in `docs/build/typescript-sdk.md` run unmodified. They reply to each other,
-/// alongside their users' chats.
+/// The example bot and page in `docs/build/typescript-sdk.md` run unmodified. They reply to each
+/// other, alongside their users' chats.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn web_examples_run() -> Result<()> {

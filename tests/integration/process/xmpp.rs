@@ -6,12 +6,12 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::recording_client::RecordingClient;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_test_harness::xmpp_client::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, message_text,
 };
+use roost_test_harness::recording_client::RecordingClient;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::xmpp_client::{Account, HEADER, XmppClient, attribute};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::TcpStream;

@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
-use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 use roost_client::Relation::{Deletion, Edit, Reaction, Reply};
 use roost_client::{
     Accounts, AttachOptions, Client, Cursor, Delivery, Entries, Incoming, Kind, Reference,
     Relation, SendOptions, message_text,
 };
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
+use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

@@ -3,10 +3,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
+use roost_client::{Accounts, AttachOptions, Client, Incoming};
 use roost_test_harness::recording_client::RecordingClient;
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_test_harness::xmpp_client::{Account, XmppClient};
-use roost_client::{Accounts, AttachOptions, Client, Incoming};
 
 use crate::{ANN, BOB, STEP_TIMEOUT};
 

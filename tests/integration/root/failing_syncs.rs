@@ -3,9 +3,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
+use roost_client::Credentials;
 use roost_test_harness::recording_client::{PendingSend, RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::Credentials;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::sync_fault_injector::{SyncFault, failing_sync_wrapper};

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
+use roost_client::{Code, ConnectionState, Credentials, SendResult, ServerError};
 use roost_test_harness::recording_client::{PendingSend, RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
-use roost_client::{Code, ConnectionState, Credentials, SendResult, ServerError};
 
 use crate::tmpfs_fixture::{Tmpfs, failure_marker};
 use crate::{ANN, BOB, CAROL, EXIT_INTERNAL, STEP_TIMEOUT};

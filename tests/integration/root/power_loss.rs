@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_test_harness::recording_client::{RecordingClient, record_drained};
-use roost_test_harness::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_dev_cluster::Config;
+use roost_test_harness::recording_client::{RecordingClient, record_drained};
+use roost_test_harness::test_cluster::{Setup, TestCluster};
 
 use crate::loop_device_fixture::{Disk, power_off};
 

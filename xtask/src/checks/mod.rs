@@ -96,10 +96,10 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "docs",
-        description: "Links and commands in the documentation",
+        description: "Links, paths and commands in the documentation; the book builds",
         tier: Tier::Extended,
         prerequisite: Prerequisite::Build,
-        run: |workspace, _| doc_checks::check(workspace, &help()).map(passed),
+        run: docs,
     },
     Check {
         name: "chart",
@@ -453,6 +453,16 @@ pub(crate) fn format_duration(duration: Duration) -> String {
         (0, _) => format!("{:.1} s", duration.as_secs_f64()),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     }
+}
+
+fn docs(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
+    doc_checks::check_pages(workspace, &help())?;
+    if tools::lychee(workspace).is_none() || tools::mdbook(workspace).is_none() {
+        return Ok(skipped(
+            "links and the book were not checked; install either lychee and mdbook, or micromamba",
+        ));
+    }
+    doc_checks::check_links(workspace).map(passed)
 }
 
 fn long_chaos(workspace: &Workspace, _: &Plan) -> Result<Outcome> {

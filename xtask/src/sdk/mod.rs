@@ -220,7 +220,10 @@ fn kotlin(build: &Build<'_>) -> Result<()> {
             vec![root.join("docs/examples/kotlin")],
             "kotlin-example/chat.jar",
         ),
-        (vec![snippet, root.join("clients/native/stubs/Android.kt")], "snippets"),
+        (
+            vec![snippet, root.join("clients/native/stubs/Android.kt")],
+            "snippets",
+        ),
     ] {
         let mut compile = build.command(&[home.join("bin/kotlinc").display().to_string()]);
         run(compile

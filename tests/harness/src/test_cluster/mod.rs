@@ -29,9 +29,9 @@ pub use self::endpoints::Servers;
 use self::secret_leaks::Secrets;
 pub use self::setup::Setup;
 pub use self::shard_lookup::shard_of;
+use crate::peer_tls_decryption::KeyLog;
 use roost_checker as checker;
 use roost_checker::history::{Device, Event, History};
-use crate::peer_tls_decryption::KeyLog;
 
 /// Environment variable with the path of the binary under test.
 const BINARY_VARIABLE: &str = "ROOST_BIN";
@@ -138,7 +138,10 @@ impl TestCluster {
     #[must_use]
     pub fn servers(&self) -> Servers {
         let nodes = self.local.nodes().iter();
-        Servers::new(nodes.map(roost_dev_cluster::Node::client_address), self.trust())
+        Servers::new(
+            nodes.map(roost_dev_cluster::Node::client_address),
+            self.trust(),
+        )
     }
 
     /// Returns the TLS key log for peer connections.

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use roost_dev_cluster::{Config, Overrides};
 use roost_test_harness::recording_client::{RecordingClient, record_drained};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_dev_cluster::{Config, Overrides};
 use sync_before_response::{NodeTrace, Ports};
 
 const ANN: &str = "+15550001";

@@ -4,8 +4,6 @@ use std::collections::HashMap;
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
-use roost_test_harness::peer_tls_decryption;
-use roost_test_harness::peer_tls_decryption::{KeyLog, Side};
 use roost_proto::peer::Frame;
 use roost_proto::peer::message::Message;
 use roost_proto::peer::raft_request::Body;
@@ -13,6 +11,8 @@ use roost_proto::peer::request::Request;
 use roost_proto::peer::response::Response;
 use roost_proto::v1::server_frame::Frame as ServerMessage;
 use roost_proto::v1::{ServerFrame, Status};
+use roost_test_harness::peer_tls_decryption;
+use roost_test_harness::peer_tls_decryption::{KeyLog, Side};
 
 use super::grpc_parser::GrpcDecoder;
 use super::strace_parser::Call;

@@ -11,14 +11,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
-use roost_test_harness::fake_sms_inbox::SmsInbox;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
-use roost_test_harness::xmpp_client::{XmppClient, attribute};
 use roost_client::Credentials;
 use roost_proto::accounts::{CreateGroupRequest, FindContactsRequest, GetProfilesRequest, Profile};
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{self, Code, ServerFrame};
+use roost_test_harness::fake_sms_inbox::SmsInbox;
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
+use roost_test_harness::xmpp_client::{XmppClient, attribute};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::raw_clients::{GrpcConnection, Session, frame};

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_test_harness::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccountRequest};
 use roost_proto::v1::Code;
+use roost_test_harness::test_cluster::{Setup, TestCluster};
 use tokio::time::Instant;
 
 use super::raw_clients::GrpcConnection;

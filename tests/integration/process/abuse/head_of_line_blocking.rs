@@ -1,10 +1,10 @@
 //! Nothing that one user sends can block the delivery of other users' messages.
 
 use anyhow::{Result, ensure};
-use roost_test_harness::test_cluster::Setup;
-use roost_test_harness::xmpp_client::{XmppClient, attribute};
 use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::v1::Subscription;
+use roost_test_harness::test_cluster::Setup;
+use roost_test_harness::xmpp_client::{XmppClient, attribute};
 
 use super::raw_clients::GrpcConnection;
 use super::{Barrier, accounts, add_users, log_in_xmpp, query, send_texts, start};

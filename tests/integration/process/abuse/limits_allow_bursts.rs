@@ -3,11 +3,11 @@
 use anyhow::{Result, anyhow, ensure};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_test_harness::test_cluster::Setup;
 use roost_client::Credentials;
 use roost_proto::accounts::VerifyPinRequest;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
+use roost_test_harness::test_cluster::Setup;
 
 use super::raw_clients::{GrpcConnection, frame};
 use super::shared_budget_exhaustion::{BEHIND_PROXY_SETTINGS, request_pin};

@@ -18,13 +18,13 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use raw_clients::{GrpcConnection, Session};
-use roost_test_harness::fake_sms_inbox::SmsInbox;
-use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 use roost_client::{Accounts, Credentials};
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, Attach, Hello, client_frame};
+use roost_test_harness::fake_sms_inbox::SmsInbox;
+use roost_test_harness::test_cluster::{Setup, TestCluster};
+use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 
 /// Starts one node that can send SMS. Unlike in other tests, message rate limits are enforced.
 async fn start(setup: Setup) -> Result<(TestCluster, SmsInbox)> {

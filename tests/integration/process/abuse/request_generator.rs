@@ -14,8 +14,8 @@ use prost_reflect::{
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use roost_test_harness::test_cluster::list_files;
 use roost_proto::v1;
+use roost_test_harness::test_cluster::list_files;
 
 pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS)

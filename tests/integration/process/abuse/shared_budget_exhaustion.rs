@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use roost_test_harness::test_cluster::{Setup, TestCluster};
-use roost_test_harness::xmpp_client::XmppClient;
 use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
 use roost_proto::v1::Ping;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
+use roost_test_harness::test_cluster::{Setup, TestCluster};
+use roost_test_harness::xmpp_client::XmppClient;
 
 use super::raw_clients::{GrpcConnection, frame};
 use super::request_generator::{RequestGenerator, RequestKind};

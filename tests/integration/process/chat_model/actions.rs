@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::cli_runner;
 use roost_client::Credentials;
 use roost_sdk::GroupPatch;
+use roost_test_harness::cli_runner;
 
 use super::check::MESSAGES_MAX;
 use super::link::Mode;

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::backups::Backups;
-use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::wire::basic_auth_header;
 use roost_client::{Client, Credentials, SendOptions, Status};
 use roost_dev_cluster::SmsSink;
 use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::accounts::accounts_client::AccountsClient;
+use roost_test_harness::backups::Backups;
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
 use super::check::{compare, compare_files};
 use super::link::{Link, Mode};

@@ -8,11 +8,11 @@ mod generator;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
+use roost_client::{Accounts, Client, Code, Cursor, Relation, SendOptions};
+use roost_dev_cluster::Overrides;
 use roost_test_harness::cli_runner;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
-use roost_client::{Accounts, Client, Code, Cursor, Relation, SendOptions};
-use roost_dev_cluster::Overrides;
 use serde_json::{Value, json};
 
 use self::generator::{FORGED, Generated, Generator};

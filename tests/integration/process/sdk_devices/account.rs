@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
-use roost_test_harness::test_cluster::with_timeout;
 use roost_dev_cluster::SmsSink;
 use roost_sdk::{ConnectionState, GroupPatch};
+use roost_test_harness::test_cluster::with_timeout;
 use serde_json::json;
 
 use super::{Device, text};

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 use roost_client::Credentials;
 use roost_sdk::{Options, Roost};
+use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
