@@ -151,7 +151,8 @@ async fn run(args: &RunArgs) -> Result<()> {
     };
     for scenario in selected_scenarios {
         measure(*scenario, args).await.with_context(|| {
-            let (name, logs) = (scenario.name(), args.options.data.display());
+            let name = scenario.name();
+            let logs = args.options.data.display();
             format!("scenario {name} failed (the logs are in {logs} until the next run)")
         })?;
     }
@@ -161,7 +162,8 @@ async fn run(args: &RunArgs) -> Result<()> {
 /// Interleaves the runs of all systems, so that slow drift in machine performance affects them
 /// equally. Saves results after each run, so that they survive an early exit.
 async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
-    let (options, runs) = (&args.options, args.options.runs(scenario));
+    let options = &args.options;
+    let runs = args.options.runs(scenario);
     let baselines = Baseline::ALL.into_iter();
     let baselines = baselines.filter(|baseline| args.baselines && baseline.supports(scenario));
     let roost = if options.tls { ROOST_TLS } else { ROOST };

@@ -60,8 +60,8 @@ impl<'a> MeasurementWindow<'a> {
     /// Fails if a generator or server fails, or no message completed.
     pub(crate) async fn measure(mut self) -> Result<WindowResult> {
         let pids = &self.target.pids;
-        let (before, benchmark_cpu_before) =
-            (procfs::usage(pids)?, benchmark_cpu_time(&self.fleet)?);
+        let before = procfs::usage(pids)?;
+        let benchmark_cpu_before = benchmark_cpu_time(&self.fleet)?;
         let network_bytes_before = procfs::loopback_bytes()?;
         let start = Instant::now();
         self.fleet.broadcast(GeneratorCommand::Measure).await?;
@@ -129,7 +129,8 @@ fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration,
     let cpu = procfs::usage(&target.pids).map(|usage| usage.cpu - before.cpu);
     let cpu = cpu.unwrap_or_default().as_secs_f64();
     let time = time.as_secs_f64();
-    let (rate, per_cpu) = (done as f64 / time, done as f64 / cpu.max(0.01));
+    let rate = done as f64 / time;
+    let per_cpu = done as f64 / cpu.max(0.01);
     let name = target.name;
     let message =
         format!("{name} {time:3.0} s: {rate:.0} msg/s, {per_cpu:.0} per server CPU-second");

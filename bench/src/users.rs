@@ -109,7 +109,8 @@ pub(crate) async fn add_second_devices(
     token: &str,
     users: &[u32],
 ) -> Result<()> {
-    let (indexes, device) = (Users::new(0, users.len().try_into()?), DEVICE + 1);
+    let indexes = Users::new(0, users.len().try_into()?);
+    let device = DEVICE + 1;
     let account = |index: u32| {
         let user = users[index as usize];
         (name(user), device_key(user, device))

@@ -210,7 +210,8 @@ fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
     );
     let mut failures = Vec::new();
     for benchmark in benchmarks {
-        let (baseline, count) = (baselines.get(benchmark), current.get(benchmark));
+        let baseline = baselines.get(benchmark);
+        let count = current.get(benchmark);
         let cell = |count: Option<&u64>| count.map_or("-".to_owned(), ToString::to_string);
         let remark = match (baseline, count) {
             (Some(&baseline), Some(&count)) => {
@@ -233,7 +234,8 @@ fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
                 String::new()
             }
         };
-        let (baseline, count) = (cell(baseline), cell(count));
+        let baseline = cell(baseline);
+        let count = cell(count);
         table += &format!("{benchmark:width$}  {baseline:>12}  {count:>12}  {remark}\n");
     }
     Comparison { table, failures }

@@ -22,7 +22,8 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 
 /// Builds a patched copy of the checkout and returns the path of its binary.
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let (root, copy) = (&workspace.root, workspace.target.join("next"));
+    let root = &workspace.root;
+    let copy = workspace.target.join("next");
     if copy.exists() {
         fs::remove_dir_all(&copy)?;
     }

@@ -82,7 +82,8 @@ fn config_text(port: u16, has_carbons: bool) -> String {
 fn account_terms(accounts: &[Users]) -> String {
     let mut terms = String::new();
     for user in accounts.iter().flat_map(|users| users.iter()) {
-        let (name, password) = (xmpp::name(user), xmpp::password(user));
+        let name = xmpp::name(user);
+        let password = xmpp::password(user);
         let _ = writeln!(terms, "{{<<\"{name}\">>, <<\"{password}\">>}}.");
     }
     terms

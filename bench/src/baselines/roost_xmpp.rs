@@ -23,7 +23,8 @@ pub(super) async fn start(
 ) -> Result<System> {
     let mut system = System::new(directory)?;
     let roost = Roost::start(options, options.shards).await?;
-    let (servers, token) = (roost.admin_urls(), roost.cluster.admin_token()?);
+    let servers = roost.admin_urls();
+    let token = roost.cluster.admin_token()?;
     for users in accounts {
         users::add_with(&servers, &token, *users, account).await?;
     }
@@ -43,7 +44,8 @@ pub(super) async fn start(
 /// Returns the user name and the device key derived from the password: the SCRAM-SHA-256
 /// `ClientKey` (RFC 5802), salted with the name.
 fn account(user: u32) -> (String, Bytes) {
-    let (name, password) = (xmpp::name(user), xmpp::password(user));
+    let name = xmpp::name(user);
+    let password = xmpp::password(user);
     let mut salted_password = [0; 32];
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(

@@ -95,7 +95,8 @@ impl Pair {
         };
         let mut max_latency = Duration::ZERO;
         let mut last_progress = Instant::now();
-        let (mut sent, mut outstanding) = (0, self.messages.len());
+        let mut sent = 0;
+        let mut outstanding = self.messages.len();
         while outstanding > 0 && last_progress.elapsed() < LOSS_TIMEOUT {
             tokio::select! {
                 due = next_due(&mut due_rx), if sent < self.messages.len() => {

@@ -147,7 +147,8 @@ impl Conversation {
 
     /// Removes the next message that is both accepted and delivered, and returns its due time.
     pub(crate) fn pop_delivered(&mut self) -> Option<Instant> {
-        let (up_to, delivered_seqs) = (self.delivered_up_to, &mut self.delivered);
+        let up_to = self.delivered_up_to;
+        let delivered_seqs = &mut self.delivered;
         let completed = self
             .accepted
             .pop_front_if(|(seq, _)| *seq <= up_to || delivered_seqs.remove(seq));

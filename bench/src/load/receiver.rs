@@ -50,7 +50,8 @@ impl Receiver {
         while self.acked_seq < messages {
             let result = tokio::time::timeout(FRAME_TIMEOUT, self.handle_next_frame()).await;
             result.with_context(|| {
-                let (received, acked) = (self.last_seq, self.acked_seq);
+                let received = self.last_seq;
+                let acked = self.acked_seq;
                 format!(
                     "timed out with {received} of {messages} messages received and {acked} \
                      acknowledged"

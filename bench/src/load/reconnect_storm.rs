@@ -53,7 +53,8 @@ where
         let (pending, all_done) = watch::channel(());
         for user in users.iter() {
             let receive_future = receive(user, Rc::clone(&connect_permits));
-            let (done, mut all_done) = (pending.clone(), all_done.clone());
+            let done = pending.clone();
+            let mut all_done = all_done.clone();
             tasks.spawn_local(async move {
                 let _session = receive_future.await?;
                 drop(done);

@@ -21,13 +21,16 @@ pub(super) async fn measure(
 ) -> Result<(Run, Outcome)> {
     let target = roost.target();
     let window = MeasurementWindow::open(scenario, &target, load, options).await?;
-    let (disk_before, syncs_before) = (roost.disk_bytes()?, roost.sync_count().await?);
+    let disk_before = roost.disk_bytes()?;
+    let syncs_before = roost.sync_count().await?;
     let result = window.measure().await?;
     let syncs = roost.sync_count().await? - syncs_before;
     let disk = roost.disk_bytes()?.saturating_sub(disk_before);
 
-    let (mut run, outcome) = (result.run, result.outcome);
-    let (messages, replicas) = (outcome.completed as f64, roost.replication_factor());
+    let mut run = result.run;
+    let outcome = result.outcome;
+    let messages = outcome.completed as f64;
+    let replicas = roost.replication_factor();
     let rejections = outcome.rejected as f64;
     run.add("rejected and retried", "per message", rejections / messages);
     run.add("fsyncs, all nodes", "per message", syncs / messages);

@@ -24,7 +24,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let mut roost = Roost::start(options, options.shards).await?;
-    let (senders, receivers) = (Users::new(FIRST_SENDER, PAIRS), Users::new(0, PAIRS));
+    let senders = Users::new(FIRST_SENDER, PAIRS);
+    let receivers = Users::new(0, PAIRS);
     roost.add_users(senders).await?;
     roost.add_users(receivers).await?;
     let pairs = Pairs {

@@ -47,10 +47,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     roost.stop().await?;
 
     let p99_ms = |latencies: &Latencies| latencies.quantile_ms(0.99);
-    let (quiet_ms, flooded_ms) = (
-        p99_ms(&quiet_outcome.delivered),
-        p99_ms(&flooded_outcome.delivered),
-    );
+    let quiet_ms = p99_ms(&quiet_outcome.delivered);
+    let flooded_ms = p99_ms(&flooded_outcome.delivered);
     let mut run = Run::default();
     run.add("delivered p99", "ms", quiet_ms);
     run.add("delivered p99 during a flood", "ms", flooded_ms);

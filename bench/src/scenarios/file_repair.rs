@@ -55,7 +55,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     node.kill().await?;
     std::fs::remove_dir_all(node.data_dir())?;
     let window = MeasurementWindow::open(NAME, &target, pair_load(1), options).await?;
-    let (start, mut replicas_s) = (Instant::now(), None);
+    let start = Instant::now();
+    let mut replicas_s = None;
     let status = admin.status().await?;
     let old_node = status
         .nodes
@@ -82,10 +83,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
         Ok(status.nodes.iter().all(|node| node.problem.is_empty()))
     });
     let repair = repair.await?;
-    let (files_s, bytes) = (
-        start.elapsed().as_secs_f64(),
-        f64::from(count) * FILE_BYTES as f64,
-    );
+    let files_s = start.elapsed().as_secs_f64();
+    let bytes = f64::from(count) * FILE_BYTES as f64;
     let fetched_bytes = roost.sum_metric("roost_media_repair_bytes_total").await?;
     ensure!(
         fetched_bytes >= bytes,
@@ -118,7 +117,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 }
 
 async fn upload(servers: &FileServers, user: u32, count: u32) -> Result<()> {
-    let (mut http, content) = (servers.open(user as usize).await?, vec![0x5a; FILE_BYTES]);
+    let mut http = servers.open(user as usize).await?;
+    let content = vec![0x5a; FILE_BYTES];
     for number in 0..count {
         servers.upload(&mut http, user, number, &content).await?;
     }

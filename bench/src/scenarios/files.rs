@@ -85,10 +85,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 
     let quiet_outcome = fairness::measure(&roost, 0, options).await?;
     progress::log("files", "starting the uploads");
-    let (transfers, start) = (
-        Transfers::start(&file_servers, TransferKind::Upload),
-        Instant::now(),
-    );
+    let transfers = Transfers::start(&file_servers, TransferKind::Upload);
+    let start = Instant::now();
     let loaded_outcome = fairness::measure(&roost, 1, options).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
     transfers.stop().await?;
@@ -154,7 +152,8 @@ struct Transfers {
 
 impl Transfers {
     fn start(file_servers: &Arc<FileServers>, kind: TransferKind) -> Self {
-        let (mut tasks, bytes) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        let mut tasks = JoinSet::new();
+        let bytes = Arc::new(AtomicU64::new(0));
         for user in TRANSFER_USERS.iter() {
             tasks.spawn(Arc::clone(file_servers).transfer(kind, user, Arc::clone(&bytes)));
         }
@@ -199,7 +198,8 @@ impl FileServers {
         let mut http = self.open(user as usize).await?;
         let content = vec![0x5a; FILE_BYTES];
         let record_bytes = |count| bytes.fetch_add(count, Ordering::Relaxed);
-        let (mut path, mut number) = (self.upload(&mut http, user, 0, &content).await?, 0);
+        let mut path = self.upload(&mut http, user, 0, &content).await?;
+        let mut number = 0;
         loop {
             match kind {
                 TransferKind::Upload => {

@@ -17,10 +17,8 @@ const SHARD_COUNTS: [u32; 2] = [32, 1_024];
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let mut run = Run::default();
     let [few_shards, many_shards] = SHARD_COUNTS;
-    let (usage_with_few, usage_with_many) = (
-        measure(options, few_shards).await?,
-        measure(options, many_shards).await?,
-    );
+    let usage_with_few = measure(options, few_shards).await?;
+    let usage_with_many = measure(options, many_shards).await?;
     for (shards, node) in [
         (few_shards, &usage_with_few),
         (many_shards, &usage_with_many),
@@ -69,10 +67,14 @@ async fn measure(options: &ScenarioOptions, shards: u32) -> Result<NodeUsage> {
     let roost = Roost::start(options, shards).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let pids = roost.target().pids;
-    let (before, network_bytes_before, start) = (usage(&pids)?, loopback_bytes()?, Instant::now());
+    let before = usage(&pids)?;
+    let network_bytes_before = loopback_bytes()?;
+    let start = Instant::now();
     tokio::time::sleep(options.measurement_duration()).await;
-    let (after, network_bytes) = (usage(&pids)?, loopback_bytes()? - network_bytes_before);
-    let (elapsed, nodes) = (start.elapsed().as_secs_f64(), pids.len() as f64);
+    let after = usage(&pids)?;
+    let network_bytes = loopback_bytes()? - network_bytes_before;
+    let elapsed = start.elapsed().as_secs_f64();
+    let nodes = pids.len() as f64;
     roost.stop().await?;
 
     let cpu = (after.cpu - before.cpu).as_secs_f64();

@@ -43,7 +43,8 @@ pub(crate) fn users(options: &ScenarioOptions) -> Users {
 /// # Errors
 /// Fails if a server or generator fails.
 pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
-    let (users, pids) = (users(options), &target.pids);
+    let users = users(options);
+    let pids = &target.pids;
     let sessions = users.count;
     tokio::time::sleep(SETTLE_TIME).await;
     let before = usage(pids)?;

@@ -93,10 +93,13 @@ async fn fill_queues(roost: &Roost, recipients: Users, bytes: u64) -> Result<()>
 /// Waits for the next purge to finish, and returns its cost. The kernel's counts include the
 /// writes for messages.
 async fn measure_next_purge(roost: &Roost, deadline: Duration) -> Result<Run> {
-    let (start, before, pids) = (Instant::now(), roost.metrics().await?, roost.target().pids);
+    let start = Instant::now();
+    let before = roost.metrics().await?;
+    let pids = roost.target().pids;
     let initial_bytes = procfs::usage(&pids)?.written_bytes;
     // A purge's start is only known once it has finished, so keep all readings.
-    let (mut readings, mut written) = (Vec::new(), 0.0);
+    let mut readings = Vec::new();
+    let mut written = 0.0;
     while start.elapsed() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         let after = roost.metrics().await?;

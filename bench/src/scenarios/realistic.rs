@@ -104,10 +104,8 @@ async fn paced(
         .send_at_rate(rate, u64::from(rate) * seconds)
         .await?;
     workload.settle().await?;
-    let (counts, after) = (
-        workload.shared.take_counts(),
-        Reading::take(target, roost).await?,
-    );
+    let counts = workload.shared.take_counts();
+    let after = Reading::take(target, roost).await?;
     let cpu_percent = after.machine.percent_since(before.machine);
     if cpu_percent > MACHINE_CPU_PERCENT_MAX {
         let warning = format!("latency is inflated at {cpu_percent:.0}% CPU use; lower --rate");
@@ -135,10 +133,8 @@ async fn saturated(
     workload.settle().await?;
     let delivered = Reading::take(target, roost).await?;
     tokio::time::sleep(DEFERRED_WORK_TIME).await;
-    let (counts, after) = (
-        workload.shared.take_counts(),
-        Reading::take(target, roost).await?,
-    );
+    let counts = workload.shared.take_counts();
+    let after = Reading::take(target, roost).await?;
     let mut run = Run::default();
     delivered.add_utilization(&mut run, &before, &counts);
     after.add_costs(&mut run, &before, &counts);
@@ -199,7 +195,8 @@ impl Reading {
     }
 
     fn add_costs(&self, run: &mut Run, before: &Self, counts: &Counts) {
-        let (messages, deliveries) = (counts.messages as f64, counts.deliveries as f64);
+        let messages = counts.messages as f64;
+        let deliveries = counts.deliveries as f64;
         let cpu = (self.servers.cpu - before.servers.cpu).as_secs_f64();
         run.add(
             "messages per server CPU-second",

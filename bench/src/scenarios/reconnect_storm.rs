@@ -41,7 +41,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 /// # Errors
 /// Fails if a server or generator fails, or a load times out.
 pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
-    let (users, pids) = (idle_sessions::users(options), &target.pids);
+    let users = idle_sessions::users(options);
+    let pids = &target.pids;
     let fill = Load::Sends(Sends {
         senders: SENDERS,
         recipients: users,

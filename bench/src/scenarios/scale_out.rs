@@ -72,7 +72,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 /// Returns the users for one phase. Each phase uses new users, so that receivers' queues start
 /// empty.
 pub(super) fn pairs(phase: u32) -> (Users, Users) {
-    let (senders, receivers) = (cold_restart::SENDERS, cold_restart::RECIPIENTS);
+    let senders = cold_restart::SENDERS;
+    let receivers = cold_restart::RECIPIENTS;
     let first = phase * PAIRS;
     (
         Users::new(FIRST_SENDER + senders.count + first, PAIRS),
@@ -111,7 +112,8 @@ pub(super) async fn wait_balanced(roost: &Roost, nodes: u16) -> Result<()> {
             .await
             .context("the cluster is not responding")?;
         let replicas = replica_counts(&status);
-        let (max, min) = (replicas.iter().max(), replicas.iter().min());
+        let max = replicas.iter().max();
+        let min = replicas.iter().min();
         let is_balanced = max.zip(min).is_some_and(|(max, min)| max - min <= 1);
         if is_balanced && replicas.len() == usize::from(nodes) && status.moves.is_empty() {
             return Ok(());

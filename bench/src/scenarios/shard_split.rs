@@ -38,7 +38,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 
     // The status lists one shard that holds no users.
     let initial_shards = u32::try_from(admin.status().await?.shards.len() - 1)?;
-    let (start, final_shards) = (Instant::now(), 2 * initial_shards);
+    let start = Instant::now();
+    let final_shards = 2 * initial_shards;
     admin.set_shard_target(final_shards).await?;
     let outcome = window.measure_until(async || {
         let status = admin.status().await?;

@@ -152,7 +152,8 @@ impl AmqpClient {
     }
 
     fn write_method(&mut self, channel: u16, method: Method, arguments: &[&[u8]]) {
-        let (class, number) = (method.0.to_be_bytes(), method.1.to_be_bytes());
+        let class = method.0.to_be_bytes();
+        let number = method.1.to_be_bytes();
         let parts = [&[&class[..], &number], arguments].concat();
         self.write_frame(METHOD, channel, &parts);
     }

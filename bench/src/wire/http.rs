@@ -51,7 +51,9 @@ impl HttpClient {
     }
 
     async fn read_response(&mut self) -> Result<HttpResponse> {
-        let (mut line, mut location, mut body_bytes) = (String::new(), String::new(), 0);
+        let mut line = String::new();
+        let mut location = String::new();
+        let mut body_bytes = 0;
         self.stream.read_line(&mut line).await?;
         let is_success = line
             .split(' ')

@@ -51,7 +51,8 @@ impl XmppClient {
             acks_enabled: false,
         };
         xmpp.open_stream().await?;
-        let (name, password) = (name(user), password(user));
+        let name = name(user);
+        let password = password(user);
         let login = BASE64.encode(format!("\0{name}\0{password}"));
         xmpp.write(&format!(
             "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{login}</auth>"
@@ -88,7 +89,8 @@ impl XmppClient {
 
     /// Buffers a message. XMPP carries text, so the body is sent as base64.
     pub(super) fn publish(&mut self, slot: usize, to: u32, body: &[u8]) {
-        let (to, body) = (name(to), BASE64.encode(body));
+        let to = name(to);
+        let body = BASE64.encode(body);
         self.write(&format!(
             "<message type='chat' to='{to}@{DOMAIN}'><body>{body}</body></message>"
         ));
@@ -271,7 +273,8 @@ mod tests {
                          xmlns:stream='http://etherx.jabber.org/streams'>";
 
     fn read(text: &str) -> Result<Vec<Stanza>> {
-        let (mut reader, mut stanzas) = (StanzaReader::default(), Vec::new());
+        let mut reader = StanzaReader::default();
+        let mut stanzas = Vec::new();
         // Feed one byte at a time, the worst-case fragmentation.
         for byte in format!("{STREAM_HEADER}{text}").bytes() {
             let mut input = BytesMut::from(&[byte][..]);

@@ -117,8 +117,10 @@ mod tests {
 
     #[test]
     fn message_is_undelivered_until_every_device_has_it() {
-        let (mut ledger, id) = (Ledger::new(1), Uuid::nil());
-        let (devices, delivery) = (0b11, Delivery::Online(Instant::now()));
+        let mut ledger = Ledger::new(1);
+        let id = Uuid::nil();
+        let devices = 0b11;
+        let delivery = Delivery::Online(Instant::now());
         ledger.insert(0, id, Expected { devices, delivery });
         for (index, remaining) in [(0, 1), (0, 1), (1, 0)] {
             ledger.record_delivery(DeviceId { user: 0, index }, id);

@@ -246,7 +246,8 @@ impl Workload {
             self.users[churn.leaving].sessions.clear();
             self.go_online(churn.returning)?;
         }
-        let (id, message) = (Uuid::new_v4(), self.population.traffic.next_message());
+        let id = Uuid::new_v4();
+        let message = self.population.traffic.next_message();
         self.record_message(id, &message, due);
         let to = match message.to {
             Recipient::User(user) if self.is_xmpp => xmpp::name(self.population.account(user)),
@@ -295,7 +296,8 @@ impl Workload {
 
     /// Waits until `remaining` returns 0. Fails if it stops decreasing.
     async fn wait_for(&mut self, what: &str, remaining: impl Fn(&Ledger) -> usize) -> Result<()> {
-        let (mut lowest, mut progressed_at) = (usize::MAX, Instant::now());
+        let mut lowest = usize::MAX;
+        let mut progressed_at = Instant::now();
         loop {
             self.check_devices()?;
             let count = remaining(&self.shared.ledger.borrow());

@@ -96,10 +96,8 @@ impl RoostDevice {
     }
 
     async fn attach(&self) -> Result<Attachment> {
-        let (account, device) = (
-            self.device.account,
-            users::DEVICE + self.device.id.index as u32,
-        );
+        let account = self.device.account;
+        let device = users::DEVICE + self.device.id.index as u32;
         let hello = Hello {
             user: users::name(account),
             device,

@@ -106,7 +106,8 @@ impl Traffic {
             return None;
         }
         let start = self.rng.random_range(0..self.is_online.len());
-        let (leaving, returning) = (self.first_online_from(start), self.offline.pop_front()?);
+        let leaving = self.first_online_from(start);
+        let returning = self.offline.pop_front()?;
         self.offline.push_back(leaving);
         self.is_online.swap(leaving, returning);
         Some(Churn { leaving, returning })

@@ -53,7 +53,9 @@ impl<'a> Connection<'a> {
     }
 
     async fn serve(&mut self, mut period: OnlinePeriod) -> Result<()> {
-        let (mut is_logging_in, mut is_leaving, mut ready_at) = (true, false, None);
+        let mut is_logging_in = true;
+        let mut is_leaving = false;
+        let mut ready_at = None;
         loop {
             let ready = sleep_until(ready_at.unwrap_or_else(Instant::now));
             tokio::select! {

@@ -58,7 +58,8 @@ impl Group {
 
     fn parse_entry(&self, envelope: Envelope) -> Result<LogEntry> {
         if !envelope.from.is_empty() {
-            let (from, id) = (envelope.from, envelope.id);
+            let from = envelope.from;
+            let id = envelope.id;
             return Ok(LogEntry::Message { from, id });
         }
         let Some(notice::Notice::GroupChanged(change)) = Notice::decode(envelope.body)?.notice
@@ -109,7 +110,8 @@ impl Group {
             ensure!(is_delivered, "the message at seq {seq} was lost: {id}");
         }
         let seqs: BTreeSet<u64> = merged_log.keys().chain(guest.0.keys()).copied().collect();
-        let (mut is_member, mut membership_changes) = (false, 0);
+        let mut is_member = false;
+        let mut membership_changes = 0;
         for seq in seqs {
             let guest_entry = guest.0.get(&seq);
             if let Some(LogEntry::GuestMembership(joined)) = guest_entry {

@@ -58,7 +58,8 @@ pub(super) async fn create(nodes: u16) -> Result<()> {
         sh(&format!("ip addr add {address}/24 dev br0")).await?;
     }
     for host in 1..=nodes {
-        let (name, address) = (name(host), address(host));
+        let name = name(host);
+        let address = address(host);
         sh(&format!(
             "ip netns add {name} && ip link add v{host} type veth peer name e0 netns {name} \
              && ip link set v{host} master br0 up && ip -n {name} addr add {address}/24 dev e0 \

@@ -171,7 +171,8 @@ mod tests {
             };
             let request_task = tokio::spawn(request);
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (mut head, mut chunk) = (Vec::new(), [0; 1024]);
+            let mut head = Vec::new();
+            let mut chunk = [0; 1024];
             let idle_timeout = std::time::Duration::from_millis(500);
             while let Ok(read) = tokio::time::timeout(idle_timeout, stream.read(&mut chunk)).await {
                 let read = read.unwrap();

@@ -64,7 +64,8 @@ struct Participants {
 
 impl Participants {
     async fn add(ctx: &mut FaultContext) -> Result<Self> {
-        let (first_number, cluster) = (ctx.rng.random_range(1_000_000..9_000_000), &ctx.cluster);
+        let first_number = ctx.rng.random_range(1_000_000..9_000_000);
+        let cluster = &ctx.cluster;
         let mut readers = Vec::new();
         for number in first_number..=first_number + READERS + 1 {
             readers.push(
@@ -73,16 +74,15 @@ impl Participants {
                     .await?,
             );
         }
-        let (writer, ballast_user) = (readers.remove(0), readers.remove(0));
+        let writer = readers.remove(0);
+        let ballast_user = readers.remove(0);
         let account = Accounts::new(cluster.local.client_urls())?
             .trust(cluster.trust())
             .login(&writer)?;
         let members = readers.iter().map(|reader| reader.user.clone()).collect();
         let group = account.create_group("Backup", members).await?.group;
-        let (path, mut content) = (
-            cluster.directory().join("backed-up.bin"),
-            vec![0; FILE_BYTES],
-        );
+        let path = cluster.directory().join("backed-up.bin");
+        let mut content = vec![0; FILE_BYTES];
         ctx.rng.fill_bytes(&mut content);
         fs::write(&path, content)?;
         let file = account.upload(&path, &readers[0].user, |_, _| ()).await?;
@@ -261,7 +261,9 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
             .client_options(reader)
             .attach(AttachOptions::default()),
     )?;
-    let (mut entries, mut counts, mut end_markers) = (client.entries(), [0; 2], 0);
+    let mut entries = client.entries();
+    let mut counts = [0; 2];
+    let mut end_markers = 0;
     while let Some(incoming) = entries.next().await {
         client.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
@@ -287,10 +289,8 @@ impl Fault for BackupRestore {
     fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             apply_settings(ctx, SLOW_RATE_SETTINGS)?;
-            let (participants, mut backups) = (
-                Participants::add(ctx).await?,
-                Backups::create(&ctx.cluster).await?,
-            );
+            let participants = Participants::add(ctx).await?;
+            let mut backups = Backups::create(&ctx.cluster).await?;
             backups.cli = Version::of_cluster(ctx).cli(&backups.cli);
             let (servers, (stop, stop_rx)) = (ctx.cluster.servers(), watch::channel(false));
             let backup = async {

@@ -34,10 +34,8 @@ impl ClockSkew {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn apply(self, cluster: &TestCluster, node: u16) -> Result<()> {
-        let (file, text) = (
-            skew_file(cluster, node),
-            format!("{}000 {}", self.offset_seconds, self.drift_ms_per_second),
-        );
+        let file = skew_file(cluster, node);
+        let text = format!("{}000 {}", self.offset_seconds, self.drift_ms_per_second);
         // Replace the file atomically, because the node may be reading it.
         let temp_file = file.with_extension("tmp");
         fs::write(&temp_file, text)?;

@@ -69,7 +69,8 @@ impl Fault for ConnectionFlood {
                             .await
                             .map(Option::unwrap_or_default)
                     };
-                    let (open, limit) = (metric(OPEN_METRIC).await?, metric(LIMIT_METRIC).await?);
+                    let open = metric(OPEN_METRIC).await?;
+                    let limit = metric(LIMIT_METRIC).await?;
                     let closed = metric(CLOSED_METRIC).await?;
                     Ok((open >= limit && closed > 0.0).then_some((open, closed)))
                 });

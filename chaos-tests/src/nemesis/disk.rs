@@ -228,7 +228,8 @@ impl Fault for DiskFull {
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let directory = ctx.cluster.local.node(self.node).data_dir();
-            let (probe, filler) = (directory.join(CANARY_FILE), directory.join(FILLER_FILE));
+            let probe = directory.join(CANARY_FILE);
+            let filler = directory.join(FILLER_FILE);
             for _ in 0..FILL_ATTEMPTS {
                 let write_result = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
                 let _ = fs::remove_file(&probe);

@@ -149,7 +149,8 @@ impl DiskStall {
 
     async fn verify_slow(&self, ctx: &FaultContext) -> Result<String> {
         let (median, max) = self.measure_write_latency(ctx).await?;
-        let (node, baseline_latency) = (self.node, self.baseline_latency);
+        let node = self.node;
+        let baseline_latency = self.baseline_latency;
         ensure!(
             median >= baseline_latency + SLOW_MEDIAN_INCREASE,
             "the median latency of a synced write on node {node} is {median:?}; before the fault \

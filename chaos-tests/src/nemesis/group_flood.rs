@@ -48,7 +48,8 @@ impl Fault for GroupFlood {
             cluster.record_fault(self.description());
             let add_user =
                 async |number| cluster.add_device(&format!("+4917{number}"), "phone").await;
-            let (attacker, listener) = (add_user(number).await?, add_user(number + 1).await?);
+            let attacker = add_user(number).await?;
+            let listener = add_user(number + 1).await?;
             let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
             let owner = accounts.login(&attacker)?;
             let mut groups = Vec::new();

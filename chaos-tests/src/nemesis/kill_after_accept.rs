@@ -102,7 +102,8 @@ impl KnownLossCase {
 
     async fn run(&mut self, ctx: &mut FaultContext) -> Result<()> {
         let number: u32 = ctx.rng.random_range(0..1_000_000);
-        let (from, to) = (format!("+1777{number:06}1"), format!("+1777{number:06}2"));
+        let from = format!("+1777{number:06}1");
+        let to = format!("+1777{number:06}2");
         let sender = ctx.cluster.add_device(&from, "phone").await?;
         let recipient = ctx.cluster.add_device(&to, "phone").await?;
         self.recipient = Some(recipient.clone());
@@ -199,7 +200,8 @@ impl Fault for KnownLossCase {
                 let node = ctx.cluster.local.node_mut(*node_number);
                 ensure!(!node.is_running(), "node {node_number} is still running");
             }
-            let (received, total) = (self.received.len(), self.case.message_count());
+            let received = self.received.len();
+            let total = self.case.message_count();
             ensure!(received < total, "all messages arrived before the kill");
             Ok(format!(
                 "{total} messages were accepted; {received} had been received when nodes \

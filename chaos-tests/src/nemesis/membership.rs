@@ -384,7 +384,8 @@ impl Fault for MembershipChange {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let (nodes, node_number) = (&self.nodes, self.nodes[0]);
+            let nodes = &self.nodes;
+            let node_number = self.nodes[0];
             if self.change == Change::ZoneLost {
                 let mut leaders = Vec::new();
                 for user in one_user_per_shard(ctx) {

@@ -33,7 +33,8 @@ impl Fault for ShardSplit {
 
     fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(poll_until(EFFECT_TIMEOUT, "the first split", async || {
-            let (old, new) = (ctx.cluster.shards(), shard_count(ctx).await?);
+            let old = ctx.cluster.shards();
+            let new = shard_count(ctx).await?;
             Ok((new > old).then(|| format!("{old} shards have become {new}")))
         }))
     }

@@ -142,10 +142,8 @@ impl MixedVersions {
     ) -> Result<()> {
         restart(ctx, node_number, use_next_version).await?;
         ctx.cluster.local.node_mut(node_number).wait_ready().await?;
-        let (name, level) = (
-            ctx.cluster.local.node(node_number).name(),
-            self.initial_level + u32::from(use_next_version),
-        );
+        let name = ctx.cluster.local.node(node_number).name();
+        let level = self.initial_level + u32::from(use_next_version);
         poll_until(
             EFFECT_TIMEOUT,
             "the node to announce its version",

@@ -105,7 +105,8 @@ pub struct Outage {
 pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
     let mut all_stats: Vec<FaultStats> = Vec::new();
     let end = history.last().map_or(0, |record| record.at_us);
-    let (mut accepted_since_recovery, mut seen) = (0, HashSet::new());
+    let mut accepted_since_recovery = 0;
+    let mut seen = HashSet::new();
     for record in history {
         let at_us = record.at_us;
         // A resent message is accepted again but counts only once.

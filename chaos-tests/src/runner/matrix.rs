@@ -1,8 +1,8 @@
 //! The fault matrix, which repeats every fault until it has been run often enough and enough
 //! messages have been accepted under it.
 //!
-//! Each run appends a line to a file. The remaining work and the table in `docs/reference/chaos.md` are
-//! computed from that file alone.
+//! Each run appends a line to a file. The remaining work and the table in `docs/reference/chaos.md`
+//! are computed from that file alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -196,7 +196,8 @@ fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Resu
          8px;border-bottom:1px solid #ddd}td:first-child,th:first-child,\
          td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
     );
-    let (title, passed) = (&options.scenario.name, verdict.passed());
+    let title = &options.scenario.name;
+    let passed = verdict.passed();
     let outcome = if passed { "passed" } else { "FAILED" };
     write!(page, "<h1>{title}, seed {}: {outcome}</h1>", options.seed)?;
     write!(
@@ -293,10 +294,8 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
          height='{CHART_HEIGHT}' style='border:1px solid #ccc'>"
     );
     for stats in faults {
-        let (from, to) = (
-            stats.total_span.from_us as f64 / 1e6,
-            stats.total_span.to_us as f64 / 1e6,
-        );
+        let from = stats.total_span.from_us as f64 / 1e6;
+        let to = stats.total_span.to_us as f64 / 1e6;
         svg += &format!(
             "<rect x='{:.1}' y='0' width='{:.1}' height='{CHART_HEIGHT}' \
              fill='{}'><title>{}</title></rect>",
@@ -335,7 +334,9 @@ fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usiz
 /// Returns the events related to a violation, each preceded by the most recent fault event.
 fn related_events(history: &[Record], violation: &Violation) -> Result<String> {
     let mut devices = BTreeMap::new();
-    let (mut lines, mut fault, mut count) = (String::new(), None, 0);
+    let mut lines = String::new();
+    let mut fault = None;
+    let mut count = 0;
     for record in history {
         if let Event::Started { client, device, .. } = &record.event {
             devices.insert(*client, device);
@@ -442,7 +443,8 @@ mod tests {
             });
         }
         for (client, seq) in [(ClientId(1), 1), (ClientId(2), 2)] {
-            let (to, id) = (bob.user.clone(), "a".to_owned());
+            let to = bob.user.clone();
+            let id = "a".to_owned();
             events.push(Event::Sent {
                 client,
                 to: to.clone(),

@@ -170,7 +170,8 @@ impl GroupWorkload<'_> {
 
 /// Receives until `end_markers` end markers have arrived.
 async fn listen(group: &Group, client: &Client, mut end_markers: usize) -> Result<Log> {
-    let (mut entries, mut log) = (client.entries(), Log::default());
+    let mut entries = client.entries();
+    let mut log = Log::default();
     while end_markers > 0 {
         let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
         let incoming = incoming.context("a group message did not arrive in time")?;

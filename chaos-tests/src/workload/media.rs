@@ -56,10 +56,8 @@ impl MediaWorkload {
     /// Fails if a file is lost, is corrupted, or does not arrive in time.
     pub async fn run(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
         let directory = tempfile::tempdir()?;
-        let (send_task, download_task) = (
-            self.send_files(servers, directory.path(), stop),
-            self.download_files(servers, directory.path()),
-        );
+        let send_task = self.send_files(servers, directory.path(), stop);
+        let download_task = self.download_files(servers, directory.path());
         let (sent_count, downloaded_count) = futures::try_join!(send_task, download_task)?;
         ensure!(
             sent_count == downloaded_count,
@@ -74,7 +72,8 @@ impl MediaWorkload {
         directory: &Path,
         stop: watch::Receiver<bool>,
     ) -> Result<u64> {
-        let (path, to) = (directory.join("video.mp4"), &*self.receiver.device.user);
+        let path = directory.join("video.mp4");
+        let to = &*self.receiver.device.user;
         let client = Client::connect(servers.options(&self.sender.device))?;
         let mut rng = StdRng::seed_from_u64(self.seed);
         for sent_count in 1.. {
@@ -110,8 +109,10 @@ impl MediaWorkload {
     async fn download_files(&self, servers: &Servers, directory: &Path) -> Result<u64> {
         let options = servers.options(&self.receiver.device);
         let client = Client::connect(options.attach(AttachOptions::default()))?;
-        let (mut entries, mut received_count) = (client.entries(), 0_u64);
-        let (mut late_files, mut is_last) = (Vec::new(), false);
+        let mut entries = client.entries();
+        let mut received_count = 0_u64;
+        let mut late_files = Vec::new();
+        let mut is_last = false;
         while !is_last {
             let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
@@ -143,7 +144,8 @@ impl MediaWorkload {
 
     /// Downloads a file, which also verifies its SHA-256 and releases it.
     async fn download(&self, file: &File, directory: &Path) -> Result<()> {
-        let (account, from) = (&self.receiver.account, &self.sender.device.user);
+        let account = &self.receiver.account;
+        let from = &self.sender.device.user;
         let path =
             retry_transfer(async || account.download(from, file, directory, |_, _| ()).await);
         let path = path

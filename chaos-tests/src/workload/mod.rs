@@ -184,12 +184,14 @@ impl Workload {
 async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Result<Totals> {
     let mut tasks: JoinSet<Result<u64>> = JoinSet::new();
     for (index, device) in (0..).zip(devices) {
-        let (task_state, sender_device) = (Arc::clone(&shared), device.clone());
+        let task_state = Arc::clone(&shared);
+        let sender_device = device.clone();
         tasks.spawn(async move { sender::run(&task_state, index, &sender_device).await });
         let task_state = Arc::clone(&shared);
         tasks.spawn(async move { receiver::run(&task_state, index, &device).await });
     }
-    let (mut received, mut deadline_error) = (0, None);
+    let mut received = 0;
+    let mut deadline_error = None;
     while let Some(result) = tasks.join_next().await {
         let result = result.map_err(|error| anyhow!("a client task panicked: {error}"))?;
         match result.with_context(|| format!("seed {}", shared.config.seed)) {

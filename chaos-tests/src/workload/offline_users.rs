@@ -102,7 +102,8 @@ impl OfflineUsers<'_> {
     }
 
     async fn fill_queue(&self, sender: &RecordingClient, round: usize) -> Result<usize> {
-        let (mut pending, mut responses) = (FuturesUnordered::new(), Vec::new());
+        let mut pending = FuturesUnordered::new();
+        let mut responses = Vec::new();
         for number in 0..self.entries_max * 5 / 8 + EXCESS_MESSAGES {
             let id = format!("full-{round}-{number}");
             let submission = sender.send(&self.full_queue_user.user, &id, vec![1; 32], None);
@@ -157,7 +158,8 @@ impl OfflineUsers<'_> {
     /// Receives and acks everything in the queue.
     async fn drain(&self, device: &Credentials, expected: usize) -> Result<()> {
         let listener = RecordingClient::listen(self.history, self.servers.options(device), None)?;
-        let (mut received, mut last_cursor) = (0, None::<Cursor>);
+        let mut received = 0;
+        let mut last_cursor = None::<Cursor>;
         let mut entries = listener.auto_acked_entries();
         loop {
             // An expired range may be reported in any number of pieces, so an idle period is the

@@ -55,7 +55,8 @@ pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) 
     if result.is_ok() || shared.time_left().is_zero() {
         record_drained(&shared.history, device);
     }
-    let (received, accepted) = (state.seen.len() as u64, shared.accepted_for(&device.user));
+    let received = state.seen.len() as u64;
+    let accepted = shared.accepted_for(&device.user);
     result.with_context(|| format!("device {} of {}", device.device, device.user))?;
     if received < accepted {
         bail!(

@@ -93,8 +93,8 @@ impl SignUpWorkload<'_> {
             sms_count <= DAILY_SMS_MAX,
             "{sms_count} SMS messages were sent to one number"
         );
-        let (wrong_pin_count, rejected_count) =
-            (wrong_pin_count.iter().sum(), rejected_count.iter().sum());
+        let wrong_pin_count = wrong_pin_count.iter().sum();
+        let rejected_count = rejected_count.iter().sum();
         let linked = accounts
             .iter()
             .filter(|account| account.has_linked_device());

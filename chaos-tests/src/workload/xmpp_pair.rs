@@ -92,7 +92,8 @@ impl XmppPair {
     }
 
     async fn send(&self, stop: watch::Receiver<bool>) -> Result<u64> {
-        let (mut progress, mut stopped_at) = (SendProgress::default(), None);
+        let mut progress = SendProgress::default();
+        let mut stopped_at = None;
         for attempt in 0.. {
             let result = timeout(
                 CONNECTION_LIFETIME,
@@ -165,7 +166,8 @@ impl XmppPair {
 
     async fn receive(&self, total: &watch::Sender<Option<u64>>) -> Result<u64> {
         let mut rng = StdRng::seed_from_u64(self.seed);
-        let (mut progress, mut stopped_at) = (ReceiveProgress::default(), None);
+        let mut progress = ReceiveProgress::default();
+        let mut stopped_at = None;
         for attempt in 1.. {
             let quota = rng.random_range(1..=CONNECTION_MESSAGES_MAX);
             // Broken connections are expected.
@@ -208,7 +210,8 @@ impl XmppPair {
     ) -> Result<()> {
         let mut client = self.connect(attempt, &self.receiver).await?;
         client.send_raw("<presence/>").await?;
-        let (mut stanzas, end) = (0_u64, progress.next + quota);
+        let mut stanzas = 0_u64;
+        let end = progress.next + quota;
         let mut total = total.subscribe();
         while progress.next < end && *total.borrow_and_update() != Some(progress.next) {
             let element = tokio::select! {

@@ -395,8 +395,8 @@ impl Admin {
         .map(drop)
     }
 
-    /// Sets the number of user shards that the cluster grows to, and returns without waiting for the
-    /// splits. A number at or below the current count cancels the remaining splits.
+    /// Sets the number of user shards that the cluster grows to, and returns without waiting for
+    /// the splits. A number at or below the current count cancels the remaining splits.
     ///
     /// # Errors
     /// `INVALID` if `shards` exceeds 65,536, and the [common errors](Self#common-errors).

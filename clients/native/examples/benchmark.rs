@@ -36,7 +36,8 @@ async fn main() -> Result {
 }
 
 async fn open(server: &str, path: &str) -> Result<Roost> {
-    let (path, servers) = (path.to_owned(), vec![server.to_owned()]);
+    let path = path.to_owned();
+    let servers = vec![server.to_owned()];
     Ok(Roost::open(Options {
         path,
         servers,
@@ -76,7 +77,9 @@ async fn measure(server: &str, path: &str) -> Result {
     let chat = roost.get_chats().await?.remove(0).id;
     println!("open and list the chats: {:.1?}", started_at.elapsed());
 
-    let (mut before, mut count, mut times) = (None, 0, Vec::new());
+    let mut before = None;
+    let mut count = 0;
+    let mut times = Vec::new();
     for _ in 0..MESSAGES / 50 {
         let started_at = Instant::now();
         let page = roost.get_messages(chat.clone(), 50, before).await?;

@@ -24,7 +24,8 @@ impl Key {
     /// Derives the key of an archive file with PBKDF2 (RFC 8018).
     pub(crate) fn from_passphrase(passphrase: &str, salt: &[u8]) -> Self {
         let passphrase = ComposingNormalizerBorrowed::new_nfkc().normalize(passphrase);
-        let (mut key, algorithm) = ([0; 32], pbkdf2::PBKDF2_HMAC_SHA256);
+        let mut key = [0; 32];
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
         pbkdf2::derive(
             algorithm,
             PBKDF2_ITERATIONS,
@@ -89,7 +90,8 @@ impl PrivateKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, b"roost history v1")
             .extract(shared.raw_secret_bytes());
         // The second argument of `expand` only selects the output length.
-        let (info, mut output) = ([context.as_bytes()], [0; digest::SHA384_OUTPUT_LEN]);
+        let info = [context.as_bytes()];
+        let mut output = [0; digest::SHA384_OUTPUT_LEN];
         secret
             .expand(&info, hkdf::HKDF_SHA384)
             .ok()?

@@ -64,7 +64,8 @@ struct SendQueue {
 
 /// Returns the first frame of a session. `client` is the epoch of this client's first session.
 pub(crate) fn hello(tx: &Transaction<'_>, client: Option<v1::Epoch>) -> Result<v1::Hello> {
-    let (credentials, device) = (tx.credentials()?, tx.device()?);
+    let credentials = tx.credentials()?;
+    let device = tx.device()?;
     let seqs = device
         .cursor
         .map(|cursor| [vec![cursor.seq], device.seqs_before_jumps].concat());

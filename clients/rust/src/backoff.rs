@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn delay_grows_up_to_max_and_resets() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
+        let min = Duration::from_millis(50);
+        let max = Duration::from_secs(1);
         let mut backoff = Backoff::new(min, max);
         let first = backoff.next_delay();
         assert!(first >= min / 2 && first <= min, "{first:?}");

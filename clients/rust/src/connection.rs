@@ -87,7 +87,8 @@ impl Dialer {
         hello: v1::Hello,
         timeout: Duration,
     ) -> (String, Result<(Connection, v1::Welcome), Failure>) {
-        let (primary, fallback) = (self.servers.next(), self.servers.peek());
+        let primary = self.servers.next();
+        let fallback = self.servers.peek();
         let transport = self.transport.clone();
         let (server, result) =
             Connection::open_hedged(primary, fallback.clone(), transport, hello, timeout).await;

@@ -132,7 +132,8 @@ impl Driver {
     /// Runs a single session, and returns the reason why it ended.
     async fn connect_once(&mut self, connection: Connection) -> Error {
         const SERVER: &str = "this node";
-        let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
+        let hello = self.hello();
+        let connect_timeout = self.options.connect_timeout;
         let handshake = Box::pin(connection.handshake_existing(SERVER, hello, connect_timeout));
         let session_end = match self.run_until(handshake).await {
             None => SessionEnd::Closed,
@@ -158,7 +159,8 @@ impl Driver {
     async fn keep_connected(&mut self, mut dialer: Dialer) -> Error {
         let mut failures = 0;
         loop {
-            let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
+            let hello = self.hello();
+            let connect_timeout = self.options.connect_timeout;
             // Boxed, because this future is far larger than the state of a connected client.
             let connect = Box::pin(dialer.dial(hello, connect_timeout));
             let Some((server, connect_result)) = self.run_until(connect).await else {

@@ -84,8 +84,10 @@ impl AccountClient {
         ];
         let metadata = metadata.map(|(name, value)| format!("{name} {}", STANDARD.encode(value)));
         let mut source = tokio::fs::File::open(path).await.map_err(to_read_error)?;
-        let (mut url_path, mut offset) = (String::new(), 0);
-        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
+        let mut url_path = String::new();
+        let mut offset = 0;
+        let mut retries = RetryState::default();
+        let mut media = self.media_connection();
         while url_path.is_empty() || offset < size {
             let attempt = async {
                 if url_path.is_empty() {
@@ -189,7 +191,8 @@ impl AccountClient {
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
         validate_id(file)?;
         let url_path = format!("/media/{from}/{}/release", file.id);
-        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
+        let mut retries = RetryState::default();
+        let mut media = self.media_connection();
         loop {
             let result = media.request(Request::post(&url_path)).await.map(drop);
             // `NotFound` means that the file is already deleted.
@@ -224,7 +227,8 @@ impl AccountClient {
             .seek(SeekFrom::End(0))
             .await
             .map_err(to_write_error)?;
-        let (mut retries, mut media) = (RetryState::default(), self.media_connection());
+        let mut retries = RetryState::default();
+        let mut media = self.media_connection();
         while received < file.size {
             let chunk = media.download_chunk(&url_path, received, file.size, DOWNLOAD_CHUNK_BYTES);
             match chunk.await {
@@ -308,7 +312,8 @@ async fn read_chunk(
 /// Returns the size in bytes and the SHA-256 of a file.
 async fn hash_file(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
     let mut file = tokio::fs::File::open(path).await?;
-    let (mut size, mut digest) = (0, Context::new(&SHA256));
+    let mut size = 0;
+    let mut digest = Context::new(&SHA256);
     let mut bytes = vec![0; 256 << 10];
     loop {
         let count = file.read(&mut bytes).await?;

@@ -118,7 +118,8 @@ impl Inbox {
             }
             // An application would act on server-side history as if it were new.
             if entry.seq <= frame.history_seq {
-                let (first, last) = (entry.seq, entry.seq);
+                let first = entry.seq;
+                let last = entry.seq;
                 self.push_skipped(incarnation, v1::Range { first, last }, true);
             } else {
                 self.push_entry(incarnation, entry);
@@ -356,7 +357,8 @@ mod tests {
 
     #[test]
     fn rewind_accepts_lower_seqs_and_remaps_discarded_cursors() {
-        let (first, second) = (1 << 41, 1 << 38);
+        let first = 1 << 41;
+        let second = 1 << 38;
         let mut inbox = inbox(cursor_at(1, 2));
         let receive = |inbox: &mut Inbox, seqs: &[u64], jump| {
             inbox

@@ -94,7 +94,8 @@ impl MediaConnection {
         mut bytes: Bytes,
     ) -> Result<u64, Error> {
         bytes.truncate(self.take_chunk_bytes());
-        let (length, started_at) = (bytes.len(), Instant::now());
+        let length = bytes.len();
+        let started_at = Instant::now();
         let request = Request::patch(path)
             .header(header::CONTENT_TYPE, "application/offset+octet-stream")
             .header("upload-offset", offset);
@@ -124,7 +125,8 @@ impl MediaConnection {
         let request = Request::get(path).header(header::RANGE, range);
         let started_at = Instant::now();
         let (channel, response) = self.send(request, Bytes::new()).await?;
-        let (status, mut bytes) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut bytes = Vec::new();
         let result = self.read_body(response, bytes_max, &mut bytes).await;
         // A proxy may ignore the range or return its own page.
         let is_whole = offset == 0 && bytes.len() as u64 == size;
@@ -178,7 +180,8 @@ impl MediaConnection {
         };
         let response = self.wait(duration, exchange).await?;
         let response = response.map_err(|error| retryable(&error.to_string()))?;
-        let (status, mut body) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut body = Vec::new();
         if status.is_success() {
             return Ok((channel, response));
         }

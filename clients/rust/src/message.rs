@@ -337,11 +337,13 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
         }
         Ok(Some(NoticeKind::ChatsChanged(states))) => {
             let chats: Vec<_> = states.chats.iter().map(|state| &*state.chat).collect();
-            let (device, chats) = (envelope.device, chats.join(", "));
+            let device = envelope.device;
+            let chats = chats.join(", ");
             format!("your device {device} changed the chat with {chats}")
         }
         Ok(Some(NoticeKind::Undelivered(undelivered))) => {
-            let (members, group) = (undelivered.members.join(", "), &undelivered.group);
+            let members = undelivered.members.join(", ");
+            let group = &undelivered.group;
             format!(
                 "message {} to {group} was not delivered to {members}: their queues are full",
                 undelivered.id

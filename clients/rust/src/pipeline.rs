@@ -62,7 +62,8 @@ impl Pipeline {
     pub(crate) fn push(&mut self, message: Outgoing, reply: Reply, permit: Permit) {
         let to: Arc<str> = message.to.as_str().into();
         self.evict_idle();
-        let (producer_id, backoff) = (self.producer_id, self.backoff);
+        let producer_id = self.producer_id;
+        let backoff = self.backoff;
         let conversation = self
             .conversations
             .entry(Arc::clone(&to))

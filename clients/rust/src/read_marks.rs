@@ -110,7 +110,8 @@ impl ReadMarks {
             .iter_mut()
             .find(|(_, conversation)| conversation.has_next(committed, now))?;
         let mark = conversation.highest_sendable(committed)?;
-        let (up_to, message_ref) = (mark.up_to, mark.message_ref);
+        let up_to = mark.up_to;
+        let message_ref = mark.message_ref;
         conversation.in_flight = Some(up_to);
         Some(v1::ReadMark {
             from: from.clone(),

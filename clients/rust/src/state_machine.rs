@@ -297,7 +297,8 @@ impl State {
 
     fn next_send(&mut self, now: Instant, clock: ServerClock) -> Option<v1::Send> {
         let was_idle = self.window.total() == 0;
-        let (pipeline, window) = (&mut self.pipeline, &mut self.window);
+        let pipeline = &mut self.pipeline;
+        let window = &mut self.window;
         let mut send = pipeline.next(now, clock, self.receipts.watch(), window);
         if send.is_none() {
             let is_being_sent = |to: &str, id: &str| pipeline.is_in_flight(to, id);

@@ -425,7 +425,8 @@ export class Roost {
 
   /**
    * Updates the state of a chat. `isMessageRequest: false` accepts a message request. That,
-   * `isPinned`, `isMuted` and `isArchived` reach the user's other devices, and the last change wins.
+   * `isPinned`, `isMuted` and `isArchived` reach the user's other devices, and the last change
+   * wins.
    */
   updateChat(chat: string, patch: ChatPatch): Promise<void> {
     return chats.updateChat(this.#context, chat, patch)

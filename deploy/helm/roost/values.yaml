@@ -116,7 +116,8 @@ restore:
   # Options for `roost restore`. Provide files for --replay with secretMounts.
   args: []
 
-# Node settings, with the structure of roost.toml. See docs/reference/settings.md in the release archive.
+# Node settings, with the structure of roost.toml. See docs/reference/settings.md in the release
+# archive.
 config:
   # Gives load balancers time to notice that a pod is terminating.
   drain_after_ms: 10000

@@ -260,8 +260,8 @@ pub struct DeviceId(pub u32);
 
 /// Identifies a shard: a slice of the users, replicated by one Raft group.
 ///
-/// Users are assigned by linear hashing (Litwin, 1980), so the shard count alone locates every user.
-/// When the count grows from N to N + 1, the new shard N takes half of the users of its
+/// Users are assigned by linear hashing (Litwin, 1980), so the shard count alone locates every
+/// user. When the count grows from N to N + 1, the new shard N takes half of the users of its
 /// [parent](Self::parent), and no other user moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
@@ -338,7 +338,8 @@ impl ShardId {
         self.children().rfind(|child| child.0 < shards)
     }
 
-    /// Returns this shard's first child that does not exist in a cluster with this number of shards.
+    /// Returns this shard's first child that does not exist in a cluster with this number of
+    /// shards.
     #[must_use]
     pub fn next_child(self, shards: u32) -> Option<Self> {
         self.children().find(|child| child.0 >= shards)
@@ -540,8 +541,10 @@ mod tests {
     #[test]
     fn new_shard_takes_half_of_its_parent_and_nothing_else() {
         for shards in 1..100 {
-            let (child, parent) = (ShardId(shards), ShardId(shards).parent());
-            let (mut kept, mut moved) = (0, 0);
+            let child = ShardId(shards);
+            let parent = ShardId(shards).parent();
+            let mut kept = 0;
+            let mut moved = 0;
             for hash in 0..256 {
                 let old = ShardId::of_hash(hash, shards);
                 let new = ShardId::of_hash(hash, shards + 1);

@@ -156,7 +156,8 @@ impl<K> Default for KeyedRateLimiter<K> {
 impl<K: Eq + Hash> KeyedRateLimiter<K> {
     /// Calls `f` with the state of `key` and the current time.
     pub fn with<T>(&self, key: K, f: impl FnOnce(&mut Gcra, Instant) -> T) -> T {
-        let (mut entries, now) = (self.0.lock(), Instant::now());
+        let mut entries = self.0.lock();
+        let now = Instant::now();
         prune(&mut entries, |gcra| !gcra.outstanding(now).is_zero());
         f(entries.entry(key).or_insert(Gcra(now)), now)
     }
@@ -318,7 +319,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn quota_refills_one_unit_at_a_time() {
         const MINUTE: Duration = Duration::from_secs(60);
-        let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(60, 3));
+        let limiter = KeyedRateLimiter::default();
+        let quota = Quota::per_hour(60, 3);
         for _ in 0..3 {
             assert_eq!(try_acquire(&limiter, "ann", quota), Ok(()));
         }
@@ -331,7 +333,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn prunes_keys_with_full_budget() {
-        let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(3_600, 1));
+        let limiter = KeyedRateLimiter::default();
+        let quota = Quota::per_hour(3_600, 1);
         for number in 0..20_000 {
             assert_eq!(try_acquire(&limiter, number, quota), Ok(()));
             if number % 1_000 == 0 {

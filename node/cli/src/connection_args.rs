@@ -114,7 +114,8 @@ impl ServerArgs {
     }
 
     fn load_credentials(&self, identity: &Identity) -> Result<Credentials, Failure> {
-        let (dir, user) = (self.credentials_dir()?, identity.user.as_str());
+        let dir = self.credentials_dir()?;
+        let user = identity.user.as_str();
         Ok(Credentials::load(&dir, user, identity.device.as_deref())?)
     }
 

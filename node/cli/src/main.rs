@@ -1,6 +1,6 @@
 //! The `roost` command-line interface. Each command has its own module, which translates its
-//! arguments into calls to the client library, `roost-dev-cluster` or the node itself, and turns the
-//! result into output and an exit code.
+//! arguments into calls to the client library, `roost-dev-cluster` or the node itself, and turns
+//! the result into output and an exit code.
 //!
 //! The commands are grouped by audience: [`user`], [`admin`], [`server`] and [`dev`].
 //!

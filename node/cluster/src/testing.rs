@@ -414,7 +414,8 @@ pub fn placement(nodes: u8, shards: u32) -> crate::context::Placement {
         id: NodeId::from_random([number; 16]).to_string(),
         ..Default::default()
     });
-    let (id, token_hash) = (String::new(), bytes::Bytes::new());
+    let id = String::new();
+    let token_hash = bytes::Bytes::new();
     let plan = roost_state::placement::plan(id, records.collect(), shards, 3, token_hash);
     let state = roost_state::placement::initial_state(&plan.expect("the plan should be valid"));
     crate::context::Placement::from_state(&state).expect("the node ids should be valid")

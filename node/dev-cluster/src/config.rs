@@ -423,7 +423,8 @@ mod tests {
                  = 4",
             )
             .node(1, overrides);
-        let (first, second) = (render_config(config.clone(), 1), render_config(config, 2));
+        let first = render_config(config.clone(), 1);
+        let second = render_config(config, 2);
         assert!(
             first.contains("queue_entries = 5") && first.contains("queue_bytes = 7"),
             "{first}"
@@ -445,7 +446,8 @@ mod tests {
             ..Overrides::default()
         };
         let config = Config::new("roost", "/data").node(2, overrides);
-        let (first, second) = (render_config(config.clone(), 1), render_config(config, 2));
+        let first = render_config(config.clone(), 1);
+        let second = render_config(config, 2);
         assert!(
             second.contains("insecure = true") && second.contains("client = \"10.0.0.2:7402\""),
             "{second}"

@@ -189,7 +189,8 @@ impl WebhookHandler {
         if !self.has_valid_signature(headers, body) {
             return 401;
         }
-        let (sms, push) = (parse_sms(body), parse_push(body));
+        let sms = parse_sms(body);
+        let push = parse_push(body);
         if sms.is_none() && push.is_none() {
             return 400;
         }

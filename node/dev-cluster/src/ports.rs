@@ -252,7 +252,8 @@ mod tests {
 
     #[test]
     fn free_base_ports_do_not_overlap() -> Result<(), Error> {
-        let (a, b) = (free_base_port(3)?, free_base_port(3)?);
+        let a = free_base_port(3)?;
+        let b = free_base_port(3)?;
         assert!(a.abs_diff(b) >= 10, "base ports {a} and {b} overlap");
         Ok(())
     }

@@ -46,10 +46,8 @@ struct GoldenDir(PathBuf);
 
 impl GoldenDir {
     fn read(&self, name: &str) -> Vec<Bytes> {
-        let (mut bytes, mut parts) = (
-            Bytes::from(fs::read(self.0.join(name)).unwrap()),
-            Vec::new(),
-        );
+        let mut bytes = Bytes::from(fs::read(self.0.join(name)).unwrap());
+        let mut parts = Vec::new();
         while !bytes.is_empty() {
             let length = prost::decode_length_delimiter(&mut bytes).unwrap();
             parts.push(bytes.split_to(length));
@@ -123,10 +121,8 @@ impl GoldenDir {
             "the snapshot produces a different state"
         );
 
-        let (recorded, current) = (
-            fs::read_to_string(self.0.join("fields.txt")).unwrap(),
-            schema_lines(),
-        );
+        let recorded = fs::read_to_string(self.0.join("fields.txt")).unwrap();
+        let current = schema_lines();
         let removed_lines: Vec<&str> = recorded
             .lines()
             .filter(|line| !current.contains(*line))
@@ -141,7 +137,8 @@ impl GoldenDir {
 
 /// Applies a log, and returns the resulting state and the outcomes of its commands.
 fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
-    let (store, mut outcomes) = (MemoryStore::new(), Vec::new());
+    let store = MemoryStore::new();
+    let mut outcomes = Vec::new();
     for batch in log {
         let mut txn = Txn::new(&store, STATE_PREFIX);
         let result = machine.apply(&mut txn, &Batch::decode(batch.clone()).unwrap());

@@ -1,7 +1,7 @@
 //! A complete Roost node: its listeners, startup and shutdown, the canary, and backups.
 //!
-//! For an introduction to the code, see `docs/internals/message-path.md`, which traces one message through
-//! all crates.
+//! For an introduction to the code, see `docs/internals/message-path.md`, which traces one message
+//! through all crates.
 
 pub mod backup;
 mod canary;

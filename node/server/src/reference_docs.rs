@@ -175,7 +175,8 @@ fn format_number(field: &str, number: &str) -> String {
 fn format_metrics() -> String {
     let rows = ALL.iter().map(|(kind, metric)| {
         let label = metric.label.map(|label| format!("`{label}`"));
-        let (kind, label) = (kind.to_lowercase(), label.unwrap_or_default());
+        let kind = kind.to_lowercase();
+        let label = label.unwrap_or_default();
         format!(
             "| `{}` | {kind} | {label} | {} |\n",
             metric.name, metric.help

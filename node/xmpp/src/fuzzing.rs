@@ -15,7 +15,8 @@ const BYTES_MAX: usize = 4096;
 /// # Panics
 /// Panics if the other client could not parse a message.
 pub fn xmpp_stream(input: &[u8]) {
-    let (mut reader, mut input) = (Reader::for_stream(BYTES_MAX), BytesMut::from(input));
+    let mut reader = Reader::for_stream(BYTES_MAX);
+    let mut input = BytesMut::from(input);
     while let Ok(Some(item)) = reader.next(&mut input) {
         let Item::Element(element) = item else {
             continue;

@@ -110,7 +110,8 @@ impl GroupSequencer {
         let Some((group, position)) = group_ref(&incoming) else {
             return Some(incoming);
         };
-        let (group, position) = (group.to_owned(), position.seq);
+        let group = group.to_owned();
+        let position = position.seq;
         let state = self.state_mut(&group);
         state.newest_seq = state.newest_seq.max(position);
         if matches!(incoming, Incoming::Notice(_)) {
@@ -130,7 +131,8 @@ impl GroupSequencer {
     /// Removes and returns the next message that is ready. `is_behind` is true while some of the
     /// entries that were queued when the stream began have not arrived yet.
     pub(crate) fn pop_ready(&mut self, now: Instant, is_behind: bool) -> Option<GroupMessage> {
-        let (mut previous_group, mut key) = (None, None);
+        let mut previous_group = None;
+        let mut key = None;
         for ((group, seq), (deadline, message)) in &self.held_messages {
             // Only the first message of each group can be ready.
             let is_first = previous_group.replace(group) != Some(group);
@@ -229,7 +231,8 @@ mod tests {
     /// of all groups after a single timeout.
     #[test]
     fn groups_wait_for_join_concurrently() {
-        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
+        let mut groups = GroupSequencer::default();
+        let now = Instant::now();
         for group in ["group.a", "group.b", "group.c"] {
             assert_eq!(groups.push(entry(group, 1), now), None);
             assert_eq!(groups.push(entry(group, 2), now), None);
@@ -252,7 +255,8 @@ mod tests {
     /// message arrives before earlier messages from other members, or after later ones.
     #[test]
     fn own_messages_are_ordered_among_others() {
-        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
+        let mut groups = GroupSequencer::default();
+        let now = Instant::now();
         let own_message = |seq| Some(envelope("group.a", seq));
         groups.join("group.a", 4);
         groups.record_send("group.a");
@@ -277,7 +281,8 @@ mod tests {
     /// A message that never arrives blocks later messages only briefly.
     #[test]
     fn wait_for_missing_message_times_out() {
-        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
+        let mut groups = GroupSequencer::default();
+        let now = Instant::now();
         groups.join("group.a", 4);
         groups.record_send("group.a");
         groups.record_response("group.a", Some(envelope("group.a", 7)), now);

@@ -88,7 +88,8 @@ pub(crate) fn parse(
     target: IqTarget<'_>,
     own_jid: &str,
 ) -> Option<IqAction> {
-    let (namespace, name) = (payload.namespace(), payload.name());
+    let namespace = payload.namespace();
+    let name = payload.name();
     match target {
         IqTarget::Room(address) => {
             let request = muc::parse(payload, kind)?;

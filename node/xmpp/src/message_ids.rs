@@ -166,7 +166,8 @@ impl MessageIdMap {
     ) -> Option<RelatedMessage> {
         let relates_to = envelope.relates_to.as_deref()?;
         let mut message_ref = Cursor::from(relates_to.message_ref?);
-        let (is_group, is_in_room) = (UserId::is_group(chat), !envelope.group.is_empty());
+        let is_group = UserId::is_group(chat);
+        let is_in_room = !envelope.group.is_empty();
         if is_group {
             // Use the envelope's incarnation, because the group checked the sender's permission
             // only for its current incarnation.

@@ -101,7 +101,8 @@ impl Inbox {
     }
 
     fn message_stanza(&mut self, delivery: &Delivery) -> Option<Element> {
-        let (envelope, cursor) = (&delivery.envelope, delivery.cursor());
+        let envelope = &delivery.envelope;
+        let cursor = delivery.cursor();
         let source = MessageSource::from(envelope);
         let (stanza, message_ref) = match envelope.message_ref {
             Some(message_ref) if UserId::is_group(&envelope.group) => {
@@ -128,7 +129,8 @@ impl Inbox {
     }
 
     fn carbon_stanza(&mut self, envelope: &Envelope) -> Option<Element> {
-        let (own_jid, peer) = (self.bare_jid.clone(), self.xmpp.bare_jid(&envelope.to));
+        let own_jid = self.bare_jid.clone();
+        let peer = self.xmpp.bare_jid(&envelope.to);
         let message_ref = envelope.message_ref.unwrap_or_default().into();
         let sent_stanza =
             self.translate(envelope, (&envelope.to, message_ref), (&own_jid, &peer))?;
@@ -249,7 +251,8 @@ impl Inbox {
     /// Returns the stanzas for a group change: the change itself if the client is in the room, and
     /// a bookmark update if the user was added to or removed from the group.
     fn room_change_stanzas(&mut self, change: &GroupNotice) -> Vec<Element> {
-        let (group, own_user) = (&change.group, self.user.as_str());
+        let group = &change.group;
+        let own_user = self.user.as_str();
         let includes_user = |users: &[String]| users.iter().any(|user| user == own_user);
         let mut stanzas = match self.groups.room_state(group) {
             Some(RoomState::Joined) => {
@@ -378,7 +381,8 @@ const PRESENCE_BYTES_MAX: usize = 4096;
 /// not exchange. `bytes_max` limits the size of the other client's input.
 pub(crate) fn relayed_iq(text: &str, from: &str, to: &str, bytes_max: usize) -> Option<Element> {
     let stanza = xml::parse(text, bytes_max).ok()?;
-    let (kind, id) = (stanza.attribute("type")?, stanza.attribute("id")?);
+    let kind = stanza.attribute("type")?;
+    let id = stanza.attribute("id")?;
     let is_valid = stanza.is(ns::CLIENT, "iq") && IQ_TYPES.contains(&kind);
     let is_valid = is_valid && stanza.children().all(element_allowlist::is_allowed_in_iq);
     is_valid.then(|| {

@@ -115,7 +115,8 @@ impl ReceiptTracker {
         if self.in_flight.len() >= PENDING_MAX {
             return;
         }
-        let (client, number) = (Arc::clone(&self.client), self.next_number);
+        let client = Arc::clone(&self.client);
+        let number = self.next_number;
         let target_status = awaited_status(&pending);
         self.next_number += 1;
         self.pending.insert(number, pending);

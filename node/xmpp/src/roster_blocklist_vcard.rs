@@ -174,7 +174,8 @@ pub(crate) fn change_stanzas(
     own_jid: &str,
     full_jid: &str,
 ) -> Vec<Element> {
-    let (action, contact) = (notice.action(), notice.contact.unwrap_or_default());
+    let action = notice.action();
+    let contact = notice.contact.unwrap_or_default();
     let address = xmpp.bare_jid(&contact.user);
     let item = if contact.is_listed {
         Some(roster_item(xmpp, &contact))

@@ -53,12 +53,11 @@ impl XmppServer {
 
     /// Accepts connections on `listener` until the node stops.
     pub async fn serve(self: Arc<Self>, listener: Listener, encryption: Encryption) {
-        let (connections, shutdown) = (
-            TaskTracker::new(),
-            self.xmpp.services.context.shutdown.clone(),
-        );
+        let connections = TaskTracker::new();
+        let shutdown = self.xmpp.services.context.shutdown.clone();
         let serve = move |stream, permit| {
-            let (server, encryption) = (Arc::clone(&self), encryption.clone());
+            let server = Arc::clone(&self);
+            let encryption = encryption.clone();
             async move {
                 let connection = Connection::new(&permit);
                 match &encryption {

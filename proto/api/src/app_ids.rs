@@ -72,7 +72,8 @@ fn encode(prefix: &str, id: &str) -> Option<String> {
 
 fn decode(text: &str) -> Option<String> {
     let hex = |digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
-    let (mut id, mut rest) = (Vec::new(), text.as_bytes());
+    let mut id = Vec::new();
+    let mut rest = text.as_bytes();
     while let Some(first) = rest.first() {
         let (byte, length) = match rest {
             [b'_', b'_', ..] => (hex(rest.get(2..4)?)?, 4),

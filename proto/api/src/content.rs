@@ -2,7 +2,8 @@
 //! typed value. See "Message content" in `docs/reference/protocol.md`.
 //!
 //! The server rejects a message that [`Content::parse`] rejects, and everything that shows messages
-//! reads them through [`Content::of`]. `clients/typescript/src/core/content.ts` is the TypeScript twin.
+//! reads them through [`Content::of`]. `clients/typescript/src/core/content.ts` is the TypeScript
+//! twin.
 
 use icu_properties::props::{
     BidiControl, BinaryProperty as _, DefaultIgnorableCodePoint, EmojiModifier,

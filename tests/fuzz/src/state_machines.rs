@@ -45,7 +45,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn check_batching_and_retries(machine: &impl Machine, batches: &[Batch]) {
-    let (store, mut cache) = (MemoryStore::new(), RowCache::default());
+    let store = MemoryStore::new();
+    let mut cache = RowCache::default();
     for batch in batches {
         let mut txn = Txn::with_cache(&store, STATE_PREFIX, cache);
         let applied = machine

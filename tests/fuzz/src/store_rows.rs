@@ -37,7 +37,8 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
         replica: ReplicaId(3),
         generation: 1,
     };
-    let (alice, bob) = (UserHash([1; 16]), UserHash([2; 16]));
+    let alice = UserHash([1; 16]);
+    let bob = UserHash([2; 16]);
     let dedup_key = DedupKey {
         day: 20_000,
         sender: alice,

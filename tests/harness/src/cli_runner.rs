@@ -289,7 +289,8 @@ async fn collect_output(mut child: Child, args: String, timeout: Duration) -> Re
     let description = format!("`roost {args}` to finish");
     let mut stdout = child.stdout.take().context("stdout is not piped")?;
     let mut stderr = child.stderr.take().context("stderr is not piped")?;
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let completion = async {
         let (out, err) = futures::join!(stdout.read_to_end(&mut out), stderr.read_to_end(&mut err));
         out.and(err)?;

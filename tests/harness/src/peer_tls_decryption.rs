@@ -131,7 +131,8 @@ impl Decryptor {
     /// `keys` is called for each record until it returns `Some`.
     pub fn feed(&mut self, bytes: &[u8], keys: impl Fn() -> Option<TrafficKeys>) -> Vec<u8> {
         self.bytes.extend_from_slice(bytes);
-        let (mut data, mut consumed) = (Vec::new(), 0);
+        let mut data = Vec::new();
+        let mut consumed = 0;
         while let Some(header) = self.bytes.get(consumed..consumed + HEADER_BYTES) {
             let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
             let start = consumed + HEADER_BYTES;

@@ -166,8 +166,11 @@ impl RecordingClient {
         }
     }
 
+    /// Records whether a message was accepted or rejected.
     pub fn record_response(&self, response: &SendResult) {
-        let (client, to, id) = (self.client_id, response.to.clone(), response.id.clone());
+        let client = self.client_id;
+        let to = response.to.clone();
+        let id = response.id.clone();
         match (response.message_ref, &response.error) {
             (Some(cursor), _) => {
                 let message_ref = to_message_ref(cursor);
@@ -192,6 +195,7 @@ impl RecordingClient {
         }
     }
 
+    /// Records the delivery status that a response carries, if any.
     pub fn record_receipt(&self, response: &SendResult) {
         let status = match response.status {
             Status::Delivered => DeliveryStatus::Delivered,

@@ -36,7 +36,8 @@ impl SeaweedFs {
     /// Fails if the binary is missing or the server does not start.
     pub async fn start() -> Result<Self> {
         let binary = env::var_os("ROOST_WEED").context("ROOST_WEED is not set")?;
-        let (directory, ports) = (tempfile::tempdir()?, reserve_ports(9)?);
+        let directory = tempfile::tempdir()?;
+        let ports = reserve_ports(9)?;
         let mut command = Command::new(&binary);
         command.args(["server", "-s3", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]);
         command.args(["-s3.port.iceberg=0", "-master.telemetry=false"]);

@@ -190,7 +190,8 @@ impl XmppClient {
 
 /// Returns the offset where the first element ends. The node escapes every `>` that is not markup.
 fn find_element_end(text: &str) -> Option<usize> {
-    let (mut depth, mut offset) = (0, 0);
+    let mut depth = 0;
+    let mut offset = 0;
     loop {
         let start = offset + text[offset..].find('<')?;
         let end = start + text[start..].find('>')?;

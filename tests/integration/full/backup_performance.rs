@@ -1,5 +1,5 @@
-//! Measures the numbers quoted in `docs/operate/backups.md`: backup and restore throughput, how they and
-//! splits scale with the nodes, and message latency during a backup.
+//! Measures the numbers quoted in `docs/operate/backups.md`: backup and restore throughput, how
+//! they and splits scale with the nodes, and message latency during a backup.
 
 use std::fs;
 use std::sync::Arc;
@@ -47,10 +47,13 @@ async fn measure_latency<T>(
     users: &[String],
     work: impl Future<Output = T>,
 ) -> Result<T> {
-    let (mut sends, mut ticker) = (JoinSet::new(), interval(SEND_INTERVAL));
+    let mut sends = JoinSet::new();
+    let mut ticker = interval(SEND_INTERVAL);
     let load = async {
         for to in users.iter().cycle() {
-            let (scheduled_at, client, to) = (ticker.tick().await, Arc::clone(client), to.clone());
+            let scheduled_at = ticker.tick().await;
+            let client = Arc::clone(client);
+            let to = to.clone();
             sends.spawn(async move {
                 send(&client, &to, 100)
                     .await
@@ -68,10 +71,8 @@ async fn measure_latency<T>(
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
     latencies.sort();
-    let (p50, p99) = (
-        latencies[latencies.len() / 2],
-        latencies[latencies.len() * 99 / 100],
-    );
+    let p50 = latencies[latencies.len() / 2];
+    let p99 = latencies[latencies.len() * 99 / 100];
     println!(
         "{label}: {} messages, p50 {p50:.1?}, p99 {p99:.1?}",
         latencies.len()

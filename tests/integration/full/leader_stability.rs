@@ -104,7 +104,8 @@ async fn send_load(cluster: &TestCluster, from: &Credentials, to: &Credentials) 
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(from))?;
     let deadline = Instant::now() + LOAD_DURATION;
     let mut in_flight = FuturesUnordered::new();
-    let (mut sent, mut accepted) = (0, 0);
+    let mut sent = 0;
+    let mut accepted = 0;
     loop {
         while in_flight.len() < PIPELINE_DEPTH && Instant::now() < deadline {
             sent += 1;

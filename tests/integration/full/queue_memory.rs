@@ -40,10 +40,12 @@ async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
 
     let lines: String = (0..ENTRIES).map(|line| format!("{line}\n")).collect();
     let senders = (0..SENDERS).map(|number| {
-        let (cli, lines) = (&cli, &lines);
+        let cli = &cli;
+        let lines = &lines;
         async move {
             for index in 0..RECIPIENTS_PER_SENDER {
-                let (from, to) = (sender(number), recipient(number, index));
+                let from = sender(number);
+                let to = recipient(number, index);
                 let args = ["send", "--as", &from, "--to", &to, "--timeout", "5m"];
                 cli.run_with_input(&args, lines.as_bytes())
                     .await?

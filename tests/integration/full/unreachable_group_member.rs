@@ -15,7 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Receives `count` group messages and returns their seqs.
 async fn receive_seqs(client: &Client, count: usize) -> Result<Vec<u64>> {
-    let (mut entries, mut seqs) = (client.entries(), Vec::new());
+    let mut entries = client.entries();
+    let mut seqs = Vec::new();
     while seqs.len() < count {
         let incoming = with_timeout(TIMEOUT, "a group message", entries.next()).await?;
         let incoming = incoming.context("the client has stopped")?;
@@ -53,7 +54,8 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
     let mut candidates = (100..200)
         .map(|n| format!("+15550{n}"))
         .filter(keeps_majority);
-    let (ann, carol) = (candidates.next(), candidates.next());
+    let ann = candidates.next();
+    let carol = candidates.next();
     let ann = cluster
         .add_device(
             &ann.context("no user id maps to a shard that keeps its majority")?,
@@ -82,16 +84,15 @@ async fn unavailable_member_does_not_block_group() -> Result<()> {
             .client_options(device)
             .attach(AttachOptions::default())
     };
-    let (writer, reader) = (
-        Client::connect(cluster.client_options(&ann))?,
-        Client::connect(attach_options(&carol))?,
-    );
+    let writer = Client::connect(cluster.client_options(&ann))?;
+    let reader = Client::connect(attach_options(&carol))?;
     let bob_options = attach_options(&bob);
 
     for node in &down_nodes {
         cluster.kill(*node).await?;
     }
-    let (start, mut sent_seqs) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut sent_seqs = Vec::new();
     while start.elapsed() < OUTAGE_DURATION {
         let request = writer.send(&group, "Is Bob here?", SendOptions::default());
         let response = with_timeout(TIMEOUT, "the message to be accepted", request)

@@ -92,7 +92,8 @@ async fn all_nodes_change_addresses_simultaneously() -> Result<()> {
         .enumerate()
     {
         let mut dev_process = start(&data_dir, base_port, &[]).await?;
-        let (servers, admin) = (urls(base_port), urls(base_port + 250));
+        let servers = urls(base_port);
+        let admin = urls(base_port + 250);
         let cli = Cli::from_servers(&servers, &admin, directory.path(), token.clone())?;
         send_and_listen(&cli, &format!("round {round}")).await?;
         let status =
@@ -189,7 +190,8 @@ async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
     let base = free_base_port(1)?;
     let node = cluster.local.node(2);
     let old_port = node.client_address().port();
-    let (from, to) = (node.data_dir(), copy.to_string_lossy().into_owned());
+    let from = node.data_dir();
+    let to = copy.to_string_lossy().into_owned();
     let mut config = config.replace(&*from.to_string_lossy(), &to);
     for port_offset in [0, 100, 200, 250, 300, 400, 450] {
         let address = |port| format!("127.0.0.1:{}", port + port_offset);

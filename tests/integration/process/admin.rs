@@ -183,7 +183,8 @@ async fn recovery_does_not_reinstate_a_revoked_token() -> Result<()> {
     let fourth = cluster
         .local
         .node(fourth.context("every node holds a meta replica")?);
-    let (url, file) = (fourth.admin_url(), fourth.admin_token_file());
+    let url = fourth.admin_url();
+    let file = fourth.admin_token_file();
     let roost = Cli::new(&cluster.local, cluster.directory())?
         .with_admin_server(&url)
         .token(Some(file.clone()));

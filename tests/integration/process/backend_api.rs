@@ -63,7 +63,8 @@ async fn call_each(shop: &ApiClient<'_>, call: &str, count: usize, status: u16) 
 
 /// Returns the number of items in a list, after checking that no page repeats one.
 async fn count_items(shop: &ApiClient<'_>, path: &str) -> Result<usize> {
-    let (mut items, mut cursor) = (BTreeSet::new(), Some(String::new()));
+    let mut items = BTreeSet::new();
+    let mut cursor = Some(String::new());
     while let Some(position) = cursor {
         let page = shop
             .call(
@@ -99,7 +100,8 @@ async fn kill_and_restart_all(cluster: &mut TestCluster) -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn every_operation_requires_exactly_its_scope() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (url, operations) = (cluster.local.node(1).web_url(), operations()?);
+    let url = cluster.local.node(1).web_url();
+    let operations = operations()?;
     let scopes: BTreeSet<&str> = operations.iter().map(|(_, scope)| scope.as_str()).collect();
     for scope in &scopes {
         let others: Vec<_> = scopes
@@ -195,7 +197,8 @@ async fn broadcast_survives_kill() -> Result<()> {
     call_each(&shop, "PUT users/#", USERS, 200).await?;
     // The last recipient has no account.
     let mut message = json!({"id": "sale", "to": addresses(USERS + 1), "text": "Half price"});
-    let (url, token) = (cluster.local.node(1).web_url(), shop.1);
+    let url = cluster.local.node(1).web_url();
+    let token = shop.1;
     let kill = async {
         cluster.wait_for_queue_length("user.50", 1).await?;
         kill_and_restart_all(&mut cluster).await
@@ -208,7 +211,8 @@ async fn broadcast_survives_kill() -> Result<()> {
         "the broadcast was not interrupted"
     );
 
-    let (shop, mut finished) = (ApiClient(&cluster, token), Vec::new());
+    let shop = ApiClient(&cluster, token);
+    let mut finished = Vec::new();
     poll_until(STEP_TIMEOUT, "a final result for each user", async || {
         let response = shop
             .call(2, "POST broadcasts", message.clone(), 200)
@@ -272,7 +276,8 @@ async fn erasure_survives_kill() -> Result<()> {
     ensure!(count_items(&shop, "users/leaving/peers").await? == USERS);
     ensure!(count_items(&shop, "users/leaving/export").await? == USERS + 1);
 
-    let (url, token) = (cluster.local.node(1).web_url(), shop.1);
+    let url = cluster.local.node(1).web_url();
+    let token = shop.1;
     let ids = ["leaving".to_owned()]
         .into_iter()
         .chain((0..ERASED).map(|number| number.to_string()));

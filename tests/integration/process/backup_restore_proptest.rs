@@ -141,7 +141,8 @@ impl Fixture {
             backoff_max: Duration::from_millis(200),
             ..cluster.client_options(device)
         };
-        let (observations, mut tasks) = (Arc::default(), JoinSet::new());
+        let observations = Arc::default();
+        let mut tasks = JoinSet::new();
         let is_reading = watch::Sender::new(true);
         for (user, device) in [(BOB, &devices[1]), (CAROL, &devices[2])] {
             let attach = AttachOptions {
@@ -261,10 +262,8 @@ impl Fixture {
     /// later, the message is recorded as reported delivered to `recipients`.
     async fn send(&mut self, to: String, recipients: &[&'static str]) -> Result<String> {
         self.sent_count += 1;
-        let (client, text) = (
-            Arc::clone(&self.ann.1),
-            format!("{} to {to}", self.sent_count),
-        );
+        let client = Arc::clone(&self.ann.1);
+        let text = format!("{} to {to}", self.sent_count);
         let response_future = async {
             client
                 .send(to, text.clone(), SendOptions::default())
@@ -355,7 +354,8 @@ impl Fixture {
     async fn restore_in_parallel(&mut self) -> Result<()> {
         let repository = &self.repositories[BUCKET];
         let name = repository.last_good.clone().context("no good backup")?;
-        let (backups, options) = (repository.backups.clone(), ["--backup", &name]);
+        let backups = repository.backups.clone();
+        let options = ["--backup", &name];
         self.durable = repository.contents[&name].clone();
         start_empty_nodes(&mut self.cluster).await?;
         let delay = Duration::from_millis(self.rng.random_range(0..1_500));
@@ -520,7 +520,8 @@ impl Fixture {
     }
 
     fn check_receipts(&self) -> Result<()> {
-        let (observations, mut arrived) = (self.observations(), BTreeSet::new());
+        let observations = self.observations();
+        let mut arrived = BTreeSet::new();
         for message in &observations.arrived {
             // A group redelivers messages that were in flight to its members during the backup.
             let may_repeat = message.1.ends_with(&self.group);
@@ -574,7 +575,8 @@ async fn listen(
 /// finished by then.
 async fn interrupt_backup(backups: &Backups) -> Result<()> {
     let objects = || test_cluster::list_files(&Path::new(&backups.location).join("backups"));
-    let (previous, key) = (objects()?, backups.key_file.display().to_string());
+    let previous = objects()?;
+    let key = backups.key_file.display().to_string();
     let args = [
         &["backup", &backups.location, "--key-file", &key],
         &RETENTION[..],

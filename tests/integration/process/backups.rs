@@ -83,7 +83,8 @@ pub(crate) async fn receive(
         .map(|cursor| cursor.seq)
         .collect();
     let client = Client::connect(options)?;
-    let (mut entries, mut texts) = (client.entries(), Vec::new());
+    let mut entries = client.entries();
+    let mut texts = Vec::new();
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, &format!("message {last:?}"), entries.next())
             .await?
@@ -133,14 +134,10 @@ fn list_objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
-    let (stolen_device, carol) = (
-        cluster.add_device(ANN, "laptop").await?,
-        cluster.add_device(CAROL, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let stolen_device = cluster.add_device(ANN, "laptop").await?;
+    let carol = cluster.add_device(CAROL, "phone").await?;
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     send(&cluster, &ann, BOB, "read since").await?;
     send(&cluster, &ann, CAROL, "waits").await?;
@@ -263,10 +260,8 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
                 .run(&["backup", "verify"], &[])
                 .await?
                 .expect(cli_runner::REJECTED)?;
-            let (text, name) = (
-                output.stdout + &output.stderr,
-                object.strip_prefix(&backups.location)?,
-            );
+            let text = output.stdout + &output.stderr;
+            let name = object.strip_prefix(&backups.location)?;
             ensure!(
                 text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
                 "{text}"
@@ -322,10 +317,8 @@ async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     let backups = Backups::create(&cluster).await?;
     let run_backup =
@@ -376,10 +369,8 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     upload(&cluster, &ann, FILE_BYTES).await?;
-    let (backups, copy) = (
-        Backups::create(&cluster).await?,
-        cluster.directory().join("copied.token"),
-    );
+    let backups = Backups::create(&cluster).await?;
+    let copy = cluster.directory().join("copied.token");
     fs::copy(cluster.local.node(1).admin_token_file(), &copy)?;
     let attacker = Backups {
         cli: backups.cli.token(Some(copy)),
@@ -559,10 +550,8 @@ async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<
         .run(&["backup"], &[])
         .await?
         .expect(cli_runner::OK)?;
-    let (prune, delete) = (
-        ["backup", "prune"],
-        ["--delete-cluster", &original_id, "--force"],
-    );
+    let prune = ["backup", "prune"];
+    let delete = ["--delete-cluster", &original_id, "--force"];
     // Setting the command's clock three days ahead must not bypass the check.
     let skew_file = cluster.directory().join("cli-clock");
     fs::write(&skew_file, format!("{} 0", 3 * 86_400_000))?;
@@ -660,10 +649,8 @@ async fn nodes_back_up_and_restore_their_own_shards() -> Result<()> {
     start_empty_nodes(&mut cluster).await?;
     cluster.local.kill_all().await?;
     // Without its directory, the first node would create an empty cluster.
-    let (data_dir, moved) = (
-        cluster.local.node(1).data_dir(),
-        cluster.directory().join("moved"),
-    );
+    let data_dir = cluster.local.node(1).data_dir();
+    let moved = cluster.directory().join("moved");
     fs::rename(&data_dir, &moved)?;
     cluster.local.start_all()?;
     poll_until(STEP_TIMEOUT, "the first node to refuse", async || {
@@ -719,10 +706,8 @@ impl TieredRestore {
         let mut cluster = TestCluster::prepare(setup().toml(&settings), |config| config)?;
         bucket.configure(&mut cluster);
         cluster.restart(1).await?;
-        let (ann, bob) = (
-            cluster.add_device(ANN, "phone").await?,
-            cluster.add_device(BOB, "phone").await?,
-        );
+        let ann = cluster.add_device(ANN, "phone").await?;
+        let bob = cluster.add_device(BOB, "phone").await?;
         let file = upload(&cluster, &ann, Self::FILE_BYTES).await?;
         poll_until(
             STEP_TIMEOUT,

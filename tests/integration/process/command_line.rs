@@ -552,7 +552,8 @@ async fn every_input_line_is_one_message() -> Result<()> {
     let args = ["send", "--as", ANN, "--to", BOB, "--id", "w", "--json"];
     let output = cli.run_with_input(&args, &lines.join(&b'\n')).await?;
     let sent = output.expect(cli_runner::REJECTED)?.json()?;
-    let (accepted, rejected) = ("accepted", "rejected");
+    let accepted = "accepted";
+    let rejected = "rejected";
     ensure!(
         column(&sent, "status") == [accepted, accepted, accepted, rejected, rejected, accepted],
         "{sent:?}"

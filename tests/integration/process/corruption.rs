@@ -123,7 +123,8 @@ impl Fixture {
         for user in BUSY_USERS {
             participants.push(self.cluster.add_device(user, "phone").await?);
         }
-        let (history, servers) = (self.cluster.history.clone(), self.cluster.servers());
+        let history = self.cluster.history.clone();
+        let servers = self.cluster.servers();
         Ok(async move { workload::run(&history, &servers, &participants, WORKLOAD).await })
     }
 
@@ -424,7 +425,8 @@ async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
     let data_dirs: Vec<_> = (1..=3)
         .map(|node_number| fixture.cluster.local.node(node_number).data_dir())
         .collect();
-    let (mut flipped_bits, mut stores) = (Vec::new(), Vec::new());
+    let mut flipped_bits = Vec::new();
+    let mut stores = Vec::new();
     for (node_number, data_dir) in (1..=3).zip(&data_dirs) {
         flipped_bits.push(fixture.flip_bit_in_wal(node_number)?);
         stores.push(read_files(&data_dir.join("store"))?);

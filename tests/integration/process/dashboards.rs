@@ -73,7 +73,8 @@ fn alerts(rules: &str) -> BTreeSet<&str> {
 /// Every alert links to its runbook section.
 #[test]
 fn every_alert_has_a_runbook_section() -> Result<()> {
-    let (rules, runbook) = (read_file(RULES)?, read_file(RUNBOOK)?);
+    let rules = read_file(RULES)?;
+    let runbook = read_file(RUNBOOK)?;
     let alerts = alerts(&rules);
     let sections = sections(&runbook);
     let names = sections.iter().map(|(name, _)| *name);
@@ -125,7 +126,8 @@ fn panel_text(dashboard: &Value, mut section: &str) -> Result<String> {
 
 #[test]
 fn runbook_dashboard_matches_the_runbook() -> Result<()> {
-    let (runbook, actual) = (read_file(RUNBOOK)?, read_file(RUNBOOK_DASHBOARD)?);
+    let runbook = read_file(RUNBOOK)?;
+    let actual = read_file(RUNBOOK_DASHBOARD)?;
     let dashboard: Value = serde_json::from_str(&actual)?;
     let (titles, bodies): (Vec<_>, Vec<_>) = sections(&runbook).into_iter().unzip();
     let panel_titles: Vec<_> = panels(&dashboard).map(|panel| &panel["title"]).collect();
@@ -133,7 +135,8 @@ fn runbook_dashboard_matches_the_runbook() -> Result<()> {
         panel_titles, titles,
         "{RUNBOOK_DASHBOARD} needs one panel per section, each with a distinct text"
     );
-    let (mut expected, mut is_current) = (actual, true);
+    let mut expected = actual;
+    let mut is_current = true;
     for (panel, body) in panels(&dashboard).zip(bodies) {
         let text = serde_json::to_string(&panel_text(&dashboard, body)?)?;
         let old_text = panel["options"]["content"].to_string();

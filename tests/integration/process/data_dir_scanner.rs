@@ -92,7 +92,8 @@ impl BodyMarkers {
                     continue;
                 }
                 if let Some(&body) = self.words.get(word) {
-                    let (file, offset) = (file.clone(), offset as u64);
+                    let file = file.clone();
+                    let offset = offset as u64;
                     matches.push(MarkerMatch {
                         file,
                         offset,

@@ -76,7 +76,8 @@ async fn cli_with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Resul
     let directory = data_dir
         .parent()
         .context("the data directory has no parent")?;
-    let (servers, admin) = (urls(base_port), urls(base_port + 250));
+    let servers = urls(base_port);
+    let admin = urls(base_port + 250);
     let cli = Cli::from_servers(&servers, &admin, directory, data_dir.join("admin.token"))?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];

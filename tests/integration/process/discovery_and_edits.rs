@@ -16,7 +16,9 @@ async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn contact_discovery_respects_privacy_settings() -> Result<()> {
     let (cluster, cli) = start_with_users().await?;
-    let (bob, carol, unregistered) = ("+1 202 555 0002", "+12025550003", "+12025550004");
+    let bob = "+1 202 555 0002";
+    let carol = "+12025550003";
+    let unregistered = "+12025550004";
     for user in ["+12025550002", carol] {
         run(&cli, &["account", "add", user, "--device", "phone"]).await?;
     }

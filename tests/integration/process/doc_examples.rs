@@ -213,8 +213,8 @@ fn session_frames(credentials: &Path) -> Result<[String; 2]> {
     ])
 }
 
-/// The table in `docs/reference/protocol.md` lists exactly the error codes in the schema, each with its
-/// number and class. The number determines the class.
+/// The table in `docs/reference/protocol.md` lists exactly the error codes in the schema, each with
+/// its number and class. The number determines the class.
 #[test]
 fn documented_error_codes_match_the_schema() -> Result<()> {
     let schema = fs::read_to_string(project_root().join("proto/api/roost/v1/messaging.proto"))?;
@@ -423,7 +423,8 @@ pub(crate) async fn run(command: &mut Command) -> Result<String> {
     .await?;
     let output = output.with_context(|| description.clone())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
     ensure!(
         output.status.success(),
         "{description} exited with {}: {stdout}{stderr}",

@@ -50,7 +50,8 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
         };
         RecordingClient::listen(&cluster.history, options, None)
     };
-    let (erased_client, other_client) = (listen(&erased)?, listen(&other)?);
+    let erased_client = listen(&erased)?;
+    let other_client = listen(&other)?;
     exchange(&erased_client, &other_client, ERASED_USER, OTHER_USER).await?;
     exchange(&other_client, &erased_client, OTHER_USER, ERASED_USER).await?;
     for client in [erased_client, other_client] {

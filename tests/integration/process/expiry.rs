@@ -34,7 +34,8 @@ async fn expiry_is_reported_to_sender_and_recipient() -> Result<()> {
     cluster.wait_for_queue_length(BOB, 2).await?;
 
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
-    let (mut ids, mut skipped) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut skipped = Vec::new();
     while ids.len() < 2 {
         match roost_test_harness::test_cluster::with_timeout(
             STEP_TIMEOUT,

@@ -103,7 +103,8 @@ async fn receive_messages(
     group: &str,
     count: usize,
 ) -> Result<BTreeMap<u64, String>> {
-    let (mut entries, mut received) = (client.entries(), BTreeMap::new());
+    let mut entries = client.entries();
+    let mut received = BTreeMap::new();
     while received.len() < count {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
         let incoming = incoming.context("the client has stopped")?;

@@ -67,7 +67,8 @@ async fn interrupted_commands_reach_their_goal_when_repeated() -> Result<()> {
         backups.location,
         backups.key_file.display()
     );
-    let (accounts, service) = ("account list", "account service billing");
+    let accounts = "account list";
+    let service = "account service billing";
     // Each command, a query, and text that its output must contain, or must not after a `!`.
     for (command, query, expected) in [
         (

@@ -73,10 +73,8 @@ async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let client = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     client.client().ready().await?;
     let node = cluster.local.node(1);

@@ -19,10 +19,8 @@ use crate::{ANN, BOB, STEP_TIMEOUT};
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = Account::add(&accounts, &ann).await?;
     let Trust::File(certificate) = cluster.trust() else {

@@ -403,10 +403,8 @@ async fn rejects_hostile_uploads() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn xmpp_clients_exchange_files() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let app = Account::add(&accounts, &bob).await?;
     let mut app = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &app).await?;
@@ -439,10 +437,8 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         anyhow::bail!("expected PUT and GET URLs in the upload slot: {slot}");
     };
     let link = get;
-    let (put, get) = (
-        path(put).context("invalid URL")?,
-        path(get).context("invalid URL")?,
-    );
+    let put = path(put).context("invalid URL")?;
+    let get = path(get).context("invalid URL")?;
     ensure!(get.ends_with("/caf%C3%A9%201.png"), "{get}");
     for (head, body, expected) in [
         (format!("GET {get} HTTP/1.1"), &b""[..], 404),
@@ -692,10 +688,8 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     bucket.configure(&mut cluster);
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let video = cluster.directory().join("video.mp4");
     fs::write(&video, file_content(BYTES))?;
@@ -771,7 +765,8 @@ async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
         "[media]\nbucket = 's3://pictures/typo'".into();
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let (ann, admin) = (cluster.add_device(ANN, "phone").await?, cluster.admin()?);
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let admin = cluster.admin()?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let path = cluster.directory().join("note.txt");
     fs::write(&path, "intact")?;
@@ -827,10 +822,8 @@ async fn node_with_an_outdated_disk_spares_newer_objects() -> Result<()> {
     cluster.restart(1).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     cluster.kill(1).await?;
-    let (disk, snapshot) = (
-        cluster.local.node(1).data_dir(),
-        cluster.directory().join("snapshot"),
-    );
+    let disk = cluster.local.node(1).data_dir();
+    let snapshot = cluster.directory().join("snapshot");
     ensure!(
         std::process::Command::new("cp")
             .arg("-a")

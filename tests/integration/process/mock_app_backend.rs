@@ -167,7 +167,8 @@ impl Webhook {
 
 impl WebhookCall {
     async fn read(mut stream: TcpStream) -> Result<Self> {
-        let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
+        let mut reader = BufReader::new(&mut stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             ensure!(
                 reader.read_line(&mut head).await? > 0,
@@ -227,7 +228,8 @@ impl Bot {
 
 /// Sends a request, reads until the connection closes, and returns the response's status and body.
 async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
-    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).await?;
     with_timeout(
         STEP_TIMEOUT,

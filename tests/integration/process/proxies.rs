@@ -127,7 +127,8 @@ impl Deployment {
         {
             settings += &format!("proxy.{}\n", setting.replace("10.0.0.10", "127.0.0.1"));
         }
-        let (mut sms_inbox, has_certificate) = (SmsInbox::start().await?, setup.tls);
+        let mut sms_inbox = SmsInbox::start().await?;
+        let has_certificate = setup.tls;
         let setup = setup.shards(1).toml(settings);
         let mut cluster = TestCluster::prepare(setup, |config| sms_inbox.configure(config))?;
         if !has_certificate {
@@ -203,7 +204,8 @@ impl Deployment {
             "the proxy to accept connections",
             async || {
                 ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
-                let (web, xmpps) = (self.web, self.xmpps);
+                let web = self.web;
+                let xmpps = self.xmpps;
                 let connect = TcpStream::connect;
                 Ok(tokio::try_join!(connect(web), connect(xmpps)).ok())
             },
@@ -348,10 +350,8 @@ impl Deployment {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let (name, stream) = (
-            ServerName::try_from("localhost")?,
-            connect_from(source, self.web).await?,
-        );
+        let name = ServerName::try_from("localhost")?;
+        let stream = connect_from(source, self.web).await?;
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, stream)
             .await?;

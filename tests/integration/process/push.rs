@@ -35,10 +35,8 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.sms_sink(&sink))?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&bob)?;
     account

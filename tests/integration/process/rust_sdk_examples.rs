@@ -41,7 +41,8 @@ async fn examples_sign_up_and_exchange_a_group_message() -> Result<()> {
         let result = sign_up::sign_up(&accounts, phone, directory.path(), pin).await;
         result.map_err(|error| anyhow!("failed to sign up: {error}"))
     };
-    let (ann, bob) = (register(ANN).await?, register(BOB).await?);
+    let ann = register(ANN).await?;
+    let bob = register(BOB).await?;
 
     let group = create_group::create_group(&accounts, &ann, BOB).await?;
     let send = send_and_receive::send(Options::new(servers.clone(), ann), &group);

@@ -138,7 +138,8 @@ async fn app_token_adds_exactly_one_device() -> Result<()> {
     const APP_USER_ID: &str = "Ann@example.com";
     let directory = tempfile::tempdir()?;
     let keys = directory.path().join("keys.json");
-    let (backend, other_backend) = (Backend::new(1), Backend::new(2));
+    let backend = Backend::new(1);
+    let other_backend = Backend::new(2);
     backend.publish(&keys)?;
     let cluster =
         TestCluster::start(Setup::nodes(3).toml(format!("[app]\njwks = {keys:?}"))).await?;
@@ -338,7 +339,8 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
     const MESSAGES_BEFORE_KILLS: usize = 80;
     const MESSAGES_TOTAL: usize = 100;
     let mut cluster = TestCluster::start(Setup::nodes(3).toml(ALLOW_LOOPBACK)).await?;
-    let (webhook, silent_webhook) = (Webhook::bind().await?, Webhook::bind().await?);
+    let webhook = Webhook::bind().await?;
+    let silent_webhook = Webhook::bind().await?;
     let mut names = (0..).map(|number| format!("dead-{number}"));
     let dead_bot = names.find(|name| cluster.shard_of(name) == cluster.shard_of("bot"));
     let dead_bot = dead_bot.context("failed to find a name on the bot's shard")?;
@@ -352,14 +354,13 @@ async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()
         users.push((user, client));
     }
     let secret = set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
-    let (mut bot, mut log) = (Bot::start(&secret).await?, WebhookLog::default());
+    let mut bot = Bot::start(&secret).await?;
+    let mut log = WebhookLog::default();
 
     for should_respond in [true, false] {
         let call = log.next_call(&webhook).await?;
-        let (response, leader) = (
-            bot.request(&call.request).await?,
-            cluster.leader_of("bot").await?,
-        );
+        let response = bot.request(&call.request).await?;
+        let leader = cluster.leader_of("bot").await?;
         if should_respond {
             let chat = call.messages[0]["chat"]
                 .as_str()
@@ -582,7 +583,8 @@ async fn expensive_group_does_not_block_other_chats() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn webhook_cannot_reach_private_hosts() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
-    let (webhook, internal_webhook) = (Webhook::bind().await?, Webhook::bind().await?);
+    let webhook = Webhook::bind().await?;
+    let internal_webhook = Webhook::bind().await?;
     for scheme_and_host in ["http://localhost", "https://127.0.0.2", "https://[::1]"] {
         let args = format!("webhook bot {}", internal_webhook.url(scheme_and_host)?);
         run_account_command(&cluster, &args, cli_runner::REJECTED).await?;

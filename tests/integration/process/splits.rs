@@ -15,8 +15,8 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 300_000;
 
-/// Queues, files and logins survive two doublings and a restart. A backup from before the splits can
-/// still be restored, and the removal of a device on a child shard is replayed onto it.
+/// Queues, files and logins survive two doublings and a restart. A backup from before the splits
+/// can still be restored, and the removal of a device on a child shard is replayed onto it.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn doubling_keeps_messages_files_and_backups() -> Result<()> {

@@ -62,7 +62,8 @@ async fn clients_verify_the_certificate() -> Result<()> {
     fs::create_dir(&other_dir)?;
     let other_trust = Trust::File(Certificate::generate(&other_dir, 90)?.certificate);
     let node = cluster.local.node(1);
-    let (client, http) = (node.client_address(), node.http_address());
+    let client = node.client_address();
+    let http = node.http_address();
     for (server, trust, expected) in [
         (format!("https://{client}"), cluster.trust(), "ok"),
         (

@@ -63,7 +63,8 @@ async fn first_response(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
 async fn rejects_old_tls_versions() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let node = cluster.local.node(1);
-    let (client, peer) = (node.client_address(), node.peer_address());
+    let client = node.client_address();
+    let peer = node.peer_address();
     for (address, version) in [(client, [3, 1]), (client, [3, 2]), (peer, [3, 3])] {
         let response = first_response(address, &client_hello(version)).await?;
         let is_rejected =
@@ -279,7 +280,8 @@ async fn floods_do_not_block_logins() -> Result<()> {
 
 /// Forwards data until the connection closes, and returns a copy of the forwarded data.
 async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> Vec<u8> {
-    let (mut recording, mut chunk) = (Vec::new(), [0; 4096]);
+    let mut recording = Vec::new();
+    let mut chunk = [0; 4096];
     while let Ok(read @ 1..) = from.read(&mut chunk).await {
         recording.extend(&chunk[..read]);
         if to.write_all(&chunk[..read]).await.is_err() {

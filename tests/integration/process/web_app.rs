@@ -149,7 +149,8 @@ async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn development_cluster_shows_the_pin() -> Result<()> {
     let modules = javascript_modules().await?;
-    let (directory, base_port) = (tempfile::tempdir()?, roost_dev_cluster::free_base_port(3)?);
+    let directory = tempfile::tempdir()?;
+    let base_port = roost_dev_cluster::free_base_port(3)?;
     let web = format!("--web={}", web_app_dir()?.display());
     let cluster = crate::dev_cluster::start(directory.path(), base_port, &[&web]).await?;
     let status = Command::new("node")
@@ -308,7 +309,8 @@ async fn closed_web_app_shows_notifications() -> Result<()> {
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn embedded_chat_works_on_another_origin() -> Result<()> {
-    let (modules, files) = (javascript_modules().await?, web_app_dir()?);
+    let modules = javascript_modules().await?;
+    let files = web_app_dir()?;
     // No other test uses this address, so the port stays free.
     let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
     let site = format!("http://{address}");
@@ -465,7 +467,8 @@ async fn two_users_chat_with_converse_js() -> Result<()> {
             .client_options(&carol)
             .attach(AttachOptions::default()),
     )?;
-    let (mut entries, mut text_count) = (phone.entries(), 0);
+    let mut entries = phone.entries();
+    let mut text_count = 0;
     let (envelope, file) = loop {
         match with_timeout(STEP_TIMEOUT, "a photo in the group", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => match message_file(&delivery.envelope) {

@@ -74,10 +74,8 @@ async fn remaining_json(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<
 async fn xmpp_and_native_clients_interoperate() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let ann_account = add_xmpp_device(&cluster, &ann).await?;
     let bob_account = add_xmpp_device(&cluster, &bob).await?;
     let to = format!("{BOB}@localhost");
@@ -138,10 +136,8 @@ async fn xmpp_and_native_clients_interoperate() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let account = add_xmpp_device(&cluster, &ann).await?;
     let Trust::File(certificate) = cluster.trust() else {
         bail!("the node has no certificate");
@@ -188,10 +184,8 @@ async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
 async fn contacts_see_presence_typing_and_names() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let ann_account = add_xmpp_device(&cluster, &ann).await?;
     let bob_account = add_xmpp_device(&cluster, &bob).await?;
     let mut clients = python.command("tests/integration/process/slixmpp_contacts.py");
@@ -263,12 +257,11 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let mut runner = python.command("tests/integration/process/slixmpp_upstream_suite.py");
     runner.arg(tests);
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let (ann_account, bob_account) = (accounts.login(&ann)?, accounts.login(&bob)?);
+    let ann_account = accounts.login(&ann)?;
+    let bob_account = accounts.login(&bob)?;
     ann_account.subscribe(BOB, Subscription::Subscribe).await?;
     bob_account.subscribe(ANN, Subscription::Subscribe).await?;
     for (client, other) in [(ann_account, BOB), (bob_account, ANN)] {
@@ -315,10 +308,8 @@ async fn xmpp_client_receives_all_messages_after_its_node_is_killed() -> Result<
     const MESSAGES: usize = 1000;
     let python = Python::prepare().await?;
     let mut cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let account = add_xmpp_device(&cluster, &bob).await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
     let bodies = vec![b"hello".to_vec(); MESSAGES];

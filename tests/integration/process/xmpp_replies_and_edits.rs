@@ -118,10 +118,8 @@ async fn open_stream(
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?;
     let account = Account::add(&accounts, &ann).await?;
     let attributes = format!("type='chat' to='{BOB}@localhost'");

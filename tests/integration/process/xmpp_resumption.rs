@@ -22,15 +22,11 @@ async fn log_in(cluster: &TestCluster, node_number: u16, account: &Account) -> R
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn resumes_a_broken_stream() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?;
-    let (ann_account, bob_account) = (
-        Account::add(&accounts, &ann).await?,
-        Account::add(&accounts, &bob).await?,
-    );
+    let ann_account = Account::add(&accounts, &ann).await?;
+    let bob_account = Account::add(&accounts, &bob).await?;
     let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let mut first_stream = log_in(&cluster, 1, &bob_account).await?;
     first_stream.bind().await?;
@@ -70,10 +66,8 @@ async fn resumes_a_broken_stream() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?;
     let account = Account::add(&accounts, &ann).await?;
     let mut client = log_in(&cluster, 1, &account).await?;
@@ -96,10 +90,8 @@ async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
-    let (ann, bob) = (
-        cluster.add_device(ANN, "phone").await?,
-        cluster.add_device(BOB, "phone").await?,
-    );
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     let accounts = Accounts::new(cluster.local.client_urls())?;
     let account = Account::add(&accounts, &ann).await?;
     let mut first_stream = log_in(&cluster, 1, &account).await?;

@@ -49,10 +49,8 @@ impl Fixture {
         let mut pending = Vec::with_capacity(count);
         for _ in 0..count {
             self.sent_count += 1;
-            let (id, body) = (
-                format!("m-{}", self.sent_count),
-                format!("message {}", self.sent_count),
-            );
+            let id = format!("m-{}", self.sent_count);
+            let body = format!("message {}", self.sent_count);
             pending.push(self.sender.send(BOB, &id, body, None).await?);
         }
         Ok(pending)

@@ -58,7 +58,8 @@ impl Fixture {
         }
         let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
         let mut in_flight = FuturesUnordered::new();
-        let (mut sent, mut accepted) = (0, 0);
+        let mut sent = 0;
+        let mut accepted = 0;
         while accepted < ACCEPTED_BEFORE_LOSS {
             while in_flight.len() < PIPELINE_DEPTH {
                 sent += 1;

@@ -66,10 +66,8 @@ impl<'a> Build<'a> {
     /// Builds the library, and writes the sources of all packages.
     fn prepare(workspace: &'a Workspace) -> Result<Self> {
         run(workspace.cargo().arg("build").args(CARGO_OPTIONS))?;
-        let (out, name) = (
-            workspace.target.join("sdk-packages"),
-            format!("{DLL_PREFIX}roost_sdk_ffi{DLL_SUFFIX}"),
-        );
+        let out = workspace.target.join("sdk-packages");
+        let name = format!("{DLL_PREFIX}roost_sdk_ffi{DLL_SUFFIX}");
         if out.exists() {
             fs::remove_dir_all(&out)?;
         }
@@ -254,10 +252,8 @@ fn kotlin(build: &Build<'_>) -> Result<()> {
 }
 
 fn swift(build: &Build<'_>) -> Result<()> {
-    let (prefix, libraries) = (
-        toolchains::swift_prefix(build.workspace)?,
-        build.path("lib"),
-    );
+    let prefix = toolchains::swift_prefix(build.workspace)?;
+    let libraries = build.path("lib");
     build.copy("docs/examples/swift/.", "swift-example")?;
     let mut compile = build.command(&prefix);
     run(compile.args([

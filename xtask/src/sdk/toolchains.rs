@@ -30,10 +30,8 @@ impl fmt::Display for MissingToolchain {
 
 /// Returns UniFFI's generator, in the version that the library uses.
 pub(super) fn bindgen(workspace: &Workspace) -> Result<PathBuf> {
-    let (version, root) = (
-        workspace.locked_version("uniffi")?,
-        workspace.target.join("tools"),
-    );
+    let version = workspace.locked_version("uniffi")?;
+    let root = workspace.target.join("tools");
     let mut install = workspace.cargo();
     install.args(["install", "--locked", "--debug", "uniffi", "--features=cli"]);
     run(install.args(["--version", &version, "--root"]).arg(&root))?;

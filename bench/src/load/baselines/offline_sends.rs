@@ -60,7 +60,8 @@ impl Sender {
                 && let Some(slot) = free_slots.pop()
             {
                 self.remaining = self.remaining.map(|remaining| remaining - 1);
-                let (due, to) = (Instant::now(), self.recipients.next());
+                let due = Instant::now();
+                let to = self.recipients.next();
                 due_times[slot] = due;
                 let bodies = &self.recorder.bodies;
                 let body =

@@ -67,10 +67,8 @@ impl Curves {
             counts.latencies.quantile_ms(0.99),
         ];
         self.samples.push(sample);
-        let (time, values) = (
-            self.start.elapsed().as_secs(),
-            sample.map(|it| format!("{it:.2}")),
-        );
+        let time = self.start.elapsed().as_secs();
+        let values = sample.map(|it| format!("{it:.2}"));
         writeln!(self.csv, "{time},{}", values.join(","))?;
         let parts = CURVES.iter().zip(values);
         let parts: Vec<_> = parts
@@ -114,10 +112,8 @@ fn growth_percent(values: &[f64]) -> f64 {
     let mut thirds = values
         .rchunks(values.len() / 3)
         .map(|third| third.iter().sum::<f64>());
-    let (last, middle) = (
-        thirds.next().unwrap_or_default(),
-        thirds.next().unwrap_or_default(),
-    );
+    let last = thirds.next().unwrap_or_default();
+    let middle = thirds.next().unwrap_or_default();
     100.0 * (last - middle) / middle.max(f64::EPSILON)
 }
 

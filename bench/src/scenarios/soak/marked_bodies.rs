@@ -36,8 +36,11 @@ const LISTINGS_MAX: u32 = 100;
 /// Scans all nodes `scans` times, one deadline apart.
 pub(super) async fn verify(roost: &Roost, deadline: Duration, scans: u32) -> Result<Run> {
     roost.add_users(RECIPIENTS).await?;
-    let (mut run, mut bodies, mut queued) = (Run::default(), Vec::new(), Vec::new());
-    let (mut delivered, mut late_bodies) = (0, BTreeSet::<usize>::new());
+    let mut run = Run::default();
+    let mut bodies = Vec::new();
+    let mut queued = Vec::new();
+    let mut delivered = 0;
+    let mut late_bodies = BTreeSet::<usize>::new();
     for _ in 0..scans {
         let deliveries = queued
             .drain(..)
@@ -60,7 +63,8 @@ pub(super) async fn verify(roost: &Roost, deadline: Duration, scans: u32) -> Res
         }
         deadline_passed.await;
         for node in roost.cluster.nodes() {
-            let (directory, bodies) = (node.data_dir(), bodies.clone());
+            let directory = node.data_dir();
+            let bodies = bodies.clone();
             let mut late = tokio::task::spawn_blocking(move || scan(&directory, &bodies)).await??;
             let found = late.split_off(&delivered).len();
             if found < queued.len() || !late.is_empty() {

@@ -52,10 +52,8 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     ensure!(!options.tls, "the soak does not support --tls");
     let deadline = duration / DEADLINES;
     fs::create_dir_all(&options.data)?;
-    let (clock, sms) = (
-        Clock::new(&options.data)?,
-        SmsSink::start(&options.data).await?,
-    );
+    let clock = Clock::new(&options.data)?;
+    let sms = SmsSink::start(&options.data).await?;
     let roost = Roost::start_configured(options, |config| {
         clock.attach(config).sms_sink(&sms).toml(settings(deadline))
     });
@@ -111,8 +109,10 @@ async fn run_rounds(
 /// Returns the nodes' settings. The workload's messages and devices must not expire, and the caches
 /// are small so that they fill early in the run.
 fn settings(deadline: Duration) -> String {
-    let (deadline_ms, step_ms) = (deadline.as_millis(), clock::STEP.as_millis());
-    let (retention_ms, never_ms) = (3 * step_ms, 2 * u128::from(ROUNDS) * step_ms);
+    let deadline_ms = deadline.as_millis();
+    let step_ms = clock::STEP.as_millis();
+    let retention_ms = 3 * step_ms;
+    let never_ms = 2 * u128::from(ROUNDS) * step_ms;
     format!(
         "storage.purge_deadline_ms = {deadline_ms}
          storage.memory_bytes = 50331648

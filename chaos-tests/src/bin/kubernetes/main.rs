@@ -175,7 +175,8 @@ impl Operator {
     /// and after it are checked separately, and an offline user's queue spans both.
     async fn run(&self) -> Result<()> {
         self.follow_without_load("Install").await?;
-        let (ann, bob) = (add_account("ann").await?, add_account("bob").await?);
+        let ann = add_account("ann").await?;
+        let bob = add_account("bob").await?;
         with_timeout(
             DRAIN_TIMEOUT,
             "messages to be queued",
@@ -245,7 +246,8 @@ impl Operator {
     async fn check_queue(&self, device: &Credentials) -> Result<()> {
         let options = self.servers().await?.options(device);
         let client = Client::connect(options.attach(AttachOptions::default()))?;
-        let (mut entries, mut received) = (client.entries(), 0);
+        let mut entries = client.entries();
+        let mut received = 0;
         while received < QUEUED_MESSAGES {
             if let Incoming::Delivery(delivery) =
                 entries.next().await.context("the client has stopped")?
@@ -511,10 +513,8 @@ async fn pod_zones() -> Result<BTreeMap<String, String>> {
     );
     const PODS: &str =
         r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
-    let (hosts, pods) = (
-        kubectl(&["get", "nodes", HOSTS]).await?,
-        kubectl(&["get", "pods", NODES, PODS]).await?,
-    );
+    let hosts = kubectl(&["get", "nodes", HOSTS]).await?;
+    let pods = kubectl(&["get", "pods", NODES, PODS]).await?;
     let hosts: BTreeMap<&str, &str> = hosts.lines().filter_map(|l| l.split_once(' ')).collect();
     let pods = pods.lines().filter_map(|line| line.split_once(' '));
     let zones = pods.map(|(pod, host)| {

@@ -132,7 +132,9 @@ impl StoreMirror {
         previous_ref: Option<MessageRef>,
         message: &StoredMessage,
     ) -> Result<()> {
-        let (client, to, id) = (self.client, self.peer.user.clone(), message.id.clone());
+        let client = self.client;
+        let to = self.peer.user.clone();
+        let id = message.id.clone();
         let status = match message.status {
             Some(SendStatus::Accepted) => DeliveryStatus::Accepted,
             Some(SendStatus::Delivered) => DeliveryStatus::Delivered,
@@ -144,7 +146,8 @@ impl StoreMirror {
             .message_ref
             .filter(|message_ref| Some(*message_ref) != previous_ref)
         {
-            let (to, id) = (to.clone(), id.clone());
+            let to = to.clone();
+            let id = id.clone();
             self.history.record(Event::Accepted {
                 client,
                 to,
@@ -167,12 +170,10 @@ impl StoreMirror {
     /// is still a violation. With server-side history, smaller gaps hold the device's own copies.
     /// The checker reports a message in such a gap as lost.
     fn record_delivery(&mut self, message: &StoredMessage, snapshot: &StoreSnapshot) -> Result<()> {
-        let (client, message_ref) = (
-            self.client,
-            message
-                .message_ref
-                .context("the message has no message ref")?,
-        );
+        let client = self.client;
+        let message_ref = message
+            .message_ref
+            .context("the message has no message ref")?;
         let previous = self.last_received.unwrap_or(MessageRef {
             seq: 0,
             ..message_ref

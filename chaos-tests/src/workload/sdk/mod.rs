@@ -120,7 +120,8 @@ impl SdkWorkload {
             while let Some(Some(next)) = peer.next().now_or_never() {
                 last = next;
             }
-            let (from, cursor) = (&self.device.user, last.cursor());
+            let from = &self.device.user;
+            let cursor = last.cursor();
             peer.ack(cursor, DELIVERY_TIMEOUT).await?;
             peer.mark_read(from, cursor, DELIVERY_TIMEOUT).await?;
         }
@@ -155,7 +156,8 @@ impl Chat<'_> {
             "{outstanding} messages are still waiting for their final receipt after \
              {DELIVERY_TIMEOUT:?}"
         );
-        let (sent, received) = (self.mirror.sent_count, self.mirror.received_count);
+        let sent = self.mirror.sent_count;
+        let received = self.mirror.received_count;
         ensure!(
             sent > 0 && received > 0,
             "{sent} messages were sent and {received} received"
@@ -171,8 +173,8 @@ impl Chat<'_> {
     /// number of messages whose receipts did not arrive in time.
     async fn exchange_messages(&mut self, stop: watch::Receiver<bool>) -> Result<usize> {
         let mut process = self.sdk.launcher.start()?;
-        let (mut kill_at_read_count, mut last_sent_at) =
-            (self.next_kill_threshold(), Instant::now());
+        let mut kill_at_read_count = self.next_kill_threshold();
+        let mut last_sent_at = Instant::now();
         loop {
             let is_stopped = *stop.borrow() && self.turns >= TURNS_MIN;
             let outstanding = self.updates.len()
@@ -208,7 +210,8 @@ impl Chat<'_> {
     }
 
     async fn run_turn(&mut self, process: &mut SdkProcess) -> Result<()> {
-        let (to, id) = (&self.sdk.device.user, format!("friend-{}", self.turns));
+        let to = &self.sdk.device.user;
+        let id = format!("friend-{}", self.turns);
         let pending = self
             .peer
             .send(to, &id, message_text(self.turns), None)
@@ -232,10 +235,8 @@ impl Chat<'_> {
     /// Kills the process while it sends a message. If the message was not stored, the next turn
     /// resubmits it.
     async fn kill_during_send(&mut self, mut process: SdkProcess) -> Result<SdkProcess> {
-        let (text, from) = (
-            message_text(self.mirror.sent_count),
-            self.mirror.first_mutable_sort_key(),
-        );
+        let text = message_text(self.mirror.sent_count);
+        let from = self.mirror.first_mutable_sort_key();
         process.send_request(Some(text), from).await?;
         let delay_ms = self.rng.random_range(0..=KILL_DELAY_MAX_MS);
         sleep(Duration::from_millis(delay_ms)).await;

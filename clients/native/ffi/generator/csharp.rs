@@ -55,7 +55,8 @@ pub(crate) fn api(api: &Api) -> String {
 }
 
 fn tagged_union(item: &ItemEnum) -> String {
-    let (base, mut body) = (&item.ident, String::new());
+    let base = &item.ident;
+    let mut body = String::new();
     let mut code =
         docs(&item.attrs) + "[JsonPolymorphic(TypeDiscriminatorPropertyName = \"type\")]";
     for variant in &item.variants {
@@ -76,7 +77,8 @@ fn tagged_union(item: &ItemEnum) -> String {
 }
 
 fn exceptions(item: &ItemEnum) -> String {
-    let (mut body, mut arms) = (String::new(), String::new());
+    let mut body = String::new();
+    let mut arms = String::new();
     for variant in &item.variants {
         let name = &variant.ident;
         let properties: String = variant
@@ -91,7 +93,8 @@ fn exceptions(item: &ItemEnum) -> String {
         );
         arms += &format!("    \"{name}\" => new {name}(message) {{\n");
         for field in &variant.fields {
-            let (key, ty) = (source(&field.ident), type_name(&field.ty));
+            let key = source(&field.ident);
+            let ty = type_name(&field.ty);
             arms += &format!(
                 "        {} = error.GetProperty(\"{key}\").As<{ty}>(),\n",
                 key.to_upper_camel_case()
@@ -112,12 +115,11 @@ fn exceptions(item: &ItemEnum) -> String {
 }
 
 fn method(method: &ImplItemFn) -> String {
-    let (mut declarations, mut arguments) = (Vec::new(), Vec::new());
+    let mut declarations = Vec::new();
+    let mut arguments = Vec::new();
     for (name, ty) in parameters(method) {
-        let (name, default) = (
-            name.to_lower_camel_case(),
-            if is_option(ty) { " = null" } else { "" },
-        );
+        let name = name.to_lower_camel_case();
+        let default = if is_option(ty) { " = null" } else { "" };
         declarations.push(format!("{} {name}{default}", type_name(ty)));
         arguments.push(name);
     }
@@ -134,12 +136,11 @@ fn method(method: &ImplItemFn) -> String {
         .sig
         .asyncness
         .map_or((&output, ""), |_| (&task, "Async"));
-    let (key, docs) = (source(&method.sig.ident), docs(&method.attrs));
-    let (name, declarations, arguments) = (
-        key.to_upper_camel_case(),
-        declarations.join(", "),
-        arguments.join(", "),
-    );
+    let key = source(&method.sig.ident);
+    let docs = docs(&method.attrs);
+    let name = key.to_upper_camel_case();
+    let declarations = declarations.join(", ");
+    let arguments = arguments.join(", ");
     format!(
         "\n{docs}public {result} {name}{suffix}({declarations}) =>\n    \
          Native.Call{suffix}<{value}>(Handle, \"{key}\", [{arguments}]);\n"
@@ -147,10 +148,8 @@ fn method(method: &ImplItemFn) -> String {
 }
 
 fn property(field: &Field, has_default: bool) -> String {
-    let (name, ty) = (
-        source(&field.ident).to_upper_camel_case(),
-        type_name(&field.ty),
-    );
+    let name = source(&field.ident).to_upper_camel_case();
+    let ty = type_name(&field.ty);
     let (modifier, value) = match &*ty {
         _ if !has_default => ("required ", ""),
         "string" => ("", " = \"\";"),
@@ -180,7 +179,8 @@ fn type_name(ty: &Type) -> String {
     let Type::Path(path) = ty else {
         return "void".to_owned();
     };
-    let (segment, mut arguments) = (&path.path.segments[0], Vec::new());
+    let segment = &path.path.segments[0];
+    let mut arguments = Vec::new();
     if let PathArguments::AngleBracketed(list) = &segment.arguments {
         for argument in &list.args {
             if let GenericArgument::Type(ty) = argument {

@@ -12,7 +12,8 @@ pub(crate) fn uniffi_api(api: &Api) -> String {
             .iter()
             .map(|each| field(each, has_default(item, each)))
             .collect();
-        let (mut docs, name) = (docs(&item.attrs) + "///\n", &item.ident);
+        let mut docs = docs(&item.attrs) + "///\n";
+        let name = &item.ident;
         // The Python bindings omit the documentation of fields.
         for field in &item.fields {
             docs += &format!(

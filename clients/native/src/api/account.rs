@@ -31,7 +31,8 @@ impl Roost {
     /// # Errors
     /// `Server` with `INVALID`, `SIGN_UP_DISABLED` or `TOO_MANY_REQUESTS`.
     pub async fn request_pin(&self, phone: String, country: Option<String>) -> Result<PinRequest> {
-        let (secret, country) = (Credentials::generate_key(), country.unwrap_or_default());
+        let secret = Credentials::generate_key();
+        let country = country.unwrap_or_default();
         let request = wire::RequestPinRequest {
             phone,
             secret: secret.clone(),

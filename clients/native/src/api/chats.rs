@@ -324,7 +324,8 @@ impl Roost {
             if !message.file().is_some_and(|file| file.is_downloaded) {
                 return Err(Error::invalid("the file is not on this device"));
             }
-            let (mut output, mut result) = (AtomicFile::create(path)?, Ok(()));
+            let mut output = AtomicFile::create(path)?;
+            let mut result = Ok(());
             tx.read_file(&message, 0, i64::MAX, |chunk| {
                 if result.is_ok() {
                     result = output.file.write_all(chunk);

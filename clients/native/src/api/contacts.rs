@@ -213,10 +213,8 @@ impl Roost {
         {
             return Err(Error::invalid("the message has another author"));
         }
-        let (id, message) = (
-            uuid::Uuid::new_v4().to_string(),
-            message.map(reported_message),
-        );
+        let id = uuid::Uuid::new_v4().to_string();
+        let message = message.map(reported_message);
         let request = v1::Report {
             id,
             user,

@@ -143,14 +143,10 @@ impl AtomicFile {
 }
 
 async fn write_archive(database: Database, path: String, passphrase: String) -> Result<()> {
-    let (mut output, salt) = (
-        AtomicFile::create(path)?,
-        rand::random::<[u8; SALT_BYTES]>(),
-    );
-    let (key, mut exporter) = (
-        Key::from_passphrase(&passphrase, &salt),
-        Exporter::default(),
-    );
+    let mut output = AtomicFile::create(path)?;
+    let salt = rand::random::<[u8; SALT_BYTES]>();
+    let key = Key::from_passphrase(&passphrase, &salt);
+    let mut exporter = Exporter::default();
     output.file.write_all(&[MAGIC, &salt].concat())?;
     for index in 0.. {
         let part;
@@ -200,7 +196,8 @@ async fn read_archive(database: Database, path: String, passphrase: String) -> R
         };
         let part = unseal_part(&key, index, read(length as usize, ArchiveProblem::Damaged)?)
             .ok_or(problem)?;
-        let (fraction, is_last) = (part.progress, part.is_last);
+        let fraction = part.progress;
+        let is_last = part.is_last;
         importer = database
             .transact(move |tx| importer.import_part(tx, part).map(|()| importer))
             .await?;

@@ -235,10 +235,8 @@ fn start_runtime(closed: CancellationToken) -> Result<Handle> {
         .enable_all()
         .build()
         .map_err(Error::internal)?;
-    let (handle, thread) = (
-        runtime.handle().clone(),
-        std::thread::Builder::new().name("roost".into()),
-    );
+    let handle = runtime.handle().clone();
+    let thread = std::thread::Builder::new().name("roost".into());
     thread
         .spawn(move || runtime.block_on(closed.cancelled()))
         .map_err(Error::internal)?;

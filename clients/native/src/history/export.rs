@@ -85,7 +85,8 @@ impl Exporter {
                 .filter(|(key, _)| *key == message.sort_key);
             if let Some(mut archived) = archived_message(message.clone()) {
                 if let Some(file) = message.file().filter(|file| file.is_downloaded) {
-                    let (offset, mut bytes) = (partial.map_or(0, |(_, offset)| offset), Vec::new());
+                    let offset = partial.map_or(0, |(_, offset)| offset);
+                    let mut bytes = Vec::new();
                     tx.read_file(&message, offset, limit - self.done_bytes, |chunk| {
                         bytes.extend(chunk)
                     })?;
@@ -191,7 +192,8 @@ fn archived_message(message: Message) -> Option<wire::Message> {
         sent_at_ms: message.sent_at_ms.unwrap_or(0) as u64,
         versions: (message.versions.into_iter())
             .map(|(key, version)| {
-                let (seq, sent_at_ms) = (version.seq as u64, version.sent_at_ms as u64);
+                let seq = version.seq as u64;
+                let sent_at_ms = version.sent_at_ms as u64;
                 (key, wire::Version { seq, sent_at_ms })
             })
             .collect(),

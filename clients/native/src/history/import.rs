@@ -120,11 +120,9 @@ impl Importer {
         chat: &mut ChatRow,
         archived: wire::Message,
     ) -> Result<()> {
-        let (status, offset, chunk) = (
-            archived.status(),
-            clamp(archived.file_offset),
-            archived.file_chunk.clone(),
-        );
+        let status = archived.status();
+        let offset = clamp(archived.file_offset);
+        let chunk = archived.file_chunk.clone();
         let mut message = stored_message(tx, &chat.id, archived);
         if chat.has_cleared(&message) {
             return Ok(());
@@ -304,7 +302,8 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         sent_at_ms: Some(clamp(archived.sent_at_ms)).filter(|time| *time > 0),
         versions: (archived.versions.into_iter())
             .map(|(key, version)| {
-                let (seq, sent_at_ms) = (clamp(version.seq), clamp(version.sent_at_ms));
+                let seq = clamp(version.seq);
+                let sent_at_ms = clamp(version.sent_at_ms);
                 (key, Version { seq, sent_at_ms })
             })
             .collect(),

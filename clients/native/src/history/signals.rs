@@ -97,10 +97,8 @@ impl TransferRow {
         sender: u32,
         offer: &wire::Offer,
     ) -> Result<()> {
-        let (label, public_key) = (
-            self.offer_label(&offer.public_key),
-            self.public_key().into(),
-        );
+        let label = self.offer_label(&offer.public_key);
+        let public_key = self.public_key().into();
         self.view.is_authenticated = verify(self.link_secret.take(), &label, &offer.proof);
         // Falling back to digits would let an attacker choose the check that needs the user's care.
         if self.view.has_link_secret && !self.view.is_authenticated

@@ -62,7 +62,8 @@ pub(crate) fn request(tx: &Transaction<'_>, link_secret: Option<Key>) -> Result<
         .iter()
         .filter(|row| !row.view.is_sender)
         .try_for_each(|row| row.remove(tx))?;
-    let (private_key, device_name) = (PrivateKey::generate(), tx.credentials()?.device_name);
+    let private_key = PrivateKey::generate();
+    let device_name = tx.credentials()?.device_name;
     let id = fingerprint(&private_key.public_key());
     let proof = prove(link_secret, &request_label(&id, &device_name));
     let row = TransferRow {
@@ -163,7 +164,8 @@ impl TransferRow {
         exporter: Exporter,
         progress: f64,
     ) -> Result<()> {
-        let (index, file_id) = (self.next_index(), self.upload_id.take().unwrap_or_default());
+        let index = self.next_index();
+        let file_id = self.upload_id.take().unwrap_or_default();
         self.exporter = exporter;
         self.pending_parts.push_back((file_id.clone(), progress));
         self.signal(tx, Signal::PartReady(wire::PartReady { index, file_id }))

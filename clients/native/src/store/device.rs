@@ -140,7 +140,8 @@ impl Transaction<'_> {
         if self.account()?.is_some() {
             self.execute("DELETE FROM history_transfers", [])?;
             self.abandon_in_flight()?;
-            let (change, device) = (AccountChange::SignedInAgain, String::new());
+            let change = AccountChange::SignedInAgain;
+            let device = String::new();
             self.add_system_notice(
                 Content::AccountChanged { change, device },
                 self.now_ms,

@@ -51,7 +51,8 @@ pub(crate) enum TransferKind {
 impl Transaction<'_> {
     /// Copies the content of an outgoing file into the store, and queues its upload.
     pub(crate) fn attach_file(&self, message: &mut Message, mut source: impl Read) -> Result<()> {
-        let (mut size, mut chunk) = (0, Vec::new());
+        let mut size = 0;
+        let mut chunk = Vec::new();
         while source
             .by_ref()
             .take(CHUNK_BYTES as u64)
@@ -135,11 +136,9 @@ impl Transaction<'_> {
     /// Marks a file as downloaded if its untrusted content matches its message, and otherwise
     /// discards the content. Returns whether it matches.
     pub(crate) fn complete_file(&self, mut message: Message) -> Result<bool> {
-        let (digest, size, mut head) = (
-            self.file_digest(&message)?,
-            self.stored_size(&message)?,
-            Vec::new(),
-        );
+        let digest = self.file_digest(&message)?;
+        let size = self.stored_size(&message)?;
+        let mut head = Vec::new();
         if message.file().is_some_and(|file| file.is_image()) {
             self.read_file(&message, 0, AUTO_DOWNLOAD_BYTES_MAX, |chunk| {
                 head.extend(chunk)
@@ -266,7 +265,8 @@ impl Transaction<'_> {
     /// Queues the deletion of an upload that no message refers to.
     pub(crate) fn cancel_upload(&self, id: String) -> Result<()> {
         // The system chat has no files of its own, so its keys are free.
-        let (chat, sort_key) = (SYSTEM_CHAT.to_owned(), rand::random());
+        let chat = SYSTEM_CHAT.to_owned();
+        let sort_key = rand::random();
         self.put_transfer(&Transfer {
             chat,
             sort_key,

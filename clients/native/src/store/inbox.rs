@@ -14,7 +14,8 @@ impl Transaction<'_> {
     /// Stores a frame's entries together with the new cursor. Returns the entries that are new to
     /// this device and are not history.
     pub(crate) fn apply_entries<'a>(&self, frame: &'a Entries) -> Result<Vec<&'a Envelope>> {
-        let (device, incarnation) = (self.device()?, clamp(frame.incarnation));
+        let device = self.device()?;
+        let incarnation = clamp(frame.incarnation);
         let seq_of = |cursor: Option<Cursor>| {
             cursor
                 .filter(|cursor| cursor.incarnation == incarnation)
@@ -24,7 +25,8 @@ impl Transaction<'_> {
         let stored_seq = last_seq.max(seq_of(device.previous_cursor));
         let mut new_entries = Vec::new();
         for entry in &frame.entries {
-            let (seq, is_history) = (clamp(entry.seq), entry.seq <= frame.history_seq);
+            let seq = clamp(entry.seq);
+            let is_history = entry.seq <= frame.history_seq;
             // A message to oneself is also delivered to the device that sent it.
             if let Some(envelope) = &entry.envelope
                 && seq > last_seq.max(stored_seq)
@@ -143,7 +145,8 @@ impl Transaction<'_> {
         let Envelope {
             from, device, id, ..
         } = envelope;
-        let (sent_at_ms, chat) = (clamp(envelope.sent_at_ms), message.chat.clone());
+        let sent_at_ms = clamp(envelope.sent_at_ms);
+        let chat = message.chat.clone();
         if let Some(sort_key) = self.value(FIND, (sent_at_ms, &chat, from, device, id))? {
             return self.handle_resent(sort_key, &message);
         }

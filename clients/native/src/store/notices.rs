@@ -65,10 +65,8 @@ impl Transaction<'_> {
     pub(super) fn handle_gap(&self, is_rollback: bool) -> Result<()> {
         // The gap may have held notices about contacts.
         self.update_device(|device| device.contacts_fetch = Some(rand::random()))?;
-        let (content, last) = (
-            Content::Gap { is_rollback },
-            self.messages_before(SYSTEM_CHAT, i64::MAX, 1)?.pop(),
-        );
+        let content = Content::Gap { is_rollback };
+        let last = self.messages_before(SYSTEM_CHAT, i64::MAX, 1)?.pop();
         if self.chat_row(SYSTEM_CHAT)?.unread > 0
             && last.is_some_and(|last| last.content == content)
         {
@@ -115,7 +113,8 @@ impl Transaction<'_> {
             mute_ends_ms,
         } = notice;
         self.invalidate_contacts_fetch()?;
-        let (me, mut chat) = (&self.me.user, self.chat_row(&group)?);
+        let me = &self.me.user;
+        let mut chat = self.chat_row(&group)?;
         if !name.is_empty() {
             self.update_profile(&group, |profile| {
                 (profile.name, profile.fetched_at_ms) = (name.clone(), 0)

@@ -209,10 +209,8 @@ impl Transaction<'_> {
     /// Queues a send that does not appear as a message, and gives it a sort key and an id.
     pub(crate) fn enqueue_hidden(&self, chat: &str, id_prefix: &str, row: OutboxRow) -> Result<()> {
         let mut chat = self.chat_row(chat)?;
-        let (sort_key, id) = (
-            chat.next_sort_key(self.now_ms),
-            format!("{id_prefix}{}", Uuid::new_v4()),
-        );
+        let sort_key = chat.next_sort_key(self.now_ms);
+        let id = format!("{id_prefix}{}", Uuid::new_v4());
         self.put_chat(&chat)?;
         self.put_outbox_row(&OutboxRow {
             chat: chat.id,
@@ -273,7 +271,8 @@ impl Transaction<'_> {
         is_in_flight: impl Fn(i64) -> bool,
     ) -> Result<Vec<OutboxRow>> {
         const KEYS: &str = "SELECT sort_key FROM outbox WHERE chat = ? ORDER BY sort_key LIMIT ?";
-        let (first_upload, mut rows) = (self.first_upload(chat)?.unwrap_or(i64::MAX), Vec::new());
+        let first_upload = self.first_upload(chat)?.unwrap_or(i64::MAX);
+        let mut rows = Vec::new();
         for (key,) in self
             .rows(KEYS, (chat, limit))?
             .into_iter()
@@ -323,7 +322,8 @@ impl Transaction<'_> {
             author: target.author,
             message_ref: Some(target.message_ref.into()),
         });
-        let (mut excluded, mut last_removal) = (Vec::new(), row.last_removal);
+        let mut excluded = Vec::new();
+        let mut last_removal = row.last_removal;
         if is_group(&row.chat) {
             let chat = self.chat_row(&row.chat)?;
             last_removal = last_removal.or(chat.intended_group(row.sort_key));

@@ -1,5 +1,5 @@
-//! The delivery status of outgoing messages, by the rules in `docs/reference/protocol.md`. A status never
-//! moves backward, and never advances beyond what the server has reported.
+//! The delivery status of outgoing messages, by the rules in `docs/reference/protocol.md`. A status
+//! never moves backward, and never advances beyond what the server has reported.
 //!
 //! A watermark is a receipt that covers all seqs up to a given one.
 
@@ -86,10 +86,8 @@ impl Transaction<'_> {
         let status @ (Status::Delivered | Status::Read | Status::Expired) = receipt.status() else {
             return Ok(());
         };
-        let (queue, up_to) = (
-            (&*receipt.peer, clamp(receipt.incarnation)),
-            clamp(receipt.up_to_seq),
-        );
+        let queue = (&*receipt.peer, clamp(receipt.incarnation));
+        let up_to = clamp(receipt.up_to_seq);
         for range in &receipt.ranges {
             self.apply_range(queue, status, seqs(range))?;
         }

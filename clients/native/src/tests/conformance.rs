@@ -161,7 +161,8 @@ impl Model {
                 response(send, status(result), cursor(seqs.next()?), None)
             }
             ["reject", name, code] => {
-                let (send, error) = (&self.attempts[name], error(code));
+                let send = &self.attempts[name];
+                let error = error(code);
                 if error.code() == Code::UnknownProducer {
                     self.positions.remove(&send.producer_id);
                 } else if !error.retryable && error.code() != Code::Invalid {
@@ -266,7 +267,8 @@ impl Model {
     }
 
     fn act(&mut self, store: &mut Store, words: &[&str]) {
-        let (chat, messages) = (&self.chat.clone(), store.messages(&self.chat));
+        let chat = &self.chat.clone();
+        let messages = store.messages(&self.chat);
         let message = |number: &str| &messages[number.parse::<usize>().unwrap() - 1];
         match *words {
             ["chat", id] => self.chat = id.into(),
@@ -370,7 +372,8 @@ impl Model {
 
     fn expect(&mut self, word: &str, offset: u64) {
         let mut parts = word.split('!');
-        let (word, excluded) = (parts.next().unwrap(), Vec::from_iter(parts));
+        let word = parts.next().unwrap();
+        let excluded = Vec::from_iter(parts);
         let (word, target) = word.split_once('@').unwrap_or((word, ""));
         let (name, body) = word.split_once('=').unwrap_or((word, word));
         let send = self

@@ -32,10 +32,8 @@ fn relay(from: &mut Store, to: &mut Store, tamper: fn(&mut Signal)) {
 
 /// Returns the receiver's state, and whether the devices show different digits.
 fn handshake(secret: Option<Key>, tamper: fn(&mut Signal)) -> (HistoryState, bool) {
-    let (mut old, mut new) = (
-        Store::signed_in(":memory:", 1),
-        Store::signed_in(":memory:", 2),
-    );
+    let mut old = Store::signed_in(":memory:", 1);
+    let mut new = Store::signed_in(":memory:", 2);
     old.run(|tx| {
         tx.update_secrets(|secrets| secrets.link_secret = secret.map(|key| (key, i64::MAX)))
     });

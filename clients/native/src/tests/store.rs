@@ -194,7 +194,8 @@ fn notification_alerts_once_and_ends_when_muted_or_read() {
 fn two_processes_store_each_entry_once() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
-    let (mut app, mut extension) = (Store::signed_in(path, 1), Store::open(path, KEY).unwrap());
+    let mut app = Store::signed_in(path, 1);
+    let mut extension = Store::open(path, KEY).unwrap();
     receive(&mut extension, 1, "a");
     receive(&mut extension, 2, "b");
     assert!(app.transact(0, |_| Ok(())).unwrap().1.needs_reload);
@@ -241,7 +242,8 @@ fn marking_a_read_chat_causes_no_event() {
 /// A failed transaction would stop the device at that entry forever.
 #[test]
 fn no_entry_can_block_the_queue_or_an_archive() {
-    let (mut store, mut rng) = (Store::signed_in(":memory:", 1), StdRng::seed_from_u64(0));
+    let mut store = Store::signed_in(":memory:", 1);
+    let mut rng = StdRng::seed_from_u64(0);
     for seq in 1..2_000 {
         let frame = frame([(seq, hostile_envelope(&mut rng, seq))]);
         store.run(|tx| tx.apply_entries(&frame).and_then(|_| tx.chats()));

@@ -52,9 +52,12 @@ struct Driver<'a> {
 
 /// Reconnects until the server ends the session for good or the account changes.
 pub(super) async fn run(context: &Context, login: &Login) -> Error {
-    let (mut dialer, mut backoff, mut failures) = (context.dialer.clone(), BACKOFF, 0);
+    let mut dialer = context.dialer.clone();
+    let mut backoff = BACKOFF;
+    let mut failures = 0;
     loop {
-        let (mut opened_at, mut delay_min) = (None, Duration::ZERO);
+        let mut opened_at = None;
+        let mut delay_min = Duration::ZERO;
         let state = match connect(context, login, &mut dialer, &mut opened_at).await {
             Ok(Failure::Fatal(error)) => return error.into(),
             Ok(Failure::Lost(reason)) => ConnectionState::Offline { reason },
@@ -284,7 +287,8 @@ impl Driver<'_> {
         else {
             return;
         };
-        let (database, user) = (&self.login.database, from.clone());
+        let database = &self.login.database;
+        let user = from.clone();
         match event {
             Typing(is_typing) => database.emit(Event::Typing {
                 chat: user.clone(),
@@ -297,7 +301,8 @@ impl Driver<'_> {
                 is_typing: typing.is_typing,
             }),
             Presence(presence) => {
-                let (devices, device) = (&self.context.online_devices, (user.clone(), *device));
+                let devices = &self.context.online_devices;
+                let device = (user.clone(), *device);
                 if presence.online {
                     devices.lock().insert(device);
                 } else {

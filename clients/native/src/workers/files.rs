@@ -42,7 +42,8 @@ struct Retry {
 
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let mut written = login.database.notifier.written.subscribe();
-    let (mut attempts, mut active) = (FuturesUnordered::new(), HashSet::new());
+    let mut attempts = FuturesUnordered::new();
+    let mut active = HashSet::new();
     let mut retries: HashMap<TransferKey, Retry> = HashMap::new();
     context.stalled_transfers.lock().clear();
     loop {
@@ -257,7 +258,8 @@ impl Attempt<'_> {
     }
 
     fn report(&self, offset: i64, file: &FileMetadata) {
-        let (chat, sort_key) = (self.transfer.chat.clone(), self.transfer.sort_key);
+        let chat = self.transfer.chat.clone();
+        let sort_key = self.transfer.sort_key;
         self.login.database.emit(Event::Progress {
             chat,
             sort_key,

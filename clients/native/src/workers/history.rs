@@ -20,7 +20,8 @@ use crate::{Error, HistoryState, Result};
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
-    let (mut written, mut backoff) = (login.database.notifier.written.subscribe(), BACKOFF);
+    let mut written = login.database.notifier.written.subscribe();
+    let mut backoff = BACKOFF;
     let mut media = Media::new(login, &login.me.user);
     loop {
         context.wait_until_online().await;
@@ -80,7 +81,8 @@ async fn start_part(
     row: &TransferRow,
     key: Key,
 ) -> Result<Option<PartialPart>> {
-    let (mut exporter, index) = (row.exporter.clone(), row.next_index());
+    let mut exporter = row.exporter.clone();
+    let index = row.next_index();
     let export = login.database.transact(move |tx| {
         let part = exporter.next_part(tx)?;
         Ok((seal_part(&key, index, &part), part.progress, exporter))
@@ -158,7 +160,8 @@ async fn receive_part(
     if part.file_id != id {
         (part.file_id, part.sealed) = (id.to_owned(), Vec::new());
     }
-    let (size, sealed) = (media.size(id).await?, &mut part.sealed);
+    let size = media.size(id).await?;
+    let sealed = &mut part.sealed;
     if size > PART_BYTES_MAX as i64 {
         return Err(Error::server(Code::TooLarge, "the part is too large"));
     }
@@ -185,7 +188,8 @@ async fn change(
             row.stored_parts
         }
     };
-    let (id, index) = (row.view.id.clone(), part_index(row));
+    let id = row.view.id.clone();
+    let index = part_index(row);
     let result = login
         .database
         .transact(move |tx| match TransferRow::get(tx, &id)? {

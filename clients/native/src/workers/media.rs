@@ -79,7 +79,8 @@ impl Media {
 
     /// Uploads a prefix of `chunk` and returns the next offset, which is greater than `offset`.
     pub(super) async fn upload(&mut self, id: &str, offset: i64, chunk: Vec<u8>) -> Result<i64> {
-        let (path, offset) = (self.path(id)?, offset as u64);
+        let path = self.path(id)?;
+        let offset = offset as u64;
         let result = self
             .connection
             .upload_chunk(&path, offset, chunk.into())

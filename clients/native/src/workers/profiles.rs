@@ -19,10 +19,8 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
     let notifier = &login.database.notifier;
-    let (mut written, mut stale) = (
-        notifier.written.subscribe(),
-        notifier.stale_profiles.subscribe(),
-    );
+    let mut written = notifier.written.subscribe();
+    let mut stale = notifier.stale_profiles.subscribe();
     let mut backoff = BACKOFF;
     loop {
         context.wait_until_online().await;

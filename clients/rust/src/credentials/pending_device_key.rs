@@ -103,7 +103,8 @@ impl NewDevice {
             device_name: self.device_name,
             key: self.secret.key,
         };
-        let (user, name) = (&credentials.user, &credentials.device_name);
+        let user = &credentials.user;
+        let name = &credentials.device_name;
         let path = match credentials.save(&self.dir) {
             // A concurrent run of the same command has already saved these credentials.
             Err(CredentialsError::AlreadyExists(path)) if file_matches(&path, &credentials) => path,
@@ -186,7 +187,8 @@ mod tests {
     fn finished_registration_cannot_restart() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let (first, concurrent) = (begin(dir), begin(dir));
+        let first = begin(dir);
+        let concurrent = begin(dir);
         let (credentials, _) = first.finish(3).unwrap();
         write_new(
             &NewDevice::path(dir, USER, "phone").unwrap(),

@@ -324,7 +324,8 @@ fn parse_seqs(parts: &[&str]) -> impl Iterator<Item = u64> {
 fn parse_ranges(parts: &[&str], prefix: &str) -> Vec<v1::Range> {
     let range = |part: &&str| {
         let (first, last) = part.strip_prefix(prefix)?.split_once('-')?;
-        let (first, last) = (parse_number(first), parse_number(last));
+        let first = parse_number(first);
+        let last = parse_number(last);
         Some(v1::Range { first, last })
     };
     parts.iter().filter_map(range).collect()

@@ -80,7 +80,8 @@ async fn upload_leaves_a_frozen_node_within_seconds() {
         _ => Action::Forward(1_000_000),
     })
     .await;
-    let (source, started_at) = (directory.path().join("file"), Instant::now());
+    let source = directory.path().join("file");
+    let started_at = Instant::now();
     account.upload(&source, "bob", |_, _| ()).await.unwrap();
     assert!(started_at.elapsed() < Duration::from_secs(30));
 }
@@ -117,7 +118,8 @@ async fn start(link: Link) -> (Shared, AccountClient, tempfile::TempDir) {
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener).map(move |socket| {
         let (socket, (near, far)) = (socket?, tokio::io::duplex(1 << 20));
         socket.set_nodelay(true)?;
-        let (client, node) = (socket.into_split(), tokio::io::split(near));
+        let client = socket.into_split();
+        let node = tokio::io::split(near);
         let up = Box::pin(forward(Arc::clone(&shared), client.0, node.1));
         let down = Box::pin(forward(Arc::clone(&shared), node.0, client.1));
         tokio::spawn(async { drop(futures::future::select(up, down).await) });
@@ -151,7 +153,8 @@ async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
-    let (mut packet, mut connection_bytes) = ([0; 1_400], 0);
+    let mut packet = [0; 1_400];
+    let mut connection_bytes = 0;
     while let length @ 1.. = from.read(&mut packet).await? {
         let action = {
             let mut server = server.lock().unwrap();

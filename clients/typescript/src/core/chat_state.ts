@@ -80,7 +80,8 @@ export async function acceptChat(tx: WriteTransaction, chat: Chat, nowMs: number
     if (!(accepted?.isSet && (await tx.get('profiles', chat.id))?.isContact))
       await changeState(tx, chat, { accepted: await flagAfter(tx, accepted, true, nowMs) })
   } else if (chat.isMessageRequest) {
-    // The server learns from a read mark that a group was accepted, even if there is nothing to read.
+    // The server learns from a read mark that a group was accepted, even if there is nothing to
+    // read.
     chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
     chat.readUpTo = undefined
     chat.isAcceptancePending = true

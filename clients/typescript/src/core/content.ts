@@ -1,6 +1,7 @@
 /**
- * The meaning of a message: the valid combinations of kind, relation and body, parsed into one typed
- * value. This is the twin of `proto/api/src/content.rs`, which documents the rules and limits.
+ * The meaning of a message: the valid combinations of kind, relation and body, parsed into one
+ * typed value. This is the twin of `proto/api/src/content.rs`, which documents the rules and
+ * limits.
  */
 
 import { type DescMessage, fromBinary, type MessageShape, ScalarType } from '@bufbuild/protobuf'

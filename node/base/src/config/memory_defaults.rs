@@ -55,7 +55,8 @@ fn sessions_for_memory(memory: u64) -> usize {
 fn cgroup_memory_limit(root: &Path, cgroups: &str) -> Option<u64> {
     let limits = cgroups.lines().flat_map(|group| {
         let mut parts = group.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next().unwrap_or_default(), parts.next());
+        let controllers = parts.next().unwrap_or_default();
+        let path = parts.next();
         let (root, file) = match controllers {
             "" => (root.to_owned(), "memory.max"),
             _ => (root.join("memory"), "memory.limit_in_bytes"),

@@ -203,7 +203,8 @@ impl Config {
         } else {
             "https"
         };
-        let (web, domain) = (self.listen.web, &self.xmpp.domain);
+        let web = self.listen.web;
+        let domain = &self.xmpp.domain;
         if web.ip().is_unspecified() {
             format!("{scheme}://{domain}:{}", web.port())
         } else {
@@ -400,7 +401,8 @@ fn set_value(
         key: path.join("."),
     };
     let (field, sections) = path.split_last().ok_or_else(unknown)?;
-    let (mut table, mut defaults) = (table, defaults);
+    let mut table = table;
+    let mut defaults = defaults;
     for section in sections {
         defaults = defaults
             .get(section)

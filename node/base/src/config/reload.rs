@@ -59,7 +59,8 @@ impl Config {
             return Err(Error::Unterminated);
         }
         let explicit = explicit_settings(file.zip(text.as_deref()), environment, flags)?;
-        let (running, defaults) = (self.to_table(), defaults());
+        let running = self.to_table();
+        let defaults = defaults();
         let is_omitted = |key: &&str| {
             lookup(&explicit, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
         };
@@ -84,7 +85,8 @@ impl Config {
             return Err(Error::DataDirChanged);
         }
         let mut table = self.to_table();
-        let (mut changed, mut pending_restart) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut pending_restart = Vec::new();
         merge_changes(&mut table, new.to_table(), "", &mut |key| {
             let is_reloadable = RELOADABLE_SETTINGS.contains(&key.as_str());
             let list = if is_reloadable {
@@ -142,7 +144,8 @@ mod tests {
 
     #[test]
     fn reload_applies_limits_and_defers_other_settings() {
-        let (old, mut new) = (Config::default(), Config::default());
+        let old = Config::default();
+        let mut new = Config::default();
         new.queue.entries_max = 5;
         new.raft.election_timeout_ms = 500;
         new.name = "other name".to_owned();

@@ -197,7 +197,8 @@ section! {
 
 section! {
     /// Reverse proxies and load balancers in front of the node. Per-address limits use the client
-    /// address that the proxies report. See [Behind a proxy](../operate/configuration.md#behind-a-proxy).
+    /// address that the proxies report. See [Behind a
+    /// proxy](../operate/configuration.md#behind-a-proxy).
     Proxy {
         /// IP addresses or CIDR ranges of the proxies, such as `10.0.0.0/24`. Connections from any
         /// other address are treated as direct clients.
@@ -293,8 +294,9 @@ section! {
         /// disk. Once replaced, the old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
         /// Makes a node with an empty data directory wait for
-        /// [`roost restore`](../operate/backups.md#restore) instead of creating an empty cluster. It keeps
-        /// waiting even if this setting is then removed. No effect on members of a cluster.
+        /// [`roost restore`](../operate/backups.md#restore) instead of creating an empty cluster.
+        /// It keeps waiting even if this setting is then removed. No effect on members of a
+        /// cluster.
         restore: bool = false;
     }
 }

@@ -361,10 +361,8 @@ fn only_a_local_node_may_reveal_pins() {
 
 #[test]
 fn rejects_unsafe_or_ineffective_proxy_settings() {
-    let (trusted, client) = (
-        "proxy.trusted=10.0.0.0/24,::1",
-        "proxy.client=x-forwarded-for",
-    );
+    let trusted = "proxy.trusted=10.0.0.0/24,::1";
+    let client = "proxy.client=x-forwarded-for";
     let config = load("", &[], &[trusted, client]).expect("the config should be valid");
     assert_eq!(
         config.advertised_client(),

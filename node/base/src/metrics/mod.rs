@@ -125,7 +125,8 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
 
 fn describe(recorder: &dyn Recorder) {
     for (kind, metric) in ALL {
-        let (name, help) = (KeyName::from_const_str(metric.name), metric.help.into());
+        let name = KeyName::from_const_str(metric.name);
+        let help = metric.help.into();
         match *kind {
             "Counter" => {
                 recorder.describe_counter(name, Some(metric.unit), help);

@@ -109,7 +109,8 @@ fn check_ok_to_stop(status: &StatusResponse, name: &str) -> Result<(), Failure> 
         let needed = (shard.replicas.len() / 2 + 1).min(shard.replicas.len().saturating_sub(1));
         let problems = problems(&others);
         if hosts.count() > others.len() && others.len() - problems.len() < needed {
-            let (shard, problems) = (ShardId(shard.id), problems.join("; "));
+            let shard = ShardId(shard.id);
+            let problems = problems.join("; ");
             let reason = format!("do not stop {name}, because shard {shard} needs it: {problems}");
             return Err(Failure::new(Exit::Unavailable, reason));
         }
@@ -370,7 +371,8 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
 
 /// Warns that a lost node's disk may have the last copy of some files.
 fn warn_about_files(name: &str, state: NodeState, status: &StatusResponse) {
-    let (missing, lost) = (status.missing_file_copies, status.lost_files);
+    let missing = status.missing_file_copies;
+    let lost = status.lost_files;
     if state == NodeState::Lost && missing + lost > 0 {
         eprintln!(
             "warning: keep the disk of {name} if you can, because it may have the only copy of \

@@ -259,7 +259,8 @@ async fn recover(
 ) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
     eprintln!("{ROLLBACK_WARNING}");
-    let (mut attempts, mut errors) = (BTreeMap::new(), BTreeMap::new());
+    let mut attempts = BTreeMap::new();
+    let mut errors = BTreeMap::new();
     if let ShardSelector::One(shard) = selector {
         let response = recover_one(shard, request, admin).await?;
         writeln!(out, "{}", format_recovery(shard, &response))?;
@@ -323,8 +324,8 @@ async fn recover(
     Ok(Exit::Done)
 }
 
-/// Returns whether a shard is unable to commit. Having a leader is not enough: a leader still reports
-/// that role after all other replicas are gone.
+/// Returns whether a shard is unable to commit. Having a leader is not enough: a leader still
+/// reports that role after all other replicas are gone.
 fn is_down(shard: &Shard) -> bool {
     let unreachable = shard
         .replicas

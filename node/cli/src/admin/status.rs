@@ -163,27 +163,28 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     }
     for replica_move in &status.moves {
         let shard = roost_base::ids::ShardId(replica_move.shard);
-        let (node, reason) = (label(&replica_move.node), &replica_move.reason);
+        let node = label(&replica_move.node);
+        let reason = &replica_move.reason;
         text += &format!("shard {shard} is adding a replica on {node}: {reason}\n");
     }
     if status.target_shards > 0 {
-        let (shards, target) = (
-            crate::admin::shard::user_shard_count(status),
-            status.target_shards,
-        );
+        let shards = crate::admin::shard::user_shard_count(status);
+        let target = status.target_shards;
         text += &format!("shards are splitting: {shards} of {target}\n");
     }
     if status.moves_paused {
         text += "moves are paused; see `roost shard resume-moves`\n";
     }
     for recovery in &status.recoveries {
-        let (shard, node) = (roost_base::ids::ShardId(recovery.shard), &recovery.node);
+        let shard = roost_base::ids::ShardId(recovery.shard);
+        let node = &recovery.node;
         let timestamp = format_time(recovery.at_ms);
         text +=
             &format!("shard {shard} lost quorum and was recovered from {node} at {timestamp}\n");
     }
     if let Some(last) = status.restores.last() {
-        let (timestamp, backup_time) = (format_time(last.restored_ms), format_time(last.backup_ms));
+        let timestamp = format_time(last.restored_ms);
+        let backup_time = format_time(last.backup_ms);
         text += &format!("restored at {timestamp} from the backup taken at {backup_time}\n");
     }
     if status.backup_ms > 0 {

@@ -52,7 +52,8 @@ fn to_text(status: &StatusResponse) -> String {
         .fold(status.active_level, u32::max);
     let mut text = format!("active feature level {}\n", status.active_level);
     for node in &nodes {
-        let (min, max) = (node.feature_level_min, node.feature_level_max);
+        let min = node.feature_level_min;
+        let max = node.feature_level_max;
         let behind = if max < newest_level { ", BEHIND" } else { "" };
         let ready = if node.ready { "" } else { ", NOT READY" };
         text += &format!(

@@ -174,7 +174,8 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
         Some(file) if !file.contains("://") => absolute(Path::new(file))?,
         url => url.clone().unwrap_or_default(),
     };
-    let (static_dir, origins) = (static_dir.unwrap_or_default(), args.origins.clone());
+    let static_dir = static_dir.unwrap_or_default();
+    let origins = args.origins.clone();
     let restrict_users = args.restrict_users;
     let report_service = args.report_service.clone().unwrap_or_default();
     Ok(toml::toml! {
@@ -455,7 +456,8 @@ fn write_manifest(path: &Path, manifest: Manifest) -> Result<Manifest, Failure> 
 /// the certificate, because other commands use TLS whenever they find one. Returns whether a
 /// certificate exists.
 fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
-    let (certificate, key) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
+    let certificate = dir.join(CERTIFICATE_FILE);
+    let key = dir.join(KEY_FILE);
     match (use_tls, certificate.exists()) {
         (true, false) => {
             let self_signed = SelfSigned::generate().map_err(|error| {

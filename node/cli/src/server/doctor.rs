@@ -198,10 +198,8 @@ fn check_sync_latency(data_dir: &Path) -> Finding {
         }
     };
     latencies.sort_unstable();
-    let (median, slowest) = (
-        latencies[latencies.len() / 2],
-        latencies[latencies.len() - 1],
-    );
+    let median = latencies[latencies.len() / 2];
+    let slowest = latencies[latencies.len() - 1];
     let text = format!("median {median:.1?}, slowest {slowest:.1?}");
     if median > SYNC_WARNING_THRESHOLD {
         finding(

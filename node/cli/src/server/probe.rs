@@ -94,7 +94,8 @@ async fn get(node: &str, path: &str) -> Result<String, Failure> {
 }
 
 async fn wait_for_canary(node: &str, timeout: Duration) -> Result<(), Failure> {
-    let (start, mut initial_count) = (Instant::now(), None);
+    let start = Instant::now();
+    let mut initial_count = None;
     while start.elapsed() < timeout {
         let metrics = get(node, "/metrics").await?;
         if metric_sum(&metrics, "roost_canary_lost_messages_total") > 0.0 {

@@ -49,7 +49,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let mut stop = ShutdownSignal::listen()?;
     let options = server.client_options(&args.user)?;
     let client = Client::connect(options.attach(AttachOptions::default()).watch())?;
-    let (mut entries, mut events) = (client.entries(), client.events());
+    let mut entries = client.entries();
+    let mut events = client.events();
     let mut ephemeral_events = client.ephemeral_events();
     let online = Presence {
         online: true,
@@ -57,9 +58,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     };
     client.set_presence(online).await?;
     let mut lines = stdin::lines();
-    let (mut responses, mut status_updates) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut responses = FuturesUnordered::new();
+    let mut status_updates = FuturesUnordered::new();
     let mut read_marks = FuturesUnordered::new();
-    let (mut line_number, mut unsent) = (0, 0);
+    let mut line_number = 0;
+    let mut unsent = 0;
     print_line(&format!("Chatting with {}. Type /quit to exit.", args.peer))?;
     loop {
         tokio::select! {
@@ -130,7 +133,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         flush(&client, &mut responses, &mut read_marks),
     )
     .await;
-    let (pending, unread) = (responses.len() + unsent, read_marks.len());
+    let pending = responses.len() + unsent;
+    let unread = read_marks.len();
     let connection_state = client.connection_state();
     drop(read_marks);
     client.close().await;
@@ -224,17 +228,13 @@ fn format_incoming(incoming: &Incoming, peer: &UserId) -> Option<String> {
                 group if group == peer.as_str() => String::new(),
                 group => format!(" -> {}", sanitize(group)),
             };
-            let (from, body) = (
-                sanitize(&envelope.from),
-                message_output::format_body(envelope),
-            );
+            let from = sanitize(&envelope.from);
+            let body = message_output::format_body(envelope);
             format!("{from}{group}: {body}")
         }
         Incoming::Copy(copy) if copy.envelope.to == peer.as_str() => {
-            let (device, body) = (
-                copy.envelope.device,
-                message_output::format_body(&copy.envelope),
-            );
+            let device = copy.envelope.device;
+            let body = message_output::format_body(&copy.envelope);
             format!("  (from your device {device}) {body}")
         }
         Incoming::Copy(_) | Incoming::Skipped { own: true, .. } => return None,

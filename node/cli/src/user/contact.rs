@@ -185,7 +185,8 @@ fn format_contact(contact: &Contact) -> String {
 
 /// Formats a profile as one line: name, avatar size, and last-seen time if visible.
 fn format_profile(profile: &Profile) -> String {
-    let (name, bytes) = (sanitize(&profile.name), profile.avatar.len());
+    let name = sanitize(&profile.name);
+    let bytes = profile.avatar.len();
     let line = format!("{name}\tavatar: {bytes} bytes");
     if profile.last_seen_ms == 0 {
         return line;

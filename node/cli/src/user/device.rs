@@ -249,7 +249,8 @@ fn render_qr_code(text: &str) -> Result<String, Failure> {
 }
 
 async fn link_device(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Failure> {
-    let (dir, user) = (server.credentials_dir()?, link.user.as_str());
+    let dir = server.credentials_dir()?;
+    let user = link.user.as_str();
     let accounts = server.accounts()?;
     let new_device = NewDevice::begin(&dir, user, device)?;
     let registration = accounts.link_device(&link.code, &new_device).await?;
@@ -268,7 +269,8 @@ async fn rename(
     new_name: &str,
     server: &ServerArgs,
 ) -> Result<(), Failure> {
-    let (dir, user) = (server.credentials_dir()?, identity.user.as_str());
+    let dir = server.credentials_dir()?;
+    let user = identity.user.as_str();
     let account = server.account_client(identity)?;
     account.rename_device(name, new_name).await?;
     // If the renamed device has credentials on this host, rename them too.

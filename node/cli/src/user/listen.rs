@@ -98,7 +98,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let mut options = server.client_options(&args.receiver)?.attach(attach);
     options.watch = args.receipts;
     let client = Client::connect(options)?;
-    let (mut entries, mut receipts) = (client.entries(), client.receipts());
+    let mut entries = client.entries();
+    let mut receipts = client.receipts();
     let mut read_marks = FuturesUnordered::new();
     let mut print_state = PrintState::default();
     let mut timed_out = false;

@@ -104,7 +104,8 @@ fn print_next_steps(
     dir: &Path,
     server: &ServerArgs,
 ) -> Result<(), Failure> {
-    let (user, device) = (&credentials.user, &credentials.device_name);
+    let user = &credentials.user;
+    let device = &credentials.device_name;
     let identity = match Credentials::list_devices(dir, user)?.len() {
         0 | 1 => user.clone(),
         _ => format!("{user}/{device}"),

@@ -83,7 +83,8 @@ impl SavedFiles {
 
     /// Returns false if the download must be retried. A file that no longer exists is skipped.
     async fn download(&mut self, from: &str, file: &File) -> Result<bool, Failure> {
-        let (progress, name) = (Progress::new("downloaded"), sanitize(&file.name));
+        let progress = Progress::new("downloaded");
+        let name = sanitize(&file.name);
         let report = |done, total| progress.update(done, total);
         match self
             .account

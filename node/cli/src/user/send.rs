@@ -291,7 +291,8 @@ async fn pipeline(
     args: &Args,
     mut lines: mpsc::Receiver<std::io::Result<Line>>,
 ) -> Result<Tally, Failure> {
-    let (mut tally, last_response_at) = (Tally::default(), Mutex::new(Instant::now()));
+    let mut tally = Tally::default();
+    let last_response_at = Mutex::new(Instant::now());
     let mut in_progress = FuturesOrdered::new();
     let mut line_number = 0u64;
     let mut is_reading = true;

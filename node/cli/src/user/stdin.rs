@@ -93,7 +93,9 @@ async fn prompt_with(
 }
 
 fn read_line(input: &mut impl BufRead) -> io::Result<Option<Line>> {
-    let (mut line, mut too_long, mut has_data) = (Vec::new(), false, false);
+    let mut line = Vec::new();
+    let mut too_long = false;
+    let mut has_data = false;
     loop {
         let bytes = match input.fill_buf() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -106,7 +108,8 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<Line>> {
         if !too_long {
             line.extend_from_slice(part);
         }
-        let (consumed, is_eof) = (end.map_or(bytes.len(), |end| end + 1), bytes.is_empty());
+        let consumed = end.map_or(bytes.len(), |end| end + 1);
+        let is_eof = bytes.is_empty();
         input.consume(consumed);
         if end.is_some() || is_eof {
             return Ok(match (has_data, too_long) {

@@ -105,10 +105,8 @@ impl Volume for MemoryVolume {
     }
 
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let (inode, range) = (
-            self.inode(path)?,
-            offset as usize..offset as usize + buffer.len(),
-        );
+        let inode = self.inode(path)?;
+        let range = offset as usize..offset as usize + buffer.len();
         buffer.copy_from_slice(
             inode
                 .lock()
@@ -143,7 +141,8 @@ impl Volume for MemoryVolume {
             let inode = &mut *inode.lock();
             inode.synced_bytes.clone_from(&inode.bytes);
         }
-        let (entries, mut synced) = (self.entries.lock(), self.synced_entries.lock());
+        let entries = self.entries.lock();
+        let mut synced = self.synced_entries.lock();
         synced.retain(|entry, _| entry.parent() != Some(path));
         let children = entries
             .iter()

@@ -352,7 +352,8 @@ impl Blobs {
             return Err(incomplete_error());
         }
         self.volume.truncate(part, size)?;
-        let (mut digest, mut trailer) = (Context::new(&SHA256), Vec::new());
+        let mut digest = Context::new(&SHA256);
+        let mut trailer = Vec::new();
         let mut block = vec![0; block_bytes(size, 0)];
         for start in (0..size).step_by(BLOCK_BYTES) {
             let block = &mut block[..block_bytes(size, start)];
@@ -386,7 +387,8 @@ impl Blobs {
         if start >= size {
             return Ok(Vec::new());
         }
-        let (mut block, mut checksum) = (vec![0; block_bytes(size, start)], [0; 4]);
+        let mut block = vec![0; block_bytes(size, start)];
+        let mut checksum = [0; 4];
         self.volume.read(path, start, &mut block)?;
         self.volume
             .read(path, size + 4 * block_index, &mut checksum)?;
@@ -493,7 +495,8 @@ mod tests {
     #[test]
     fn upload_is_sealed_and_read_back() {
         let (_directory, blobs) = blobs();
-        let (id, content) = (new_id(), content(BLOCK_BYTES + 7));
+        let id = new_id();
+        let content = content(BLOCK_BYTES + 7);
         assert_eq!(blobs.stat(id).unwrap(), BlobStat::default());
         assert_eq!(blobs.write(id, 5, b"gap").unwrap(), 0);
         assert_eq!(blobs.write(id, 0, &content[..100]).unwrap(), 100);
@@ -519,7 +522,8 @@ mod tests {
     fn any_corrupt_byte_is_detected_and_the_copy_can_be_replaced() {
         let volume = Arc::new(MemoryVolume::default());
         let blobs = Blobs::on_volume(volume.clone(), "/media".into());
-        let (id, content) = (new_id(), content(10));
+        let id = new_id();
+        let content = content(10);
         for offset in 0..10 + 4 + TRAILER_BYTES {
             blobs.write(id, 0, &content).unwrap();
             let digest = blobs.seal(id, 10).unwrap();
@@ -537,7 +541,8 @@ mod tests {
     #[test]
     fn first_file_survives_a_power_failure() {
         let volume = Arc::new(MemoryVolume::default());
-        let (blobs, id) = (Blobs::on_volume(volume.clone(), "/media".into()), new_id());
+        let blobs = Blobs::on_volume(volume.clone(), "/media".into());
+        let id = new_id();
         blobs.write(id, 0, b"photo").unwrap();
         blobs.seal(id, 5).unwrap();
         let blobs = Blobs::on_volume(Arc::new(volume.crash()), "/media".into());

@@ -156,10 +156,8 @@ impl Health {
             None
         };
         let disk_warning = disk_warning.map(str::to_owned);
-        let (by_subject, rebuild) = (
-            self.warnings_by_subject.lock(),
-            self.rebuild_progress.lock(),
-        );
+        let by_subject = self.warnings_by_subject.lock();
+        let rebuild = self.rebuild_progress.lock();
         let warnings = disk_warning
             .iter()
             .chain(by_subject.values())

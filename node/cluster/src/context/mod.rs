@@ -121,7 +121,8 @@ impl NodeContext {
     /// # Errors
     /// Returns a message for the operator if the level is not supported.
     pub fn check_feature_level(&self, active_level: u32) -> Result<(), String> {
-        let (min, max) = (self.record.feature_level_min, self.record.feature_level_max);
+        let min = self.record.feature_level_min;
+        let max = self.record.feature_level_max;
         versions::check_active_level(active_level, min, max)
     }
 

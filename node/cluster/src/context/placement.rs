@@ -72,7 +72,8 @@ impl Placement {
                 .collect::<Result<Vec<_>, InvalidId>>()?;
             replicas.insert(ShardId(shard.shard), shard_replicas);
         }
-        let (mut nodes, mut node_states) = (BTreeMap::new(), BTreeMap::new());
+        let mut nodes = BTreeMap::new();
+        let mut node_states = BTreeMap::new();
         for member in &state.nodes {
             let record = member.record.clone().unwrap_or_default();
             let id = NodeId::parse(&record.id)?;
@@ -112,8 +113,8 @@ impl Placement {
         self.replicas.get(&shard).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the nodes that host a shard. A child that is not in the placement yet is on the nodes
-    /// of its parent.
+    /// Returns the nodes that host a shard. A child that is not in the placement yet is on the
+    /// nodes of its parent.
     pub fn hosts(&self, shard: ShardId) -> impl ExactSizeIterator<Item = NodeId> + Clone {
         let replicas = self.replicas(shard.or_ancestor(self.shards));
         replicas.iter().map(|(_, node)| *node)

@@ -238,7 +238,8 @@ impl Controller {
 
     /// Returns this node and the nodes that it probes.
     fn watched_nodes(&self) -> BTreeSet<NodeId> {
-        let (placement, health) = (self.router.placement(), &self.router.replicas.peer_health);
+        let placement = self.router.placement();
+        let health = &self.router.replicas.peer_health;
         let nodes = placement.nodes().keys().copied();
         nodes
             .filter(|node| *node == self.context.node_id || health.is_watched(*node))
@@ -362,7 +363,8 @@ impl Controller {
             if !replica.is_serving() {
                 continue;
             }
-            let (shard, should_step_down) = (replica.shard(), self.should_step_down(&replica));
+            let shard = replica.shard();
+            let should_step_down = self.should_step_down(&replica);
             // The retry delay does not apply to a leader that must step down: it is rejecting
             // messages, so a transfer would not stall any proposals.
             if !should_step_down
@@ -450,7 +452,8 @@ fn watched_peers(placement: &Placement, local: NodeId, watches_all: bool) -> BTr
 
 /// Transfers leadership of every shard that this node leads to other nodes. Called before shutdown.
 pub async fn transfer_all_leaders(router: &Router) {
-    let (local_node, peers) = (router.context.node_id, &*router.peers);
+    let local_node = router.context.node_id;
+    let peers = &*router.peers;
     let placement = router.placement();
     let transfers = router.replicas.all().into_iter().map(|replica| {
         let placement = Arc::clone(&placement);

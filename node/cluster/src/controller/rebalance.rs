@@ -41,7 +41,8 @@ impl ClusterView {
     /// Builds the view from this node's placement and the health of its peers.
     #[must_use]
     pub fn new(router: &Router) -> Self {
-        let (context, peer_health) = (&router.context, &router.replicas.peer_health);
+        let context = &router.context;
+        let peer_health = &router.replicas.peer_health;
         let mut view = Self::from_placement(&router.placement(), |node| {
             if node == context.node_id {
                 !context.health.disk_low() && !context.health.is_stopping()
@@ -203,7 +204,8 @@ impl Rebalancer {
                 continue;
             }
             if let Some(start) = start_command(placement, &planned_move, reason) {
-                let (shard, node) = (planned_move.shard, planned_move.to);
+                let shard = planned_move.shard;
+                let node = planned_move.to;
                 self.submit_change(command::Command::StartMove(start))
                     .await?;
                 tracing::info!(%shard, %node, ?reason, "replica move started");

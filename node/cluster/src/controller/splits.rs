@@ -160,7 +160,8 @@ async fn check_ready(
     parent: &Replica,
 ) -> Result<Vec<(ReplicaId, NodeId)>, String> {
     parent.group().refresh_responsiveness().await;
-    let (placement, state) = (router.placement(), parent.group().state().current());
+    let placement = router.placement();
+    let state = parent.group().state().current();
     let placed = placement.replicas(parent.shard());
     let is_settled = !state.is_joint
         && placement.move_of(parent.shard()).is_none()

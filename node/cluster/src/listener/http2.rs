@@ -56,7 +56,8 @@ impl Http2Server {
 
     /// Accepts connections until shutdown begins, and returns once all of them have closed.
     pub async fn serve(self: Arc<Self>, listener: Listener) {
-        let (connections, stopped) = (TaskTracker::new(), self.stopping.clone());
+        let connections = TaskTracker::new();
+        let stopped = self.stopping.clone();
         let serve = move |stream, permit| Arc::clone(&self).serve_connection(stream, permit);
         listener.accept(connections.clone(), stopped, serve).await;
         connections.close();

@@ -340,7 +340,8 @@ impl Listener {
                 tasks.spawn(serve(stream, Arc::new(permit)))
             }
             Forwarding::ProxyProtocol => {
-                let (serve, stopped) = (Arc::clone(serve), stopped.clone());
+                let serve = Arc::clone(serve);
+                let stopped = stopped.clone();
                 // Read the header inside the task, so that a slow header does not delay other
                 // connections and counts toward the first request timeout.
                 tasks.spawn(async move {
@@ -436,7 +437,8 @@ impl Admission {
 
     fn log_overflow(&self, closed: Option<u64>) {
         if let Some(closed) = closed {
-            let (port, connections_max) = (self.port, self.limits.connections_max);
+            let port = self.port;
+            let connections_max = self.limits.connections_max;
             tracing::warn!(
                 port,
                 connections_max,

@@ -140,7 +140,8 @@ async fn connection_is_evictable_after_last_pin_is_dropped() {
         is_evictable(),
         "a login alone should not pin the connection"
     );
-    let (first, second) = (connection.pin(), connection.pin());
+    let first = connection.pin();
+    let second = connection.pin();
     drop(first);
     assert!(!is_evictable());
     drop(second);
@@ -194,7 +195,8 @@ async fn unauthenticated_requests_are_limited_in_time_and_size() {
         );
         status
     };
-    let (short_delay, late) = (Duration::from_secs(20), Duration::from_secs(40));
+    let short_delay = Duration::from_secs(20);
+    let late = Duration::from_secs(40);
     assert_eq!(
         send_request("/stranger", 6, short_delay).await,
         StatusCode::OK
@@ -285,7 +287,8 @@ async fn trusted_proxy_reports_client_address() {
 
 #[tokio::test]
 async fn accepts_only_configured_header_from_trusted_proxy() {
-    let (tcp, http) = (Forwarding::ProxyProtocol, Forwarding::XForwardedFor);
+    let tcp = Forwarding::ProxyProtocol;
+    let http = Forwarding::XForwardedFor;
     for (trusted, forwarding, parts, expected) in [
         ("10.0.0.0/8", tcp, &[&b""[..]][..], Some("127.0.0.1")),
         ("10.0.0.0/8", tcp, &[PROXY_V1], None),

@@ -29,11 +29,9 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
             "the frame is larger than estimated"
         );
     }
-    let (node, limits, closed) = (
-        NodeId::default(),
-        LinkLimits::default(),
-        CancellationToken::new(),
-    );
+    let node = NodeId::default();
+    let limits = LinkLimits::default();
+    let closed = CancellationToken::new();
     let (caller, _calls) = Caller::new(node, &limits, closed.clone());
     // Bounded by the number of messages in the frame.
     let (pushes, _push_receiver) = futures::channel::mpsc::unbounded();

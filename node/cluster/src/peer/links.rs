@@ -303,7 +303,8 @@ impl Inner {
             return self.dial.dial(node, lane, frames).await;
         }
         let service = self.local_service.get().ok_or(DialError::UnknownAddress)?;
-        let (link, closed) = (LinkId::loopback(lane), self.shutdown.child_token());
+        let link = LinkId::loopback(lane);
+        let closed = self.shutdown.child_token();
         let (callee, responses) =
             Callee::new(node, lane, link, Arc::clone(service), &self.limits, closed);
         tokio::spawn(callee.run(frames));
@@ -359,7 +360,8 @@ impl Redialer {
                     self.set_unreachable(true);
                     // Log only the first failure in a row.
                     if self.publish(None).is_some() {
-                        let (node, lane) = (self.node, self.lane.as_str());
+                        let node = self.node;
+                        let lane = self.lane.as_str();
                         tracing::warn!(%node, lane, %error, "failed to open a peer link");
                     }
                 }

@@ -342,7 +342,8 @@ async fn slow_call_times_out_without_blocking_others() {
         () = fast_calls => {}
     }
 
-    let (timeout, started) = (Duration::from_millis(300), Instant::now());
+    let timeout = Duration::from_millis(300);
+    let started = Instant::now();
     assert_eq!(slow_call(timeout).await, Err(Error::TimedOut(node(2))));
     assert!(started.elapsed() >= timeout);
     server.stop().await;
@@ -558,7 +559,8 @@ async fn handles_introductions_before_serving() {
     let task = tokio::spawn(server.clone().run(listener, cluster_tls(2).server));
 
     let address_text = address.to_string();
-    let (tls, introduction) = (cluster_tls(1).client, Introduction::default());
+    let tls = cluster_tls(1).client;
+    let introduction = Introduction::default();
     let introduction = Introduction {
         shards: 32,
         ..introduction

@@ -31,7 +31,8 @@ pub fn raft_value(bytes: &[u8]) {
 /// Returns valid inputs for [`raft_value`].
 #[must_use]
 pub fn raft_values() -> Vec<Vec<u8>> {
-    let (entries, vote) = (entries(), Vote::new_committed(3, 1));
+    let entries = entries();
+    let vote = Vote::new_committed(3, 1);
     let progress = Progress {
         applied: Some(log_id(9)),
         membership: StoredMembership::new(Some(log_id(2)), membership()),
@@ -73,7 +74,8 @@ pub fn raft_message(bytes: &[u8]) {
 /// Returns valid inputs for [`raft_message`].
 #[must_use]
 pub fn raft_messages() -> Vec<Vec<u8>> {
-    let (vote, last_log_id) = (Vote::new(3, 1), Some(log_id(9)));
+    let vote = Vote::new(3, 1);
+    let last_log_id = Some(log_id(9));
     let append = AppendRequest {
         vote,
         prev_log_id: last_log_id,

@@ -63,7 +63,8 @@ pub struct Survivor {
 /// # Errors
 /// Same as [`RaftGroup::open`](super::RaftGroup::open). The old replica is left unchanged.
 pub async fn recover(survivor: Survivor) -> Result<(), Error> {
-    let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
+    let store = survivor.store.clone();
+    let syncer = survivor.syncer.clone();
     // Opening the generations removes any leftovers of an earlier, incomplete recovery.
     let old_generations = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
     let applied = old_generations.progress()?.applied;
@@ -219,7 +220,8 @@ impl Import {
     /// # Errors
     /// Fails if the store cannot be written.
     pub fn discard(store: &dyn Store, replica: ReplicaId) -> Result<(), Error> {
-        let (state, mut batch) = (replica_state_range(replica), Batch::default());
+        let state = replica_state_range(replica);
+        let mut batch = Batch::default();
         if store.scan(Column::State, state.clone()).next().is_some() {
             batch.delete_range(Column::State, state);
             batch.delete_range(Column::Log, replica_log_range(replica));

@@ -94,8 +94,8 @@ impl Timing {
         Duration::from_secs(1).max(self.heartbeat * 5)
     }
 
-    /// Time without activity after which a group quiesces. By then, a core heartbeat has carried the
-    /// last commit index to the followers.
+    /// Time without activity after which a group quiesces. By then, a core heartbeat has carried
+    /// the last commit index to the followers.
     pub(super) fn idle_time(&self) -> Duration {
         self.core_heartbeat_interval() * 3
     }

@@ -84,7 +84,8 @@ impl CleanupMarks {
         })
     }
 
-    /// Forgets the marks of an entry that has been applied or has failed, unless they have advanced.
+    /// Forgets the marks of an entry that has been applied or has failed, unless they have
+    /// advanced.
     pub(super) fn finish(&self, cleanup: Cleanup) {
         let mut marks = self.0.lock();
         for ack in cleanup.receipt_acks {
@@ -107,7 +108,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn every_mark_reaches_an_entry_even_if_it_advances_meanwhile() {
-        let (marks, devices) = (CleanupMarks::default(), 3 * ENTRY_MARKS_MAX as u32);
+        let marks = CleanupMarks::default();
+        let devices = 3 * ENTRY_MARKS_MAX as u32;
         (0..devices).for_each(|device| marks.ack_receipts("bob", device, 1));
         assert!(!marks.is_overdue());
         let mut applied = BTreeMap::new();

@@ -85,7 +85,8 @@ impl Replicas {
     /// Starts consistency checks for the shards that this node leads, and takes part in the checks
     /// of all shards that it hosts. Never returns.
     pub async fn run_consistency_checks(self: Arc<Self>) {
-        let (throttle, mut last_turn) = (Arc::new(ByteThrottle::new(1)), None);
+        let throttle = Arc::new(ByteThrottle::new(1));
+        let mut last_turn = None;
         loop {
             sleep(POLL_INTERVAL).await;
             let settings = self.context.settings();
@@ -109,7 +110,8 @@ impl Replicas {
             }
             for replica in self.all() {
                 if let Some(export) = replica.group.take_check_snapshot() {
-                    let (replicas, throttle) = (Arc::clone(&self), Arc::clone(&throttle));
+                    let replicas = Arc::clone(&self);
+                    let throttle = Arc::clone(&throttle);
                     self.context.spawn(async move {
                         let check = replicas.run_check(&replica, export, &throttle);
                         replica.stop.run_until_cancelled(check).await;
@@ -146,7 +148,8 @@ impl Replicas {
     }
 
     async fn run_check(&self, replica: &Replica, export: Export, throttle: &ByteThrottle) {
-        let (deadline, prefix) = (export.expires_at(), export.prefix());
+        let deadline = export.expires_at();
+        let prefix = export.prefix();
         let verdict = match replica.compute_checksum(export, throttle).await {
             Some(local_checksum) => {
                 self.compare_with_peers(replica, local_checksum, deadline)
@@ -224,7 +227,8 @@ impl Replicas {
     /// Whether it is safe to replace an outvoted replica. During an upgrade, the other replicas may
     /// all run a version with the same bug, and a new replica is merely a copy of the leader.
     fn can_replace(&self, replica: &Replica) -> bool {
-        let (placement, local_record) = (self.context.placement(), &self.context.record);
+        let placement = self.context.placement();
+        let local_record = &self.context.record;
         let members = replica.group.state().current().members;
         let has_same_version = members.values().all(|node| {
             let other = placement.nodes().get(node);
@@ -246,7 +250,8 @@ impl Replica {
         throttle: &ByteThrottle,
     ) -> Option<Checksum> {
         let _guard = self.checksums.scan_lock.try_lock().ok()?;
-        let (started_at, expires_at) = (Instant::now(), export.expires_at());
+        let started_at = Instant::now();
+        let expires_at = export.expires_at();
         // If the state is too large to scan at the limited rate, scan it at full speed during the
         // second half of the snapshot's lifetime.
         let unthrottled_from = started_at + expires_at.saturating_duration_since(started_at) / 2;

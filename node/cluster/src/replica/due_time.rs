@@ -15,8 +15,8 @@ pub(super) struct DueTime {
 }
 
 impl DueTime {
-    /// Whether the task may have work. `first_due_ms` returns the earliest time at which it has work
-    /// in the current state, or `None` if it has none.
+    /// Whether the task may have work. `first_due_ms` returns the earliest time at which it has
+    /// work in the current state, or `None` if it has none.
     pub(super) fn may_be_due(
         &mut self,
         replica: &Replica,

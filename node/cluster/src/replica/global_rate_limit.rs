@@ -26,7 +26,8 @@ impl Replica {
         if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
         }
-        let (view, now_ms) = (self.view(), self.clock.now_ms());
+        let view = self.view();
+        let now_ms = self.clock.now_ms();
         let state = authorized_queries::lookups(&reader(&view), &self.secret, request, now_ms);
         state.map_err(|error| self.handle_read_error(error))
     }

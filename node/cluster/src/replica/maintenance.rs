@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// interval is short because a new leader must apply its deferred entries before it can serve
 /// requests.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
-/// Interval between checks for a day that has left the dedup window. Such a day starts a sweep, which
-/// then advances by one command per round. Like the window, it is measured in shard time.
+/// Interval between checks for a day that has left the dedup window. Such a day starts a sweep,
+/// which then advances by one command per round. Like the window, it is measured in shard time.
 const SWEEP_INTERVAL_MS: u64 = 600_000;
 /// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
@@ -48,8 +48,8 @@ async fn catch_up(replica: &Replica) {
 /// Returns a ticker whose phase depends on the replica's id. Applying the deferred entries of
 /// several replicas simultaneously, on one node or in one shard, would cause a latency spike.
 ///
-/// All tickers on a node fire on a common grid, so that the number of wakeups does not grow with the
-/// number of replicas.
+/// All tickers on a node fire on a common grid, so that the number of wakeups does not grow with
+/// the number of replicas.
 pub(super) fn staggered_ticker(replica: &Replica, period: Duration) -> Interval {
     /// Multiples of the golden ratio are evenly spread (Knuth, TAOCP vol. 3, section 6.4).
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -65,7 +65,8 @@ pub(super) fn staggered_ticker(replica: &Replica, period: Duration) -> Interval 
 
 async fn run_leader_tasks(replica: &Replica) {
     let mut ticker = staggered_ticker(replica, POLL_INTERVAL);
-    let (mut next_sweep_ms, mut due_time) = (0, DueTime::default());
+    let mut next_sweep_ms = 0;
+    let mut due_time = DueTime::default();
     loop {
         replica.wait_until_leader().await;
         tokio::select! {

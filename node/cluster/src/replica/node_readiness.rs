@@ -105,8 +105,10 @@ impl Replicas {
 fn check_replica_ready(replica: &Replica) -> Result<(), String> {
     /// Maximum number of entries by which a ready replica may lag.
     const LAG_MAX: u64 = 1_000;
-    let (shard, group) = (replica.shard(), replica.group());
-    let (lag, snapshot_progress) = (group.lag_entries(), group.incoming_snapshot());
+    let shard = replica.shard();
+    let group = replica.group();
+    let lag = group.lag_entries();
+    let snapshot_progress = group.incoming_snapshot();
     let state = group.state().current();
     let reason = if let Some(failure) = &state.failure {
         format!("the replica of shard {shard} has failed: {failure:?}")

@@ -327,8 +327,10 @@ impl ProposerTask {
     }
 
     fn next_batch(&mut self) -> (Vec<Proposal>, Vec<oneshot::Sender<Result<Outcome, Error>>>) {
-        let (mut items, mut bytes) = (0, 0);
-        let (mut proposals, mut replies) = (Vec::new(), Vec::new());
+        let mut items = 0;
+        let mut bytes = 0;
+        let mut proposals = Vec::new();
+        let mut replies = Vec::new();
         while let Some(command) = self.buffered.front() {
             items += command.proposal.items as usize;
             bytes += command.bytes();
@@ -360,7 +362,8 @@ impl ProposerTask {
     /// Encodes the proposals as one log entry, and also returns the marks that it carries.
     fn encode_entry(&self, proposals: Vec<Proposal>) -> (Bytes, Cleanup) {
         let levels = proposals.iter().map(|proposal| proposal.feature_level);
-        let (time, rules) = (self.clock.now(), (self.rules)());
+        let time = self.clock.now();
+        let rules = (self.rules)();
         let batch = EncodedBatch {
             time_ms: time.shard_ms,
             time_ahead_ms: time.ahead_ms,

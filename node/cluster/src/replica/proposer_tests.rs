@@ -237,7 +237,8 @@ async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
     );
     assert_eq!(last_log_index(&group), start_index + 1);
 
-    let (start_index, started) = (last_log_index(&group), Instant::now());
+    let start_index = last_log_index(&group);
+    let started = Instant::now();
     let lingering = proposer.propose(encode_lingering(ack()));
     let urgent = async {
         tokio::time::sleep(Linger::DELAY / 5).await;

@@ -100,7 +100,8 @@ impl PushScanner {
             Some(scan) if scan.start_at <= Instant::now() => scan.after.clone(),
             _ => return Ok(()),
         };
-        let (view, now_ms) = (replica.view(), replica.clock.now_ms());
+        let view = replica.view();
+        let now_ms = replica.clock.now_ms();
         let reader = reader(&view);
         let on_error = |error| replica.handle_read_error(error);
         let queues = reader
@@ -131,7 +132,8 @@ fn filter_needing_push(
     replica: &Replica,
     devices: Vec<DeviceRef>,
 ) -> Result<Vec<DeviceRef>, Error> {
-    let (view, now_ms) = (replica.view(), replica.clock.now_ms());
+    let view = replica.view();
+    let now_ms = replica.clock.now_ms();
     let reader = reader(&view);
     let mut targets = Vec::new();
     for device in devices {

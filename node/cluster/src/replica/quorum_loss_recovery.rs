@@ -233,7 +233,8 @@ impl Replicas {
                 .filter(|(_, actual)| *actual == expected)
                 .count()
         };
-        let (running, missing) = (count(VoterStatus::Running), count(VoterStatus::Missing));
+        let running = count(VoterStatus::Running);
+        let missing = count(VoterStatus::Missing);
         if 2 * running > state.voters.len() {
             Err(
                 "a majority of the shard's replicas is up, so the shard does not need recovery"

@@ -271,7 +271,8 @@ impl Replica {
                 return;
             }
             if row.is_in_bucket {
-                let (size, digest) = (row.size, row.digest);
+                let size = row.size;
+                let digest = row.digest;
                 found.in_bucket.insert(
                     id,
                     Media {
@@ -351,7 +352,8 @@ impl Replica {
         }
         let event = request.event.as_ref();
         let (to, from) = event.map_or(("", ""), |event| (&event.to, &event.from));
-        let (to, from) = (parse_user(to)?, parse_user(from)?);
+        let to = parse_user(to)?;
+        let from = parse_user(from)?;
         let allowed_request = authorized_queries::filter_ephemeral(
             &reader(&self.view()),
             &to,

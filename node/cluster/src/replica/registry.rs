@@ -73,8 +73,8 @@ pub struct Replicas {
     pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
     /// The same replicas as `by_shard`.
     by_id: RwLock<BTreeMap<ReplicaId, Arc<Replica>>>,
-    /// The last observed state generation and shard count of each replica. A new generation with the
-    /// same count means that a snapshot was installed.
+    /// The last observed state generation and shard count of each replica. A new generation with
+    /// the same count means that a snapshot was installed.
     pub(super) generations: Mutex<BTreeMap<ReplicaId, (u32, u32)>>,
     /// Shard recoveries that are in progress, or whose failure has not been reported to a caller
     /// yet.
@@ -181,7 +181,8 @@ impl Replicas {
         local: &LocalReplica,
         members: Option<BTreeMap<ReplicaId, NodeId>>,
     ) -> Result<Arc<Replica>, storage::Error> {
-        let (shard, id) = (ShardId(local.shard), ReplicaId(local.replica));
+        let shard = ShardId(local.shard);
+        let id = ReplicaId(local.replica);
         let config = &self.context.config;
         let weak_self = Arc::downgrade(self);
         let group = RaftGroup::open(GroupConfig {
@@ -407,8 +408,8 @@ impl Replicas {
         let peer_health = Arc::clone(&self.peer_health);
         let leader_info = group.leader_info();
         ShardClock::new(Arc::clone(&self.context.wall_clock), move |wall_ms| {
-            // Only a leader is sure to be one of the voters. Any other replica could confirm its own
-            // wrong clock, and use that time in its first proposal after an election.
+            // Only a leader is sure to be one of the voters. Any other replica could confirm its
+            // own wrong clock, and use that time in its first proposal after an election.
             let (role, nodes) = {
                 let leader_info = leader_info.borrow();
                 (leader_info.role, leader_info.voting_nodes())
@@ -457,7 +458,9 @@ impl Replicas {
 /// Returns the limits that a leader with these settings writes into its batches.
 #[must_use]
 pub fn limits(config: &Config) -> Limits {
-    let (queue, sms, session) = (&config.queue, &config.sms, &config.session);
+    let queue = &config.queue;
+    let sms = &config.sms;
+    let session = &config.session;
     Limits {
         queue_entries_max: queue.entries_max,
         queue_bytes_max: queue.bytes_max,

@@ -64,7 +64,8 @@ impl Replicas {
         &self,
         request: PrepareSplit,
     ) -> Result<PrepareSplitResponse, Error> {
-        let (child, started_at) = (ShardId(request.child), Instant::now());
+        let child = ShardId(request.child);
+        let started_at = Instant::now();
         let replica = self.by_id(ReplicaId(request.replica));
         let replica = replica.filter(|replica| child.parent() == Some(replica.shard()));
         let replica = replica.ok_or(Error::NoReplica)?;
@@ -116,7 +117,8 @@ impl Replicas {
 
     /// Opens a replica that a split has created, unless it has since been replaced.
     pub(super) fn open_child(self: &Arc<Self>, row: LocalReplica) {
-        let (shard, id) = (ShardId(row.shard), ReplicaId(row.replica));
+        let shard = ShardId(row.shard);
+        let id = ReplicaId(row.replica);
         if !self.context.placement().needs_replica(shard, id) {
             return;
         }

@@ -65,7 +65,8 @@ impl Fixture {
     }
 
     async fn prepare(&self) {
-        let (replica, child) = (PARENT.0, self.child.0);
+        let replica = PARENT.0;
+        let child = self.child.0;
         let response = self.replicas.prepare_split(PrepareSplit { replica, child });
         assert!(response.await.unwrap().is_complete);
     }

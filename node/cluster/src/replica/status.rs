@@ -80,7 +80,8 @@ impl Replicas {
                 continue;
             }
             let state = replica.group().state().current();
-            let (generation, shards) = (state.generation, replica.view().shards());
+            let generation = state.generation;
+            let shards = replica.view().shards();
             let previous = self
                 .generations
                 .lock()
@@ -159,12 +160,14 @@ pub(super) fn record_effect_metrics(effects: &Effects) {
 }
 
 fn update_group_gauges(replica: &Replica, state: &State, placed_replicas: usize) {
-    let (shard, group) = (replica.shard(), replica.group());
+    let shard = replica.shard();
+    let group = replica.group();
     let role = reported_role(replica, state);
     // While the lag is unknown, report the number of unapplied entries in the replica's own log.
     // The node is not ready until the lag is known.
     let lag = group.lag_entries().unwrap_or_else(|| {
-        let (last, applied) = (state.last_log, state.last_applied);
+        let last = state.last_log;
+        let applied = state.last_applied;
         last.unwrap_or_default()
             .saturating_sub(applied.unwrap_or_default())
     });

@@ -31,7 +31,8 @@ type DispatchTimes = BTreeMap<(u64, u64), Instant>;
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
     let mut ticker = staggered_ticker(replica, POLL_INTERVAL);
-    let (mut dispatched, mut after) = (DispatchTimes::new(), None);
+    let mut dispatched = DispatchTimes::new();
+    let mut after = None;
     let mut due_time = DueTime::default();
     loop {
         replica.wait_until_leader().await;

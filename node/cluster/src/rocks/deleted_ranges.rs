@@ -83,7 +83,8 @@ impl DeletedRanges {
             return None;
         }
         let writes = self.writes.read();
-        let (mut pending, mut rows) = (self.pending.lock(), Batch::default());
+        let mut pending = self.pending.lock();
+        let mut rows = Batch::default();
         pending.next_snapshot = next_snapshot();
         for op in &batch.0 {
             match op {
@@ -136,7 +137,8 @@ impl DeletedRanges {
         write: impl FnOnce(Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let _pause = self.pause();
-        let (pending, mut batch) = (self.pending.lock(), Batch::default());
+        let pending = self.pending.lock();
+        let mut batch = Batch::default();
         for section in purged.sections.keys() {
             if !pending.sections.contains_key(section) {
                 batch.delete(Column::Node, row_key(section));
@@ -169,7 +171,8 @@ impl RangeSet {
     }
 
     fn add(&mut self, column: Column, keys: Range<Bytes>, series: Option<Bytes>, rows: &mut Batch) {
-        let (section, is_single_delete) = (keys::section_of(column, &keys), series.is_some());
+        let section = keys::section_of(column, &keys);
+        let is_single_delete = series.is_some();
         let position = match column {
             Column::State => series.unwrap_or_else(|| keys.start.clone()),
             // A log is purged in many adjacent steps.
@@ -256,7 +259,8 @@ mod tests {
     /// which are most of a large store.
     #[test]
     fn coarser_ranges_cover_all_deletions_but_no_other_kinds() {
-        let (tracker, store) = (DeletedRanges::default(), MemoryStore::new());
+        let tracker = DeletedRanges::default();
+        let store = MemoryStore::new();
         let users = 0..RANGES_MAX * 2;
         for user in users.clone() {
             delete(&tracker, &store, user);
@@ -278,7 +282,8 @@ mod tests {
 
     #[test]
     fn deletion_during_purge_stays_tracked() {
-        let (tracker, store) = (DeletedRanges::default(), MemoryStore::new());
+        let tracker = DeletedRanges::default();
+        let store = MemoryStore::new();
         for user in [0, 1] {
             delete(&tracker, &store, user);
         }

@@ -22,8 +22,8 @@ pub struct Options {
     pub wal_bytes_max: u64,
     /// Maximum number of open table files.
     pub open_files_max: i32,
-    /// Target size of a table file in L1. It doubles with each level, so that a large store does not
-    /// need too many files. Removing one deleted row rewrites at least this much.
+    /// Target size of a table file in L1. It doubles with each level, so that a large store does
+    /// not need too many files. Removing one deleted row rewrites at least this much.
     pub table_file_bytes: u64,
     /// Size of L1, the first fully sorted level. Each purge rewrites at least this much.
     pub first_level_bytes: u64,
@@ -164,7 +164,8 @@ fn column_options(cache: &Cache, write_buffer_bytes: usize) -> rocksdb::Options 
     // used a sixth of the CPU under load, half of that for compression. L0 and L1 are uncompressed,
     // because they are small and often rewritten, and compression accounts for half the cost of
     // writing them.
-    let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
+    let none = DBCompressionType::None;
+    let lz4 = DBCompressionType::Lz4;
     options.set_compression_per_level(&[none, none, lz4]);
     // Most lookups are for ids and pairs that do not exist. The memtable filter lets these lookups
     // avoid searching a skip list of long keys.

@@ -243,7 +243,8 @@ fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
     // Unless forced, RocksDB skips the bottommost level, which holds the old rows.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     options.set_exclusive_manual_compaction(false);
-    let (start, last) = (&range.start[..], last_before(&range.end));
+    let start = &range.start[..];
+    let last = last_before(&range.end);
     let family = engine.family(column);
     engine
         .db

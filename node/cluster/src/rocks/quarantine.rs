@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn corrupt_store_fails_to_open_until_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, destination) = (dir.path().join("store"), dir.path().join("aside"));
+        let store = dir.path().join("store");
+        let destination = dir.path().join("aside");
         drop(RocksStore::open(&store, &Options::default()).unwrap());
         mark_corrupt(&store, "detected by a compaction");
         for _ in 0..2 {
@@ -88,7 +89,8 @@ mod tests {
     #[test]
     fn store_in_use_is_not_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, destination) = (dir.path().join("store"), dir.path().join("aside"));
+        let path = dir.path().join("store");
+        let destination = dir.path().join("aside");
         let _store = RocksStore::open(&path, &Options::default()).unwrap();
         let error = move_aside(&path, &destination).err().unwrap();
         assert!(matches!(error, OpenError::InUse(_)), "{error}");

@@ -702,7 +702,8 @@ fn purge_of_any_deletions_is_complete_and_rewrites_files_about_once() {
             _ => {}
         }
         // A snapshot makes flushes keep deleted rows next to their tombstones.
-        let (snapshot, mut removed) = (store.snapshot(), Bodies(BTreeMap::new()));
+        let snapshot = store.snapshot();
+        let mut removed = Bodies(BTreeMap::new());
         let share = rng.random_range(0.01..0.5);
         for index in 0..ROWS {
             if !rng.random_bool(share) {

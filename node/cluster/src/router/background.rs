@@ -35,7 +35,8 @@ impl Background {
 
     /// Returns the time of the next tick. On an idle node, that is now.
     pub fn next_tick(&self) -> Instant {
-        let (mut tick, now) = (self.tick.lock(), Instant::now());
+        let mut tick = self.tick.lock();
+        let now = Instant::now();
         let next = match *tick {
             Some(upcoming) if upcoming >= now => upcoming,
             Some(previous) => now.max(previous + TICK_INTERVAL),

@@ -1,9 +1,9 @@
 //! Spreads the deliveries of large groups over time.
 //!
 //! A message to a large group creates a row for every shard at once. If all of them were forwarded
-//! together, the resulting deliveries, acks and receipts would queue ahead of other users' messages.
-//! The pacer smooths such bursts, but does not limit throughput: under sustained load, the excess is
-//! forwarded without delay.
+//! together, the resulting deliveries, acks and receipts would queue ahead of other users'
+//! messages. The pacer smooths such bursts, but does not limit throughput: under sustained load,
+//! the excess is forwarded without delay.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use roost_proto::storage::{GroupMessage, Inbound, InboundItem};
 use roost_proto::v1::Cursor;
 use tokio::time::Instant;
 
-/// Time allowed for one delivery on a node with one CPU. This is about twice the cost of a delivery,
-/// so that a burst leaves half of the CPU time for other work.
+/// Time allowed for one delivery on a node with one CPU. This is about twice the cost of a
+/// delivery, so that a burst leaves half of the CPU time for other work.
 const DELIVERY_TIME: Duration = Duration::from_micros(600);
 /// Number of group deliveries from which a row is paced.
 const BURST_DELIVERIES: u32 = 16;
@@ -64,7 +64,8 @@ impl FanOutPacer {
 
     /// Returns the delay for these deliveries, or `None` if it would be too long.
     fn reserve(&self, deliveries: u32) -> Option<Duration> {
-        let (mut usage, now) = (self.usage.lock(), Instant::now());
+        let mut usage = self.usage.lock();
+        let now = Instant::now();
         let delay = usage.outstanding(now);
         if delay > DELAY_MAX {
             return None;

@@ -96,7 +96,9 @@ pub fn problem(
     status: Option<&StatusResponse>,
 ) -> Option<Problem> {
     let state = placement.node_state(node);
-    let (mut has_duties, mut behind, mut missing) = (false, None, 0);
+    let mut has_duties = false;
+    let mut behind = None;
+    let mut missing = 0;
     for shard in placement.all_shards() {
         let replicas = placement.replicas(shard);
         let replica = replicas.iter().find(|(_, host)| *host == node);

@@ -130,7 +130,8 @@ pub(super) struct LeaderSearch<'a> {
 impl LeaderSearch<'_> {
     /// Returns the next node to try, or `None` if the shard has no replicas in the placement.
     pub(super) fn next_node(&mut self) -> Option<NodeId> {
-        let (attempts, redirect) = (self.attempts, self.redirect.take());
+        let attempts = self.attempts;
+        let redirect = self.redirect.take();
         self.attempts += 1;
         redirect.or_else(|| {
             let is_eligible =

@@ -291,8 +291,8 @@ impl Router {
                 // request is in flight counts as a leader change.
                 let leader_watch = self.leaders.watch_leader(shard, node);
                 async move {
-                    // Bounded by the flow-control windows in `request`: every push except the final one
-                    // requires a credit.
+                    // Bounded by the flow-control windows in `request`: every push except the final
+                    // one requires a credit.
                     let (sink, pushes) = mpsc::unbounded();
                     let (attachment_id, response) = self
                         .peers

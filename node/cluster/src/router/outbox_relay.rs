@@ -59,8 +59,10 @@ pub async fn run(router: Arc<Router>) {
         let Some(signal) = relays.start_or_wake(route) else {
             continue;
         };
-        let (router, relays) = (Arc::clone(&router), Arc::clone(&relays));
-        let (context, pacer) = (Arc::clone(&router.context), Arc::clone(&pacer));
+        let router = Arc::clone(&router);
+        let relays = Arc::clone(&relays);
+        let context = Arc::clone(&router.context);
+        let pacer = Arc::clone(&pacer);
         context.spawn(async move {
             loop {
                 if let Some(replica) = router.replicas.get(route.0) {

@@ -31,7 +31,8 @@ pub struct PeerService(pub Arc<Router>);
 
 impl Service for PeerService {
     fn call(&self, from: NodeId, request: Request) -> BoxFuture<'static, Response> {
-        let (router, context) = (&*self.0, &*self.0.context);
+        let router = &*self.0;
+        let context = &*self.0.context;
         let replicas = Arc::clone(&router.replicas);
         match request.request {
             Some(PeerRequest::Raft(raft)) => {

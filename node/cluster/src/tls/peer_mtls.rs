@@ -265,7 +265,8 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_different_token() {
-        let (cluster_tokens, other) = (tokens(["secret"]), tokens(["guess"]));
+        let cluster_tokens = tokens(["secret"]);
+        let other = tokens(["guess"]);
         let result = connect(&other, &cluster_tokens, Some(bob())).await;
         assert!(
             matches!(result, Err(TlsError::InvalidCertificate(_))),

@@ -244,7 +244,8 @@ async fn read_certified_key(chain_path: &Path, key_path: &Path) -> Result<Certif
         CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
     });
     let private_key = read_pem("private key", key_path, PrivateKeyDer::from_pem_slice);
-    let (certificates, private_key) = (certificates.await?, private_key.await?);
+    let certificates = certificates.await?;
+    let private_key = private_key.await?;
     let certified_key = CertifiedKey::from_der(certificates, private_key, &crypto_provider());
     certified_key.map_err(|source| Error::Certificate {
         path: chain_path.to_owned(),
@@ -304,7 +305,8 @@ mod tests {
     }
 
     async fn load(directory: &Path) -> Result<Arc<Certificate>, Error> {
-        let (chain_path, key_path) = (directory.join("tls.crt"), directory.join("tls.key"));
+        let chain_path = directory.join("tls.crt");
+        let key_path = directory.join("tls.key");
         Certificate::load(chain_path, key_path, &[]).await
     }
 

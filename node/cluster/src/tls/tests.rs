@@ -53,7 +53,8 @@ fn issue_certificate(
 
 /// Serves gRPC with the given certificate, but none of Roost's services.
 async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
-    let (chain, key) = (dir.join("tls.crt"), dir.join("tls.key"));
+    let chain = dir.join("tls.crt");
+    let key = dir.join("tls.key");
     fs::write(&chain, &files.certificate).expect("failed to write the file");
     fs::write(&key, &files.key).expect("failed to write the file");
     let certificate = Certificate::load(chain, key, &[])
@@ -138,7 +139,8 @@ async fn rejects_ca_file_without_certificates() {
 async fn handshake_takes_one_round_trip() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let files = SelfSigned::generate().expect("failed to generate a certificate");
-    let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+    let chain = dir.path().join("tls.crt");
+    let key = dir.path().join("tls.key");
     fs::write(&chain, &files.certificate).expect("failed to write the file");
     fs::write(&key, &files.key).expect("failed to write the file");
     let certificate = Certificate::load(chain, key, &[])

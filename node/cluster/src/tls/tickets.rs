@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn ticket_is_valid_on_any_node_today_and_tomorrow() {
-        let (issuer, other) = (ticketer(["a"]), ticketer(["a"]));
+        let issuer = ticketer(["a"]);
+        let other = ticketer(["a"]);
         let ticket = issuer
             .seal(100, &SESSION)
             .expect("failed to seal the ticket");
@@ -190,7 +191,8 @@ mod tests {
         tokens: &[Token],
     ) -> (Arc<Certificate>, Arc<ServerConfig>) {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-        let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+        let chain = dir.path().join("tls.crt");
+        let key = dir.path().join("tls.key");
         std::fs::write(&chain, &files.certificate).expect("failed to write the file");
         std::fs::write(&key, &files.key).expect("failed to write the file");
         let certificate = Certificate::load(chain, key, tokens)
@@ -235,7 +237,8 @@ mod tests {
     #[tokio::test]
     async fn client_resumes_session_on_another_node() {
         let files = SelfSigned::generate().expect("failed to generate a certificate");
-        let (cluster_tokens, other_tokens) = ([Token::from("a")], [Token::from("b")]);
+        let cluster_tokens = [Token::from("a")];
+        let other_tokens = [Token::from("b")];
         let (certificate, first) = listener_config(&files, &cluster_tokens).await;
         let (_, second) = listener_config(&files, &cluster_tokens).await;
         let (_, other_cluster) = listener_config(&files, &other_tokens).await;

@@ -216,7 +216,8 @@ impl Accounts {
         let users = users.iter().map(|user| UserId::parse(user));
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
         let query = |user| (self.router.shard_of(user), profile_query(identity, user));
-        let (caller, queries) = (identity.caller(), users.iter().map(query).collect());
+        let caller = identity.caller();
+        let queries = users.iter().map(query).collect();
         let admitted_queries = self.limiter.admit(&caller, queries).await?;
         let reads = users
             .iter()
@@ -226,7 +227,9 @@ impl Accounts {
             );
         let mut reads =
             stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILE_CONCURRENCY);
-        let (mut result, mut avatar_bytes, mut rejection) = (Profiles::default(), 0, None);
+        let mut result = Profiles::default();
+        let mut avatar_bytes = 0;
+        let mut rejection = None;
         while avatar_bytes < RESPONSE_AVATAR_BYTES_MAX
             && let Some((user, response)) = reads.next().await
         {

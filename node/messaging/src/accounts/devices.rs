@@ -214,7 +214,8 @@ impl Accounts {
                 "a registration lock must be 6 to 64 characters long",
             ));
         }
-        let (secret, user) = (self.secret(), identity.user.as_str());
+        let secret = self.secret();
+        let user = identity.user.as_str();
         let command = command::Command::SetRegistrationLock(SetRegistrationLock {
             user: identity.user.to_string(),
             by_device: identity.device,

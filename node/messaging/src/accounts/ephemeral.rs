@@ -96,10 +96,8 @@ impl Audience {
                 }
                 _ => None,
             };
-            let (visible_event, wants_presence) = (
-                visible_event.filter(|_| contact.is_subscriber),
-                wants_presence && contact.is_subscribed,
-            );
+            let visible_event = visible_event.filter(|_| contact.is_subscriber);
+            let wants_presence = wants_presence && contact.is_subscribed;
             let is_needed = visible_event.is_some() || wants_presence;
             is_needed.then_some((contact.user, visible_event, wants_presence))
         });

@@ -30,7 +30,9 @@ impl Accounts {
             user: user.to_string(),
             page_token,
         };
-        let (mut page, mut shard, mut position) = (UserExport::default(), 0, Bytes::new());
+        let mut page = UserExport::default();
+        let mut shard = 0;
+        let mut position = Bytes::new();
         if let [RESTRICTIONS, rest @ ..] = &page_token[..] {
             let (number, rest) = rest.split_first_chunk().ok_or(invalid("invalid cursor"))?;
             (shard, position) = (u32::from_be_bytes(*number), page_token.slice_ref(rest));

@@ -161,7 +161,8 @@ impl Accounts {
         topic: &str,
         text: String,
     ) -> Result<(), Error> {
-        let (user, item) = (actor.user.to_string(), actor.device.to_string());
+        let user = actor.user.to_string();
+        let item = actor.device.to_string();
         let topic = topic.to_owned();
         let command = if text.is_empty() {
             command::Command::Retract(Retract {
@@ -207,8 +208,10 @@ impl Accounts {
         event: PubsubEvent,
         access: Access,
     ) {
-        let (router, actor) = (Arc::clone(&self.router), actor.clone());
-        let (limiter, user) = (Arc::clone(&self.limiter), actor.user.clone());
+        let router = Arc::clone(&self.router);
+        let actor = actor.clone();
+        let limiter = Arc::clone(&self.limiter);
+        let user = actor.user.clone();
         let shutdown = router.context.shutdown.clone();
         let broadcast = async move {
             let Some(audience) = Audience::load(&router, &actor).await else {

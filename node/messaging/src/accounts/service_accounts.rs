@@ -36,7 +36,8 @@ impl Accounts {
         token: &str,
         scope: Scope,
     ) -> Result<Identity, Error> {
-        let (network, budget) = (self.client_network(connection), Budget::FailedLogins);
+        let network = self.client_network(connection);
+        let budget = Budget::FailedLogins;
         let caller = Caller::Network(network);
         let hash = Hash::of(token.as_bytes());
         let cache_key = hash.as_bytes().to_vec();

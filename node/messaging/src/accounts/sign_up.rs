@@ -52,7 +52,8 @@ impl Accounts {
             network: network.hash,
             call_id: rand::random(),
         });
-        let (caller, shard) = (Caller::Network(network), self.router.shard_of(&phone));
+        let caller = Caller::Network(network);
+        let shard = self.router.shard_of(&phone);
         let development_pin = match self.limiter.propose(caller, shard, command).await {
             Ok(outcome::Outcome::Pin(pin)) if self.sms.reveal_pins => {
                 let id = pin_request_id(&request.secret);

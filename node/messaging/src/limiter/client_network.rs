@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn tunnel_address_counts_as_embedded_ipv4_address() {
-        let (six_to_four, teredo) = ("2002:c000:201:7::1", "2001:0:1:2:3:4:3fff:fdfe");
+        let six_to_four = "2002:c000:201:7::1";
+        let teredo = "2001:0:1:2:3:4:3fff:fdfe";
         for address in [six_to_four, teredo, "64:ff9b::c000:201"] {
             assert_eq!(network(address), network("192.0.2.1"), "{address}");
         }

@@ -3,8 +3,8 @@
 //! All of a user's sessions share one rate limit. If the user has several devices, each device may
 //! use at most half of it. A message over the limit is rejected with a retryable `OVERLOADED` error
 //! and a retry delay. Each rejected message gets a different delay, so that the retries are
-//! staggered. Rejecting a message also takes CPU time, so a session stops reading for a while if its
-//! user keeps ignoring the delays.
+//! staggered. Rejecting a message also takes CPU time, so a session stops reading for a while if
+//! its user keeps ignoring the delays.
 //!
 //! The queue entries created by the fan-out of a user's group messages count against a second rate
 //! limit of the same size. Only the group's shard knows the number of entries, so they are charged
@@ -111,10 +111,11 @@ pub(crate) struct DeviceRate {
 }
 
 impl DeviceRate {
-    /// Records a rejected frame. Returns the time until which the session must not read, if its user
-    /// has caused too many rejections.
+    /// Records a rejected frame. Returns the time until which the session must not read, if its
+    /// user has caused too many rejections.
     pub(crate) fn record_rejection(&self) -> Option<Instant> {
-        let (mut state, now) = (self.user.state.lock(), Instant::now());
+        let mut state = self.user.state.lock();
+        let now = Instant::now();
         state.rejections.charge(now, REJECTION_COST);
         let pause = state.rejections.outstanding(now).saturating_sub(BURST);
         (pause >= READ_PAUSE_MIN).then(|| now + pause)
@@ -267,7 +268,8 @@ impl SendRates {
 
     /// Reports this node's usage to the leader of the user's shard.
     fn report_usage(&self, user: &Arc<UserRate>, usage: Duration, budget: Budget) {
-        let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
+        let router = Arc::clone(&self.router);
+        let user = Arc::clone(user);
         let shutdown = router.context.shutdown.clone();
         let charge = ChargeBudget {
             payer_hash: user.user_hash,
@@ -320,7 +322,8 @@ impl UserRate {
         cost: Duration,
         has_other_devices: bool,
     ) -> Result<Duration, Duration> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let state = &mut *state;
         let device_gcra = state.devices.entry(device).or_insert(Gcra(now));
         // A device may use only half of its user's rate, so it is charged double for each message.
@@ -339,7 +342,8 @@ impl UserRate {
 
     /// Whether a full burst is available, as if the user had never sent anything.
     fn is_replenished(&self) -> bool {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let meters = [&state.messages, &state.fan_out];
         meters
             .iter()
@@ -477,7 +481,8 @@ mod tests {
     /// charged.
     #[tokio::test(start_paused = true)]
     async fn concurrent_commands_overshoot_fan_out_rate_by_bounded_amount() {
-        let (rates, alice) = (rates(100, 0), user("alice"));
+        let rates = rates(100, 0);
+        let alice = user("alice");
         let command = async || {
             tokio::time::sleep(Duration::from_millis(5)).await;
             Ok(Outcome {

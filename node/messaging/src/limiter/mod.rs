@@ -112,8 +112,9 @@ impl Limiter {
         let costs = queries
             .iter()
             .map(|(_, query)| admission_policy::query_cost(query));
-        let (mut budgets, mut users_to_charge, mut users_to_check) =
-            (Vec::new(), Vec::new(), Vec::new());
+        let mut budgets = Vec::new();
+        let mut users_to_charge = Vec::new();
+        let mut users_to_check = Vec::new();
         let mut is_large = false;
         for cost in costs {
             is_large |= cost.is_large;
@@ -193,7 +194,8 @@ impl Limiter {
             Reveals::Accounts(users) => users.to_vec(),
         };
         self.charge_lookups(&caller, looked_up_users).await?;
-        let (limiter, extra_work) = (Arc::clone(self), cost.extra_work);
+        let limiter = Arc::clone(self);
+        let extra_work = cost.extra_work;
         // Run the proposal in its own task, so that a client cannot avoid being charged for its
         // side effect by disconnecting.
         let task = tokio::spawn(async move {

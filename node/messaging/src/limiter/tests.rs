@@ -83,8 +83,10 @@ async fn verified_pins_raise_allowance_to_half_of_sms_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn rate_limited_network_gets_retry_delay() {
-    let (limiter, budget) = (limiter(None), Budget::LinkAttempts);
-    let (client, other) = (network("192.0.2.1"), network("192.0.2.2"));
+    let limiter = limiter(None);
+    let budget = Budget::LinkAttempts;
+    let client = network("192.0.2.1");
+    let other = network("192.0.2.2");
     assert_eq!(limiter.charge(&client, budget, 99).await, Ok(()));
     assert_eq!(limiter.check(&client, budget), Ok(()));
     assert_eq!(limiter.charge(&client, budget, 1).await, Ok(()));
@@ -99,9 +101,11 @@ async fn rate_limited_network_gets_retry_delay() {
 
 #[tokio::test(start_paused = true)]
 async fn ephemeral_events_count_against_fan_out_rate() {
-    let (limiter, user) = (limiter(None), UserId::parse("alice").unwrap());
+    let limiter = limiter(None);
+    let user = UserId::parse("alice").unwrap();
     // Twice the default burst.
-    let (entries, bytes) = (40_000, 0);
+    let entries = 40_000;
+    let bytes = 0;
     let broadcast = async || {
         limiter
             .broadcast(&user, async { FanOut { entries, bytes } })

@@ -67,7 +67,8 @@ impl Origin {
 
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split('-').map(|number| number.parse().ok());
-        let (due_ms, number) = (numbers.next()??, numbers.next()??);
+        let due_ms = numbers.next()??;
+        let number = numbers.next()??;
         Some(Self {
             record: JobId { due_ms, number },
             recoveries: numbers.next()??,
@@ -237,7 +238,8 @@ impl Bucket {
     /// Reads a block. Returns `None` if the bucket does not respond or does not have the file.
     pub(super) async fn read_block(&self, id: BlobId, number: u64) -> Option<Bytes> {
         let start = number * BLOCK_BYTES as u64;
-        let (path, range) = (self.path(id), start..start + BLOCK_BYTES as u64);
+        let path = self.path(id);
+        let range = start..start + BLOCK_BYTES as u64;
         let read = timeout(BLOCK_TIMEOUT, self.store.get_range(&path, range)).await;
         let reason = match read {
             Ok(Ok(block)) => return Some(block),
@@ -271,7 +273,8 @@ impl Bucket {
 
     /// Returns an object's origin, or `None` if it cannot be read.
     pub(super) async fn origin(&self, id: BlobId) -> Option<Origin> {
-        let (path, options) = (self.path(id), GetOptions::default().with_head(true));
+        let path = self.path(id);
+        let options = GetOptions::default().with_head(true);
         let object = timeout(BLOCK_TIMEOUT, self.store.get_opts(&path, options))
             .await
             .ok()?

@@ -56,8 +56,10 @@ const SEARCH_FILES_MAX: usize = 1_024;
 
 /// Runs until the node stops.
 pub(super) async fn run(media: Arc<Media>) {
-    let (context, mut last_duration) = (media.context(), Duration::ZERO);
-    let (interval, mut placements) = (pass_interval(context), context.placements.subscribe());
+    let context = media.context();
+    let mut last_duration = Duration::ZERO;
+    let interval = pass_interval(context);
+    let mut placements = context.placements.subscribe();
     loop {
         let is_leaving =
             |it: &Arc<Placement>| it.node_state(context.node_id) == Some(NodeState::Leaving);
@@ -114,7 +116,8 @@ async fn delete_orphans(media: &Media) -> io::Result<()> {
                 );
                 break;
             };
-            let (required, mut referenced) = (BTreeSet::from_iter(response.ids), Vec::new());
+            let required = BTreeSet::from_iter(response.ids);
+            let mut referenced = Vec::new();
             for &id in ids {
                 match response.in_bucket.get(&id.to_string()) {
                     Some(row) => moved_files.push((id, row.clone())),
@@ -224,7 +227,8 @@ async fn delete_handed_over(media: &Media, shard: ShardId, ids: &[BlobId]) -> Op
     if hosts_shard(media, shard) {
         return None;
     }
-    let (router, context) = (&media.router, media.context());
+    let router = &media.router;
+    let context = media.context();
     // With a stale placement, two former hosts could each rely on the other's copy.
     let placement = router
         .refresh_placement(context.request_timeout)
@@ -241,10 +245,8 @@ async fn delete_handed_over(media: &Media, shard: ShardId, ids: &[BlobId]) -> Op
         .await
         .into_iter()
         .collect();
-    let (hosts, local) = (
-        hosts.filter(|hosts| !hosts.is_empty())?,
-        find(context.node_id).await?,
-    );
+    let hosts = hosts.filter(|hosts| !hosts.is_empty())?;
+    let local = find(context.node_id).await?;
     for (index, id) in ids.iter().enumerate() {
         // The shard may have split, or started to move, since the round began.
         let current = router.placement();

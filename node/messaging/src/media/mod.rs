@@ -261,7 +261,8 @@ impl Media {
     /// Deletes the content of a file whose row no longer exists. Copies that cannot be deleted now
     /// are cleaned up later.
     async fn delete_blob(&self, file: &File) {
-        let (id, nodes) = (file.id, &file.nodes);
+        let id = file.id;
+        let nodes = &file.nodes;
         let calls = nodes
             .iter()
             .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
@@ -334,7 +335,8 @@ impl Media {
             return Err(unexpected_response());
         };
         let parse = |ids: &[String]| ids.iter().filter_map(|id| NodeId::parse(id).ok()).collect();
-        let (nodes, voters) = (parse(&response.members), parse(&response.voters));
+        let nodes = parse(&response.members);
+        let voters = parse(&response.voters);
         Ok(response.media.map(|row| File {
             id: blob,
             owner,

@@ -72,10 +72,8 @@ impl Media {
         id: &str,
         purpose: Purpose,
     ) -> SignedUrl {
-        let (holder, purpose) = (
-            format!("{user}.{device}"),
-            [u8::from(purpose == Purpose::Upload)],
-        );
+        let holder = format!("{user}.{device}");
+        let purpose = [u8::from(purpose == Purpose::Upload)];
         let parts = [owner.as_bytes(), id.as_bytes(), &purpose, holder.as_bytes()];
         let signature = self.router.placement().secret.url_signature(&parts);
         let signature = URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES]);
@@ -113,7 +111,8 @@ impl Media {
     /// Returns a URL's holder if its signature is valid.
     fn verify(&self, purpose: Purpose, url: &SignedUrl) -> Option<Identity> {
         let (user, device) = url.holder.rsplit_once('.')?;
-        let (user, device) = (UserId::parse(user).ok()?, device.parse().ok()?);
+        let user = UserId::parse(user).ok()?;
+        let device = device.parse().ok()?;
         let expected = self
             .signed_url((&user, device), &url.owner, &url.id, purpose)
             .signature;

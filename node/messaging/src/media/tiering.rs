@@ -204,7 +204,8 @@ pub(super) async fn verify_object(
     id: BlobId,
     row: &storage::Media,
 ) -> Option<Vec<u8>> {
-    let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
+    let mut digest = Context::new(&SHA256);
+    let mut checksums = Vec::new();
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
         let block = bucket.read_block(id, number).await?;
         digest.update(&block);

@@ -133,7 +133,8 @@ impl Writer {
     /// uploaded bytes, which would otherwise take up space without counting against the user's
     /// quota.
     async fn reload(&self) -> Result<File, Error> {
-        let (caller, id) = (self.owner.caller(), self.file.id.to_string());
+        let caller = self.owner.caller();
+        let id = self.file.id.to_string();
         let file = self
             .media
             .load(&caller, self.owner.user.as_str(), &id)

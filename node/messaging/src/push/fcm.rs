@@ -30,7 +30,8 @@ pub(super) struct Fcm {
 
 impl Fcm {
     pub(super) fn load(settings: &Push) -> Result<Option<Self>, SetupError> {
-        let (setting, path) = ("push.fcm_account_file", &settings.fcm_account_file);
+        let setting = "push.fcm_account_file";
+        let path = &settings.fcm_account_file;
         if path.as_os_str().is_empty() {
             return Ok(None);
         }

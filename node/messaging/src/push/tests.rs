@@ -54,7 +54,8 @@ impl MockPushServer {
         });
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (stream, service) = (TokioIo::new(stream), service.clone());
+                let stream = TokioIo::new(stream);
+                let service = service.clone();
                 let service = TowerToHyperService::new(service);
                 tokio::spawn(async move {
                     if is_http2 {

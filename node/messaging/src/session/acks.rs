@@ -259,7 +259,8 @@ async fn propose_ack(
     ack: storage::Ack,
     is_client_waiting: bool,
 ) -> (Frame, bool) {
-    let (requested_cursor, command) = (ack.cursor, command::Command::Ack(ack));
+    let requested_cursor = ack.cursor;
+    let command = command::Command::Ack(ack);
     let proposal = if is_client_waiting {
         encode(command)
     } else {

@@ -125,7 +125,8 @@ async fn run_sender(
     mut presence: watch::Receiver<Presence>,
     mut events: mpsc::Receiver<Box<EphemeralRequest>>,
 ) {
-    let (mut last_announced, mut next_announce_at) = (Presence::default(), Instant::now());
+    let mut last_announced = Presence::default();
+    let mut next_announce_at = Instant::now();
     loop {
         tokio::select! {
             Ok(current) = next_presence(&mut presence, next_announce_at) => {
@@ -151,7 +152,8 @@ async fn run_sender(
 
 /// Sends an event to its recipient, or a typing notification to the members of a group.
 async fn forward(context: &SessionContext, request: EphemeralRequest) {
-    let (router, identity) = (&*context.router, &context.identity);
+    let router = &*context.router;
+    let identity = &context.identity;
     if let Some(event) = &request.event
         && let Some(ephemeral_event::Event::Typing(is_typing)) = event.event
         && UserId::is_group(&event.to)
@@ -172,7 +174,8 @@ async fn announce(
     last_announced: &Presence,
     current: &Presence,
 ) -> Result<(), Error> {
-    let (router, identity) = (&*context.router, &context.identity);
+    let router = &*context.router;
+    let identity = &context.identity;
     let send_events = async {
         let Some(audience) = Audience::load(router, identity).await else {
             return FanOut::default();
@@ -195,7 +198,8 @@ async fn announce(
 
 /// Notifies the contacts that the user is offline, unless the device has reconnected.
 async fn announce_offline(context: &SessionContext) {
-    let (router, identity) = (&*context.router, &context.identity);
+    let router = &*context.router;
+    let identity = &context.identity;
     let audience = Audience::load(router, identity).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
         let offline = ephemeral_event::Event::Presence(Presence::default());

@@ -201,7 +201,8 @@ impl<'a> Session<'a> {
 
     /// Charges a frame to the user's message rate limit.
     fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
-        let (rates, identity) = (&self.context.limiter.rates, &self.context.identity);
+        let rates = &self.context.limiter.rates;
+        let identity = &self.context.identity;
         if self.rate.is_none() {
             self.rate = rates.for_device(self.context.payer(), identity.device);
         }

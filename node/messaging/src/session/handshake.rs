@@ -247,7 +247,9 @@ mod tests {
 
     #[test]
     fn client_from_another_restore_rewinds_to_last_shared_entry() {
-        let (own, lower, higher) = (1 << 40, 1 << 38, 1 << 41);
+        let own = 1 << 40;
+        let lower = 1 << 38;
+        let higher = 1 << 41;
         let cursor_at = |seq| {
             Some(Cursor {
                 incarnation: 1,

@@ -231,7 +231,8 @@ impl Sessions {
     pub async fn run_rebalancer(self: Arc<Self>) {
         /// Must be one second, because the rates in [`rebalance`] are per second.
         const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
-        let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
+        let mut history = LoadHistory::default();
+        let mut rebalancer = Rebalancer::default();
         loop {
             tokio::time::sleep(REBALANCE_INTERVAL).await;
             let local_load = self.open_sessions.lock().load;
@@ -283,7 +284,8 @@ impl Sessions {
     /// Charges the user's rate limit for an ephemeral event that a device sends outside its
     /// session. Returns false if the limit is exceeded.
     pub fn admit_ephemeral_event(&self, identity: &Identity, bytes: usize) -> bool {
-        let (rates, fans_out) = (&self.limiter.rates, false);
+        let rates = &self.limiter.rates;
+        let fans_out = false;
         let rate = rates.for_device(&identity.user, identity.device);
         rate.is_none_or(|rate| {
             rates
@@ -366,7 +368,8 @@ impl Sessions {
         ));
         let mut session = match handshake.await {
             Ok(Some(mut login)) => {
-                let (sessions_max, user) = (self.settings.sessions_max, &login.identity.user);
+                let sessions_max = self.settings.sessions_max;
+                let user = &login.identity.user;
                 let Some(permit) =
                     SessionPermit::try_acquire(&self.open_sessions, sessions_max, user)
                 else {

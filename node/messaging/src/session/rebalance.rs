@@ -83,7 +83,8 @@ mod tests {
     /// some of them to each other.
     #[test]
     fn no_redirects_while_all_nodes_fill_evenly() {
-        let (mut history, mut rebalancer) = (LoadHistory::default(), Rebalancer::default());
+        let mut history = LoadHistory::default();
+        let mut rebalancer = Rebalancer::default();
         for second in 0..10_u64 {
             let reported_load = 1_000 * second.saturating_sub(2);
             let local_load = history.record(1_000 * second);

@@ -189,7 +189,8 @@ impl ReceiveState {
     /// while the session is attaching are granted afterward. The in-flight attach request does not
     /// include them, so a full window would otherwise never reopen.
     fn grant_credits(&mut self) {
-        let (window, credits) = (self.window.as_ref(), &self.pending_credits);
+        let window = self.window.as_ref();
+        let credits = &self.pending_credits;
         let should_grant = credits.notices >= WINDOW_NOTICES / 4
             || window.is_some_and(|window| window.should_grant(credits));
         if should_grant && let AttachState::Attached(stream) = &self.state {
@@ -388,10 +389,8 @@ impl Window {
     /// Whether `credits` amount to at least a quarter of the window. Credits are granted in
     /// quarters rather than per entry; the leader can use the rest of the window in the meantime.
     fn should_grant(&self, credits: &Credits) -> bool {
-        let (entries, bytes) = (
-            self.options.window_entries / 4,
-            self.options.window_bytes / 4,
-        );
+        let entries = self.options.window_entries / 4;
+        let bytes = self.options.window_bytes / 4;
         credits.entries >= entries.max(1) || credits.bytes >= bytes.max(1)
     }
 
@@ -443,7 +442,8 @@ impl Window {
     }
 
     fn free_up_to(&mut self, seq: u64) -> (u32, u64) {
-        let (mut entries, mut freed_bytes) = (0, 0);
+        let mut entries = 0;
+        let mut freed_bytes = 0;
         while let Some((first, bytes)) = self.unacknowledged.front()
             && *first <= seq
         {

@@ -237,7 +237,9 @@ impl Sends {
         } else {
             ITEMS_PER_BATCH
         };
-        let (mut items, mut sent, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut sent = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = conversation.queued.front() {
             bytes += next.item.encoded_len();
             if !items.is_empty() && (items.len() == items_max || bytes > BATCH_BYTES) {
@@ -272,7 +274,9 @@ impl Sends {
             }
             .into(),
         };
-        let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
+        let context = Arc::clone(&self.context);
+        let to = to.clone();
+        let shard = conversation.shard;
         if conversation.cancel.is_cancelled() {
             // The previous batch completed just as it was abandoned.
             conversation.cancel = CancellationToken::new();

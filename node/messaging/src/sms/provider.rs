@@ -124,7 +124,8 @@ impl Provider {
 }
 
 fn twilio_endpoint(settings: &Sms) -> (String, Api) {
-    let (account, sender) = (settings.account.clone(), settings.sender.clone());
+    let account = settings.account.clone();
+    let sender = settings.sender.clone();
     let base = match settings.url.trim_end_matches('/') {
         "" => TWILIO_URL,
         base => base,

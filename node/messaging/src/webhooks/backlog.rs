@@ -100,7 +100,8 @@ impl Backlog {
             seq: seqs.fold(self.last_received.seq, u64::max),
         };
         for entry in entries.entries {
-            let (seq, envelope) = (entry.seq, entry.envelope.unwrap_or_default());
+            let seq = entry.seq;
+            let envelope = entry.envelope.unwrap_or_default();
             let Some(name) = payload::chat_id(&envelope) else {
                 continue;
             };
@@ -294,10 +295,8 @@ mod tests {
     fn stuck_chat_blocks_cursor_but_not_other_chats() {
         let now = Instant::now();
         let mut backlog = backlog(["bob", "ann", "bob", "ann"].map(str::to_owned));
-        let (bob, ann) = (
-            backlog.start_call(now).unwrap(),
-            backlog.start_call(now).unwrap(),
-        );
+        let bob = backlog.start_call(now).unwrap();
+        let ann = backlog.start_call(now).unwrap();
         assert!(backlog.start_call(now).is_none());
         backlog.finish_call(ann.chat, None, now);
         succeed(&mut backlog, bob);
@@ -332,11 +331,13 @@ mod tests {
 
     #[test]
     fn messages_beyond_the_limit_share_a_span_and_hold_the_cursor() {
-        let (now, count) = (Instant::now(), SPANS_MAX as u64 + 10);
+        let now = Instant::now();
+        let count = SPANS_MAX as u64 + 10;
         let senders = (0..count).map(|_| "eve").chain(["ann", "eve", "ann"]);
         let mut backlog = backlog(senders.map(str::to_owned));
         assert_eq!(backlog.span_count, SPANS_MAX + 1);
-        let (eve, ann) = (backlog.start_call(now), backlog.start_call(now).unwrap());
+        let eve = backlog.start_call(now);
+        let ann = backlog.start_call(now).unwrap();
         assert_eq!(ann.seqs.first(), Some(&(count + 1..count + 4)));
         succeed(&mut backlog, eve.unwrap());
         while let Some(eve) = backlog.start_call(now) {

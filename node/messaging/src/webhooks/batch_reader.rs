@@ -20,8 +20,10 @@ pub(super) fn read_batch(
     service: &str,
     call: &Call,
 ) -> Result<Option<(Batch, Progress)>, storage::Error> {
-    let (mut envelopes, mut last_message) = (Vec::new(), None);
-    let (mut next_seq, mut bytes) = (0, 0);
+    let mut envelopes = Vec::new();
+    let mut last_message = None;
+    let mut next_seq = 0;
+    let mut bytes = 0;
     for _ in 0..READS_MAX {
         let Some(range) = call.seqs.iter().find(|range| range.end > next_seq) else {
             break;

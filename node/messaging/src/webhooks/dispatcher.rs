@@ -88,7 +88,8 @@ impl Webhooks {
             metrics::WEBHOOK_CALLS.of(result).increment(0);
         }
         let clients = WebhookClients::new(EgressProxy::from_env());
-        let (dispatcher, deliveries) = (Arc::new(Dispatcher { sessions, clients }), Arc::default());
+        let dispatcher = Arc::new(Dispatcher { sessions, clients });
+        let deliveries = Arc::default();
         labels.map(|metric_label| Self {
             dispatcher: Arc::clone(&dispatcher),
             deliveries: Arc::clone(&deliveries),
@@ -103,8 +104,11 @@ impl Dispatcher {
         let service = UserId::parse(&name)?;
         let session = LocalSession::open(&self.sessions, &service, Some(Attach::default())).await;
         let mut session = session.map_err(to_anyhow)?;
-        let (mut calls, mut read_marks) = (FuturesUnordered::new(), FuturesUnordered::new());
-        let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
+        let mut calls = FuturesUnordered::new();
+        let mut read_marks = FuturesUnordered::new();
+        let mut backlog = Backlog::default();
+        let mut acked_seq = 0;
+        let mut is_acking = false;
         let mut entries_deadline = Some(Instant::now() + FIRST_ENTRIES_TIMEOUT);
         let mut next_retry_at = None;
         while entries_deadline.is_some()
@@ -198,7 +202,8 @@ impl Dispatcher {
             batch.parse_replies(&self.call_webhook(service, &body).await?);
         if let Some(chat) = replies.first().map(|reply| &reply.to) {
             let session = LocalSession::for_replies(&self.sessions, service, chat).await;
-            let (mut session, mut wait_budget) = (session.map_err(to_anyhow)?, GROUP_WAIT_MAX);
+            let mut session = session.map_err(to_anyhow)?;
+            let mut wait_budget = GROUP_WAIT_MAX;
             for reply in &replies {
                 let is_sent = send_reply(&mut session, reply, &mut wait_budget).await;
                 failed_count += usize::from(!is_sent.map_err(to_anyhow)?);

@@ -162,7 +162,8 @@ fn decode(envelope: &Envelope) -> Option<StoredEvent> {
 
 /// Returns a receipt's exact ranges, or everything up to its watermark that was not lost.
 fn covered_seqs(receipt: &Receipt) -> Vec<Range> {
-    let (mut ranges, mut first) = (receipt.ranges.clone(), 1);
+    let mut ranges = receipt.ranges.clone();
+    let mut first = 1;
     for lost in &receipt.lost {
         ranges.push(Range {
             first,

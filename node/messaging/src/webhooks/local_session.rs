@@ -184,7 +184,8 @@ impl LocalSession {
         new_send: impl Fn(&Self, &str) -> Send,
     ) -> Vec<Result<SendResponse, Error>> {
         let mut waiting: VecDeque<String> = recipients.iter().map(UserId::to_string).collect();
-        let (mut results, mut in_flight) = (HashMap::new(), 0);
+        let mut results = HashMap::new();
+        let mut in_flight = 0;
         let mut pace = interval(BROADCAST_INTERVAL);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let send_all = async {

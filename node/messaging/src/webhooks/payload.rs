@@ -305,7 +305,8 @@ mod tests {
     #[test]
     fn message_resent_after_restore_keeps_its_id() {
         let mut restored_batch = batch();
-        let (incarnation, seq) = (1, 1 << 40);
+        let incarnation = 1;
+        let seq = 1 << 40;
         restored_batch.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
         assert_eq!(restored_batch.messages()[0].id, id_at(0));
         restored_batch.envelopes[0].sent_at_ms += 1;

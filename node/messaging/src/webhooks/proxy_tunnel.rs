@@ -146,7 +146,8 @@ mod tests {
             let request = client.post(url).body("ping").build().unwrap();
             let addresses =
                 ["[2001:db8::1]:8443", "192.0.2.1:8443"].map(|address| address.parse().unwrap());
-            let (proxy, tls) = (proxy.unwrap(), connector(roots).unwrap());
+            let proxy = proxy.unwrap();
+            let tls = connector(roots).unwrap();
             let response = send(&proxy, &addresses, &tls, request).await.unwrap();
             response.text().await.unwrap()
         };

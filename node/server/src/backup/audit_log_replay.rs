@@ -277,7 +277,8 @@ fn exclusion(line: &AuditRecord, backup: &BackupManifest) -> Option<Verdict> {
             let restored_ms = backup.restores.last().map_or(0, |it| it.restored_ms);
             time > UNIX_EPOCH + Duration::from_millis(backup.time_ms.max(restored_ms))
         }
-        // An operator's line has no time. Its index is the end of the backup that it was applied to.
+        // An operator's line has no time. Its index is the end of the backup that it was applied
+        // to.
         Err(_) => origin.index >= end.index,
     };
     (!(is_past_end && is_later)).then_some(Verdict::OtherCluster)
@@ -359,7 +360,8 @@ fn find_users<'a>(
     names: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, UserId>> {
     let requested_names: BTreeSet<&String> = names.collect();
-    let (mut users, mut after) = (BTreeMap::new(), None);
+    let mut users = BTreeMap::new();
+    let mut after = None;
     while !requested_names.is_empty() {
         let page = shard.list_users(after.as_ref(), PAGE_SIZE)?;
         for (user, _) in &page {
@@ -443,7 +445,8 @@ fn replay_command(
             }),
         })
     };
-    let (user, name) = (user.to_owned(), line.name.clone());
+    let user = user.to_owned();
+    let name = line.name.clone();
     let remove_webhook = || change_service(Change::Webhook(Webhook::default()));
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),

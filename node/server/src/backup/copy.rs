@@ -92,7 +92,8 @@ pub(crate) async fn copy_shard(
     snapshot: ShardSnapshot,
     objects: &ShardObjects,
 ) -> Result<ShardManifest> {
-    let (mut manifest, mut files) = (ShardManifest::default(), Vec::new());
+    let mut manifest = ShardManifest::default();
+    let mut files = Vec::new();
     let mut is_complete = false;
     let chunks = inspect_chunks(source.read(Part::Shard(snapshot)).await?, |chunk| {
         let Some(chunk) = chunk else {
@@ -122,7 +123,9 @@ pub(super) async fn copy_files(
     files.shuffle(&mut rand::rng());
     // Lost files go last, so that they cannot cause others to be skipped.
     files.sort_by_key(|file| file.is_lost);
-    let (new_bytes, sampled_bytes, missing_count) = (Cell::new(0), Cell::new(0), Cell::new(0));
+    let new_bytes = Cell::new(0);
+    let sampled_bytes = Cell::new(0);
+    let missing_count = Cell::new(0);
     let bucket_failure_time = Cell::new(Duration::ZERO);
     let copies = files.iter_mut().map(async |file| {
         let is_stored = match sampled_bytes.get() < SAMPLE_BYTES {
@@ -234,16 +237,12 @@ fn list_files(chunk: ExportedRows, files: &mut Vec<ManifestFile>) -> Result<()> 
         replica: ReplicaId(0),
         generation: 0,
     };
-    let (prefix, first) = (
-        keys::generation_range(STATE_PREFIX).start,
-        keys::media(STATE_PREFIX, None).start,
-    );
+    let prefix = keys::generation_range(STATE_PREFIX).start;
+    let first = keys::media(STATE_PREFIX, None).start;
     let rows = chunk.rows.into_iter();
     for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
-        let (key, row) = (
-            [&prefix[..], &key].concat(),
-            Media::decode(payload.unwrap_or_default())?,
-        );
+        let key = [&prefix[..], &key].concat();
+        let row = Media::decode(payload.unwrap_or_default())?;
         if let (Key::Media(_, owner, id), true) =
             (Key::decode(Column::State, &key)?, row.is_complete)
         {

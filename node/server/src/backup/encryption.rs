@@ -174,7 +174,8 @@ mod tests {
     }
 
     async fn decrypt(key: &Key, name: &str, object: &[u8]) -> Result<Vec<Bytes>> {
-        let (mut decryptor, mut frames) = (Decryptor::new(key, name, object).await?, Vec::new());
+        let mut decryptor = Decryptor::new(key, name, object).await?;
+        let mut frames = Vec::new();
         while let Some(frame) = decryptor.next().await? {
             frames.push(frame);
         }

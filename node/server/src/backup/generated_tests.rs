@@ -100,7 +100,8 @@ impl write::Cluster for Cluster {
             is_lost: self.is_lost(id),
             ..ManifestFile::default()
         });
-        let (mut files, rows) = (Vec::from_iter(files), stream::iter([Ok("rows".into())]));
+        let mut files = Vec::from_iter(files);
+        let rows = stream::iter([Ok("rows".into())]);
         let manifest = ShardManifest {
             state_bytes: objects.repository.write(&objects.names[0], rows).await?,
             new_file_bytes: copy_files(self, objects, &mut files).await?,
@@ -253,7 +254,8 @@ impl World {
     }
 
     async fn prune(&mut self, retention: Retention, scope: Scope<'_>) {
-        let (intact, undamaged) = (self.intact().await, self.undamaged().await);
+        let intact = self.intact().await;
+        let undamaged = self.undamaged().await;
         prune(&self.repository, scope).await;
         let kept = self.intact().await;
         let mut dailies = intact.clone();
@@ -275,7 +277,8 @@ impl World {
 
     /// Checks the verification that `verify`, `restore` and `list` use.
     async fn check_verification(&self) {
-        let (intact, undamaged) = (self.intact().await, self.undamaged().await);
+        let intact = self.intact().await;
+        let undamaged = self.undamaged().await;
         let mut listing = Verifier::from_listing(&self.repository).await.unwrap();
         for name in self.repository.list_backups().await.unwrap() {
             let is_intact = intact.contains(&name);
@@ -367,7 +370,8 @@ async fn lost_files_in_a_bucket_never_hide_a_readable_one() {
 
 #[tokio::test(start_paused = true)]
 async fn file_copied_later_is_kept_for_the_backup_that_missed_it() {
-    let (mut world, keep_all) = (World::new(false), Retention::default());
+    let mut world = World::new(false);
+    let keep_all = Retention::default();
     for is_readable in [false, true] {
         world.cluster.files.insert("a".repeat(32), is_readable);
         assert_eq!(world.back_up(keep_all, u32::MAX).await, is_readable);

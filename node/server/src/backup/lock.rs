@@ -66,7 +66,8 @@ impl Repository {
     /// Fails if another command holds the lock for more than 15 minutes, or if the repository
     /// cannot be accessed. Otherwise returns any error from `work`.
     pub async fn with_lock<T>(&self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
-        let (lock, deadline) = (Lock::default(), Instant::now() + WAIT_MAX);
+        let lock = Lock::default();
+        let deadline = Instant::now() + WAIT_MAX;
         if let Some(directory) = &self.directory {
             let _file = self.lock_file(directory, deadline).await?;
             return work(&lock).await;

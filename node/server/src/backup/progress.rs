@@ -43,7 +43,8 @@ impl fmt::Display for Progress {
             (name, 0, None) => write!(f, "{name}"),
             (name, bytes, None) => write!(f, "{name}: {:.1} MB", megabytes(bytes)),
             (name, bytes, Some(total)) => {
-                let (done, total) = (megabytes(bytes.min(total)), megabytes(total));
+                let done = megabytes(bytes.min(total));
+                let total = megabytes(total);
                 write!(f, "{name}: {done:.1} of {total:.1} MB")
             }
         }

@@ -210,7 +210,8 @@ impl ShardObjects {
 
     pub(crate) async fn read_file_list(&self) -> Result<Vec<ManifestFile>> {
         let read = async {
-            let (mut frames, mut files) = (self.repository.read(&self.names[1]).await?, Vec::new());
+            let mut frames = self.repository.read(&self.names[1]).await?;
+            let mut files = Vec::new();
             while let Some(frame) = frames.next().await? {
                 files.append(&mut FileList::decode(frame)?.files);
             }

@@ -287,7 +287,8 @@ impl Repository {
         let writer = BufWriter::with_capacity(Arc::clone(&self.store), object.into(), BUFFER_BYTES);
         let mut writer = writer.with_max_concurrency(1);
         let context = || format!("failed to write {object}");
-        let (mut frames, mut bytes) = (std::pin::pin!(frames), 0);
+        let mut frames = std::pin::pin!(frames);
+        let mut bytes = 0;
         let upload = async {
             let (mut encryptor, header) = Encryptor::new(&self.key, object);
             writer.put(header).await.with_context(context)?;
@@ -325,7 +326,8 @@ impl Repository {
     }
 
     async fn read_to_end(&self, object: &str) -> Result<Vec<u8>> {
-        let (mut frames, mut bytes) = (self.read(object).await?, Vec::new());
+        let mut frames = self.read(object).await?;
+        let mut bytes = Vec::new();
         while let Some(frame) = frames.next().await? {
             bytes.extend_from_slice(&frame);
         }

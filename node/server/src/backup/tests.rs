@@ -84,7 +84,8 @@ async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &
             ..BackupManifest::default()
         },
     };
-    let (objects, shard) = (backup.shard(0).unwrap(), &mut backup.manifest.shards[0]);
+    let objects = backup.shard(0).unwrap();
+    let shard = &mut backup.manifest.shards[0];
     let files: Vec<_> = files.iter().map(|id| file(id)).collect();
     for file in &files {
         objects.write_file(file, frames()).await.unwrap();
@@ -214,7 +215,8 @@ async fn corrupt_shared_file_does_not_expire_backups_early() {
 /// Otherwise, `roost restore --without-lost-files` would drop files that the repository still has.
 #[tokio::test]
 async fn read_error_is_not_mistaken_for_damage() {
-    let (directory, key) = (tempfile::tempdir().unwrap(), key());
+    let directory = tempfile::tempdir().unwrap();
+    let key = key();
     let location = directory.path().to_str().unwrap();
     Repository::init(location, key.clone()).await.unwrap();
     let repository = Repository::open(location, key).await.unwrap();
@@ -313,7 +315,8 @@ async fn deleting_a_cluster_requires_two_days_of_newer_backups_despite_clock_ske
 
 #[tokio::test(start_paused = true)]
 async fn lease_is_exclusive_until_released_or_stale() {
-    let (repository, holders) = (repository(), Cell::new(0));
+    let repository = repository();
+    let holders = Cell::new(0);
     let hold = async |lock: &Lock| {
         assert_eq!(holders.replace(1), 0);
         sleep(Duration::from_secs(200)).await;
@@ -331,7 +334,8 @@ async fn lease_is_exclusive_until_released_or_stale() {
 
 #[tokio::test]
 async fn only_init_creates_repository_and_open_survives_lost_config() {
-    let (parent, key) = (tempfile::tempdir().unwrap(), key());
+    let parent = tempfile::tempdir().unwrap();
+    let key = key();
     let path = |name: &str| parent.path().join(name).display().to_string();
     for location in [path("typo"), path(""), "s3:/bucket/path".to_owned()] {
         assert!(
@@ -361,7 +365,8 @@ async fn only_init_creates_repository_and_open_survives_lost_config() {
 
 #[tokio::test]
 async fn prune_ignores_unrelated_files_in_shared_directory() {
-    let (directory, key) = (tempfile::tempdir().unwrap(), key());
+    let directory = tempfile::tempdir().unwrap();
+    let key = key();
     let location = directory.path().to_str().unwrap();
     Repository::init(location, key.clone()).await.unwrap();
     let repository = Repository::open(location, key).await.unwrap();

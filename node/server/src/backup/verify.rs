@@ -86,7 +86,8 @@ impl<'r> Verifier<'r> {
     /// # Errors
     /// Fails if the repository cannot be read. Such an error may be transient, so it is not damage.
     pub async fn verify(&mut self, backup: &mut Backup<'_>) -> Result<Damage> {
-        let (progress, mut damage) = (&self.repository.progress, Damage::default());
+        let progress = &self.repository.progress;
+        let mut damage = Damage::default();
         progress.start("verifying", Some(backup.bytes().min(self.sample_bytes)));
         let mut shards: Vec<usize> = (0..backup.manifest.shards.len()).collect();
         shards.shuffle(&mut rand::rng());
@@ -105,7 +106,8 @@ impl<'r> Verifier<'r> {
         shard: usize,
         damage: &mut Damage,
     ) -> Result<()> {
-        let (objects, manifest) = (backup.shard(shard)?, &mut backup.manifest.shards[shard]);
+        let objects = backup.shard(shard)?;
+        let manifest = &mut backup.manifest.shards[shard];
         if !self.trusted_objects.contains(&objects.names[0]) {
             let read = async {
                 objects

@@ -51,7 +51,8 @@ pub(crate) async fn serve(
     let accept_stop = stopping.child_token();
     let http2 = server(routes, tls, stopping);
     let connections = TaskTracker::new();
-    let (tasks, stop) = (connections.clone(), accept_stop.clone());
+    let tasks = connections.clone();
+    let stop = accept_stop.clone();
     let accept_loop = async move {
         let serve = move |stream, permit| http2.clone().serve_connection(stream, permit);
         listener.accept(tasks, stop, serve).await;

@@ -145,7 +145,8 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
 async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) {
     let mut http1 = Builder::new();
     http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
-    let (routes, connections) = (Routes::from(routes), TaskTracker::new());
+    let routes = Routes::from(routes);
+    let connections = TaskTracker::new();
     let stopped = stopping.clone();
     let serve = move |stream, permit| {
         let requests = request_service(routes.clone(), permit, None);

@@ -276,8 +276,10 @@ async fn override_method(
 
 /// Stores the request body until it ends or fails.
 async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
-    let (mut body, mut buffer) = (body.into_data_stream(), BytesMut::new());
-    let (mut received_at, mut flush_at) = (Instant::now(), Instant::now() + UPLOAD_FLUSH_INTERVAL);
+    let mut body = body.into_data_stream();
+    let mut buffer = BytesMut::new();
+    let mut received_at = Instant::now();
+    let mut flush_at = Instant::now() + UPLOAD_FLUSH_INTERVAL;
     loop {
         // Bytes received before an error are stored, so that the client need not resend them.
         let is_done = match timeout_at(flush_at, body.next()).await {
@@ -419,14 +421,19 @@ async fn stream_range(
     range: Range<u64>,
 ) -> Result<impl futures::Stream<Item = std::io::Result<Bytes>> + use<>, Error> {
     let block_bytes = BLOCK_BYTES as u64;
-    let (first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
-    let (media, file, transfer) = (Arc::clone(media), Arc::new(file), Arc::new(transfer));
+    let first = range.start / block_bytes;
+    let end = range.end.div_ceil(block_bytes);
+    let media = Arc::clone(media);
+    let file = Arc::new(file);
+    let transfer = Arc::new(transfer);
     let reserve = move |number| {
         let permit = Arc::clone(&transfer).reserve_block();
         permit.map(move |permit| (number, permit))
     };
     let read = move |(number, permit): (u64, BlockPermit)| {
-        let (media, file, range) = (Arc::clone(&media), Arc::clone(&file), range.clone());
+        let media = Arc::clone(&media);
+        let file = Arc::clone(&file);
+        let range = range.clone();
         async move {
             let bytes = media.read_block(&file, number).await?;
             let start = number * block_bytes;

@@ -101,7 +101,8 @@ impl Sockets {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (sockets, mut bytes) = (self.clone(), 0);
+        let sockets = self.clone();
+        let mut bytes = 0;
         InspectReader::new(stream, move |read: &[u8]| {
             if sockets
                 .client
@@ -147,7 +148,9 @@ pub(crate) async fn serve(
     let connections = TaskTracker::new();
     let accept_stop = stopping.clone();
     let serve = move |stream, permit| {
-        let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
+        let routes = routes.clone();
+        let tls = tls.clone();
+        let stopping = stopping.clone();
         let native = Arc::clone(&native);
         // Boxed, because the cancellation wrapper would otherwise reserve space for this future
         // twice.

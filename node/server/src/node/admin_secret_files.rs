@@ -45,7 +45,8 @@ fn write(data_dir: &Path, placement: &Placement) -> anyhow::Result<()> {
     }
     // No sync is needed: a corrupt secret is detected by its fingerprint, and the file is rewritten
     // at the next startup.
-    let (file, secret) = (data_dir.join(SECRET_FILE), placement.secret.reveal());
+    let file = data_dir.join(SECRET_FILE);
+    let secret = placement.secret.reveal();
     if !secret.is_empty() && !fs::read(&file).is_ok_and(|existing| existing == secret) {
         let mut options = OpenOptions::new();
         options.create(true).write(true).truncate(true).mode(0o600);

@@ -149,7 +149,8 @@ async fn purge_logs(replicas: Arc<Replicas>) {
 /// Shorter logs are unaffected.
 fn per_log_limit(mut lengths: Vec<u64>, total_max: u64) -> u64 {
     lengths.sort_unstable();
-    let (mut remaining, mut logs) = (total_max, lengths.len() as u64);
+    let mut remaining = total_max;
+    let mut logs = lengths.len() as u64;
     for length in lengths {
         if length > remaining / logs {
             return remaining / logs;

@@ -53,11 +53,13 @@ pub(crate) fn update_file(
 
 /// Keeps the file up to date as the cluster changes.
 pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
-    let (data_dir, node_id) = (context.config.data_dir.clone(), context.node_id);
+    let data_dir = context.config.data_dir.clone();
+    let node_id = context.node_id;
     let mut placements = context.placements.subscribe();
     let mut current = read(&data_dir).ok().flatten();
     loop {
-        let (data_dir, previous) = (data_dir.clone(), current.clone());
+        let data_dir = data_dir.clone();
+        let previous = current.clone();
         let cluster = Arc::clone(&placements.borrow_and_update());
         let task = tokio::task::spawn_blocking(move || {
             update_file(&data_dir, node_id, &cluster, previous)
@@ -126,7 +128,8 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
 
 /// Writes the file durably and atomically.
 fn write(data_dir: &Path, identity_file: &IdentityFile) -> anyhow::Result<()> {
-    let (path, temp_path) = (data_dir.join(FILE_NAME), data_dir.join(TEMP_FILE_NAME));
+    let path = data_dir.join(FILE_NAME);
+    let temp_path = data_dir.join(TEMP_FILE_NAME);
     let write = || -> io::Result<()> {
         let mut file = File::create(&temp_path)?;
         file.write_all(&value::encode(FILE_NAME.as_bytes(), identity_file))?;

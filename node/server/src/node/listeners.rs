@@ -84,7 +84,8 @@ impl Ports {
         let listen = &config.listen;
         let client = bind("client", listen.client, fd_budget.clients)?;
         // All client protocols share one file descriptor budget.
-        let (proxy, trusted_networks) = (&config.proxy, config.proxy.trusted_networks()?);
+        let proxy = &config.proxy;
+        let trusted_networks = config.proxy.trusted_networks()?;
         let bind_shared = |port, address, forwarding| {
             let listener = client.bind_additional(address);
             let listener = listener.with_context(|| bind_error_message(port, address))?;
@@ -108,7 +109,8 @@ impl Ports {
             client: client.with_proxies(Proxies::new(&trusted_networks, proxy.client)),
             peer: bind("peer", listen.peer, fd_budget.peers)?,
             http: {
-                let (address, connections_max) = (listen.http, fd_budget.probes);
+                let address = listen.http;
+                let connections_max = fd_budget.probes;
                 health_and_metrics::HealthPort::bind(move || {
                     bind("http", address, connections_max)
                 })?
@@ -164,7 +166,8 @@ impl Listeners {
 
         let (reporter, health_service) = tonic_health::server::health_reporter();
         report_readiness(&reporter, false).await;
-        let (stopped, task_services) = (shutdown.clone(), Arc::clone(&service_handle));
+        let stopped = shutdown.clone();
+        let task_services = Arc::clone(&service_handle);
         tasks.spawn(async move {
             let watch_future = watch_readiness(&reporter, &task_services);
             stopped.run_until_cancelled(watch_future).await;
@@ -200,7 +203,8 @@ impl Listeners {
                 tls(XMPP_ALPN).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
             tasks.spawn(Arc::clone(&xmpp).serve(port, encryption));
         }
-        let (task_services, stopping) = (Arc::clone(&service_handle), shutdown.clone());
+        let task_services = Arc::clone(&service_handle);
+        let stopping = shutdown.clone();
         tasks.spawn(web_port::serve(
             ports.web,
             task_services,

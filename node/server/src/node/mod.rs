@@ -158,7 +158,8 @@ pub async fn run(
 
 /// Spawns the workers that send SMS PINs, push notifications and webhooks.
 fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: push::PushClients) {
-    let (context, router) = (&node.router.context, || Arc::clone(&node.router));
+    let context = &node.router.context;
+    let router = || Arc::clone(&node.router);
     let Some(JobReceivers {
         sms,
         push_fcm,
@@ -365,7 +366,8 @@ async fn run_peer_discovery(
 }
 
 fn open_links(bootstrap: &Arc<Bootstrap>, cluster_id: String) -> Links {
-    let (context, addresses) = (&bootstrap.context, Arc::clone(bootstrap));
+    let context = &bootstrap.context;
+    let addresses = Arc::clone(bootstrap);
     let dialer = Dialer::new(
         cluster_id,
         Arc::clone(&bootstrap.trust.client),

@@ -38,7 +38,8 @@ async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certific
     if tls.certificate.as_os_str().is_empty() {
         return Ok(None);
     }
-    let (certificate_path, key_path) = (tls.certificate.clone(), tls.key.clone());
+    let certificate_path = tls.certificate.clone();
+    let key_path = tls.key.clone();
     let result = Certificate::load(certificate_path, key_path, &config.cluster.tokens).await;
     result
         .map(Some)

@@ -46,7 +46,8 @@ async fn reload(
 ) -> anyhow::Result<Vec<String>> {
     let current_config = context.settings();
     let new_config = tokio::task::spawn_blocking(move || load_config(&current_config)).await?;
-    let (new_config, placement) = (new_config.map_err(redact_parse_error)?, context.placement());
+    let new_config = new_config.map_err(redact_parse_error)?;
+    let placement = context.placement();
     if !placement.cluster_id.is_empty() {
         new_config
             .cluster

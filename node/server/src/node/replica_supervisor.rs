@@ -69,7 +69,8 @@ async fn open(
     row: &LocalReplica,
     members: Option<BTreeMap<ReplicaId, NodeId>>,
 ) -> anyhow::Result<()> {
-    let (shard, id) = (ShardId(row.shard), ReplicaId(row.replica));
+    let shard = ShardId(row.shard);
+    let id = ReplicaId(row.replica);
     let Err(error) = replicas.open(row, members).await else {
         return Ok(());
     };

@@ -157,7 +157,8 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
         replica: ReplicaId(1),
         generation: 1,
     };
-    let (mut accepted, mut rest) = (Vec::new(), log);
+    let mut accepted = Vec::new();
+    let mut rest = log;
     for (_, kind) in log {
         let batch = command_generator::next_batch(&mut rest, 1).expect("each command is a batch");
         let mut txn = Txn::new(&store, prefix);
@@ -258,7 +259,8 @@ impl RunningReplica {
         let heartbeater = Arc::new(Heartbeater::new(peers, timing));
         let service = RaftOnlyService(Arc::clone(&group), Arc::clone(&heartbeater));
         network.serve(node(number), Arc::new(service));
-        let (heartbeat_group, stopped) = (Arc::clone(&group), shutdown.clone());
+        let heartbeat_group = Arc::clone(&group);
+        let stopped = shutdown.clone();
         tokio::spawn(async move {
             let heartbeats = async {
                 loop {
@@ -320,7 +322,8 @@ struct RaftOnlyService(Arc<RaftGroup>, Arc<Heartbeater>);
 
 impl Service for RaftOnlyService {
     fn call(&self, from: NodeId, request: Request) -> BoxFuture<'static, Response> {
-        let (group, heartbeater) = (Arc::clone(&self.0), Arc::clone(&self.1));
+        let group = Arc::clone(&self.0);
+        let heartbeater = Arc::clone(&self.1);
         async move {
             let response = match request.request {
                 Some(request::Request::Raft(raft)) => match group.handle(raft).await {

@@ -56,10 +56,13 @@ fn every_failpoint_is_detected() {
         let Some(kind) = expected_violation(failpoint) else {
             continue;
         };
-        let (name, started_at) = (failpoint.name(), Instant::now());
+        let name = failpoint.name();
+        let started_at = Instant::now();
         let mut plans: Vec<Plan> = SEEDS.map(|seed| plan_for(failpoint, seed)).collect();
         plans.sort_by_key(|plan| plan.seed < first_seed_to_try(failpoint));
-        let (mut runs, mut other_violations, mut detection) = (0, Vec::new(), None);
+        let mut runs = 0;
+        let mut other_violations = Vec::new();
+        let mut detection = None;
         process_per_seed::run_all(&plans, Some(name), |result| {
             runs += 1;
             match result {

@@ -119,7 +119,9 @@ impl Generator<'_> {
     /// Generates a group message or a change notice. Without change notices, no user would ever
     /// join a group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
-        let (from, group, to) = (self.account(), self.group(), vec![self.member()]);
+        let from = self.account();
+        let group = self.group();
+        let to = vec![self.member()];
         let mut envelope = self.envelope(&from, "", &group);
         if self.flag() {
             let mut users = vec![to[0].user.clone()];

@@ -536,7 +536,8 @@ impl Generator<'_> {
                 shard: self.number_below(5) as u32,
                 replicas: self.recover_shard().replicas,
             }),
-            // A valid split would move users away from the single shard. Splits have their own tests.
+            // A valid split would move users away from the single shard. Splits have their own
+            // tests.
             Kind::Split(_) => Kind::Split(Split {
                 child: self.choose(&[0, 2, 3, u32::MAX]),
             }),

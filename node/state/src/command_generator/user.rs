@@ -12,7 +12,9 @@ use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
 
 impl Generator<'_> {
     pub(super) fn send(&mut self) -> Send {
-        let (from, device, to) = (self.account(), self.device(), self.user_or_group());
+        let from = self.account();
+        let device = self.device();
+        let to = self.user_or_group();
         let items = 0..=self.byte() % 3;
         Send {
             items: items.map(|_| self.send_item(&from, device, &to)).collect(),
@@ -34,7 +36,8 @@ impl Generator<'_> {
             self.positions.insert(key, next);
         }
         self.message_count += 1;
-        let (now, number) = (self.now_ms, self.message_count - u64::from(self.rarely()));
+        let now = self.now_ms;
+        let number = self.message_count - u64::from(self.rarely());
         SendItem {
             id: format!("m{number}"),
             producer_id,
@@ -79,7 +82,8 @@ impl Generator<'_> {
     }
 
     pub(super) fn read(&mut self) -> MarkRead {
-        let (user, device) = (self.account(), self.device());
+        let user = self.account();
+        let device = self.device();
         let acked_seqs = self
             .user_row
             .devices
@@ -215,7 +219,8 @@ impl Generator<'_> {
     }
 
     pub(super) fn finish_job(&mut self) -> FinishJob {
-        let (jobs, now) = (self.jobs(), self.now_ms);
+        let jobs = self.jobs();
+        let now = self.now_ms;
         FinishJob {
             job: (!jobs.is_empty()).then(|| self.choose(&jobs)),
             retry_at_ms: self.choose(&[0, now + 1, now + DAY_MS]),
@@ -224,7 +229,8 @@ impl Generator<'_> {
     }
 
     pub(super) fn merge_chat_states(&mut self) -> MergeChatStates {
-        let (user, by_device) = (self.account(), self.by_device());
+        let user = self.account();
+        let by_device = self.by_device();
         let mut flag = || {
             self.flag().then(|| Flag {
                 is_set: self.flag(),

@@ -13,7 +13,8 @@ pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
 /// Rejects a node whose binary does not support the active level.
 pub(super) fn check_supported(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
-    let (min, max) = (node.feature_level_min, node.feature_level_max);
+    let min = node.feature_level_min;
+    let max = node.feature_level_max;
     let result = versions::check_active_level(cluster.active_level, min, max);
     result.map_err(|reason| rejected(Code::Forbidden, &reason))
 }
@@ -26,7 +27,8 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseFeatureLevel, now_m
     }
     let lagging_names = lagging_nodes(cluster, raise.level);
     if !lagging_names.is_empty() {
-        let (level, names) = (raise.level, lagging_names.join(", "));
+        let level = raise.level;
+        let names = lagging_names.join(", ");
         let reason = format!(
             "not all nodes support feature level {level}: upgrade {names}, or remove a \
              permanently lost node with `roost node remove --lost`"

@@ -35,8 +35,8 @@ pub struct MetaShard;
 
 impl Machine for MetaShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let (applied_key, cluster_key) =
-            (Key::AppliedState(txn.prefix()), Key::Cluster(txn.prefix()));
+        let applied_key = Key::AppliedState(txn.prefix());
+        let cluster_key = Key::Cluster(txn.prefix());
         let mut applied: AppliedState = txn.hot(&applied_key)?.unwrap_or_default();
         applied.time_ms = applied.time_ms.max(batch.time_ms);
         applied.feature_level = level_after(&applied, batch)?;

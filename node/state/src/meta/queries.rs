@@ -56,7 +56,8 @@ pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Optio
         let is_corrupt = current_replicas
             .any(|old| old.replica == active_move.from && old.node == active_move.node);
         let mut after_move = shard.replicas.clone();
-        let (replica, node) = (active_move.to, active_move.node.clone());
+        let replica = active_move.to;
+        let node = active_move.node.clone();
         replace_or_add(
             &mut after_move,
             active_move.from,

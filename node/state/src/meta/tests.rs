@@ -420,7 +420,8 @@ fn moves_replica_to_another_node() {
     let meta = TestMetaShard::with_nodes(3);
     meta.apply_expect_change(join(4));
     let before = meta.state();
-    let (from, new) = (replica_on(&before, 2).unwrap(), before.next_replica);
+    let from = replica_on(&before, 2).unwrap();
+    let new = before.next_replica;
     let cluster = meta.apply_expect_change(start_move(from, 4));
     assert_eq!((cluster.moves[0].from, cluster.moves[0].to), (from, new));
     assert_eq!(cluster.placement, before.placement);
@@ -540,7 +541,8 @@ fn incoming_replica_replaces_failed_non_voter() {
 fn failed_replacement_is_replaced_again() {
     let meta = TestMetaShard::with_nodes(3);
     let before = meta.state();
-    let (old, second) = (replica_on(&before, 2).unwrap(), before.next_replica);
+    let old = replica_on(&before, 2).unwrap();
+    let second = before.next_replica;
     meta.apply_expect_change(start_move(old, 2));
     let cluster = meta.apply_expect_change(start_move(second, 2));
     let third = second + 1;
@@ -604,7 +606,8 @@ fn preferred_leader_is_listed_first() {
 
 /// Generates an arbitrary command involving up to six nodes and the lowest replica ids.
 fn any_command() -> impl Strategy<Value = Kind> {
-    let (node, replica) = (1_u8..7, 0_u64..14);
+    let node = 1_u8..7;
+    let replica = 0_u64..14;
     let state = prop_oneof![
         3 => Just(NodeState::Serving),
         1 => Just(NodeState::Drained),

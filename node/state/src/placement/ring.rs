@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn preference_is_complete_and_stable_after_node_loss() {
         let nodes: Vec<_> = (1..=5).map(|n| NodeId::from_random([n; 16])).collect();
-        let (full_ring, reduced_ring) = (Ring::new(&nodes), Ring::new(&nodes[1..]));
+        let full_ring = Ring::new(&nodes);
+        let reduced_ring = Ring::new(&nodes[1..]);
         for shard in (0..64).map(ShardId) {
             let mut order: Vec<_> = full_ring.preference(shard).collect();
             assert_eq!(order.len(), 5);

@@ -434,7 +434,8 @@ pub fn pending_receipts(shard: &Shard) -> Vec<ReceiptSummary> {
     let items = shard.outbox().into_iter();
     items
         .map(|(_, item)| {
-            let (to, receipt) = (item.to.clone(), receipt(item));
+            let to = item.to.clone();
+            let receipt = receipt(item);
             let expired_ranges = receipt
                 .ranges
                 .iter()

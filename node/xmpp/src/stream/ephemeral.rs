@@ -35,7 +35,8 @@ impl Stream {
         transport: &mut impl Transport,
         stanza: Element,
     ) -> Result<(), CloseReason> {
-        let (to, kind) = (stanza.attribute("to"), stanza.attribute("type"));
+        let to = stanza.attribute("to");
+        let kind = stanza.attribute("type");
         if let Some(group) = to.and_then(|to| self.parse_room_jid(to)) {
             match kind {
                 Some("unavailable") => self.leave_room(transport, &group),
@@ -58,7 +59,8 @@ impl Stream {
                 return Ok(());
             }
         };
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             let to = stanza.attribute("to").unwrap_or_default();
@@ -101,7 +103,8 @@ impl Stream {
             self.track_stanza(async { Outcome::Done });
             return Ok(());
         }
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let is_initial_presence = !std::mem::replace(&mut self.has_sent_presence, true);
         self.track_stanza(async move {
             let accounts = context::accounts(&xmpp)
@@ -210,7 +213,8 @@ impl Stream {
         {
             return;
         }
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let interests = Arc::clone(&self.interests);
         let fetch = async move {
             pubsub::translate_event(&xmpp, &caller, &publisher, event, &interests).await
@@ -225,7 +229,8 @@ impl Stream {
         if self.pubsub_events.len() >= PUBSUB_FETCHES_MAX {
             return;
         }
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let interests = Arc::clone(&self.interests);
         let users = async move {
             let contacts = match context::accounts(&xmpp) {
@@ -260,9 +265,11 @@ impl Stream {
         users: impl futures::Stream<Item = String> + Send + 'static,
         interests: Arc<[String]>,
     ) -> stream::BoxStream<'static, Element> {
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let latest = users.map(move |user| {
-            let (xmpp, caller) = (Arc::clone(&xmpp), caller.clone());
+            let xmpp = Arc::clone(&xmpp);
+            let caller = caller.clone();
             let interests = Arc::clone(&interests);
             async move {
                 match UserId::parse(&user) {

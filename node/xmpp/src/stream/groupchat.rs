@@ -146,10 +146,12 @@ impl Stream {
         stanza: &Element,
         response: &SendResult,
     ) -> Vec<Element> {
-        let (inbox, group) = (&mut self.inbox, envelope.to.clone());
+        let inbox = &mut self.inbox;
+        let group = envelope.to.clone();
         if let Some(rejection) = &response.error {
             inbox.groups.record_response(&group, None, Instant::now());
-            let (condition, reason) = (rejection_condition(rejection), Some(&*rejection.message));
+            let condition = rejection_condition(rejection);
+            let reason = Some(&*rejection.message);
             return vec![message_translation::stanza_error(
                 stanza,
                 &inbox.full_jid,
@@ -175,8 +177,10 @@ impl Stream {
     }
 
     fn change_room(&mut self, stanza: &Element, group: &UserId, change: ChangeGroupRequest) {
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let (stanza, group) = (stanza.clone(), group.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
+        let stanza = stanza.clone();
+        let group = group.clone();
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             match muc::change_group(&xmpp, &caller, &group, change).await {
@@ -191,7 +195,8 @@ impl Stream {
         if stanza.child(ns::MUC, "x").is_none() {
             return self.track_stanza(async { Outcome::Done });
         }
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             match muc::join(&xmpp, &caller, &stanza, &full_jid).await {
@@ -204,7 +209,8 @@ impl Stream {
     /// Leaves a room. The user remains a member of the group.
     pub(super) fn leave_room(&mut self, transport: &mut impl Transport, group: &UserId) {
         self.inbox.groups.leave(group.as_str());
-        let (user, full_jid) = (self.identity.user.as_str(), &self.inbox.full_jid);
+        let user = self.identity.user.as_str();
+        let full_jid = &self.inbox.full_jid;
         let presence = muc::leave_presence(
             &self.xmpp,
             group.as_str(),

@@ -47,7 +47,8 @@ impl Stream {
             }
             return self.track_stanza(async { Outcome::Done });
         }
-        let (own_jid, full_jid) = (&*self.inbox.bare_jid, &*self.inbox.full_jid);
+        let own_jid = &*self.inbox.bare_jid;
+        let full_jid = &*self.inbox.full_jid;
         let service_domains = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
         let [muc_domain, upload_domain] = &service_domains;
         let target = match iq.attribute("to") {
@@ -86,7 +87,8 @@ impl Stream {
     fn query_cluster(&mut self, iq: Element, request: ClusterRequest) {
         self.inbox.wants_block_pushes |=
             request == ClusterRequest::Roster(RosterRequest::Blocklist);
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
         self.cluster_requests += 1;
         self.track_stanza(async move {
@@ -119,7 +121,8 @@ impl Stream {
 
     /// Forwards an iq request or response to a device (RFC 6121, section 8.5.3).
     fn forward_iq(&mut self, iq: Element, is_request: bool, user: UserId, device: u32) {
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             let stanza = iq.to_xml();

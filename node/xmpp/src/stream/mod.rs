@@ -255,7 +255,8 @@ impl Stream {
     /// Serves a connection until it closes.
     pub(super) async fn serve(&mut self, transport: &mut impl Transport) -> CloseReason {
         let client = Arc::clone(&self.client);
-        let (mut entries, mut receipts) = (client.entries(), client.receipts());
+        let mut entries = client.entries();
+        let mut receipts = client.receipts();
         let mut ephemeral_events = client.ephemeral_events();
         let mut ended = pin!(client.ended());
         loop {
@@ -453,7 +454,8 @@ impl Stream {
         transport: &mut impl Transport,
         first: (u64, Outcome),
     ) -> Result<(), CloseReason> {
-        let (mut next, mut result) = (Some(first), Ok(()));
+        let mut next = Some(first);
+        let mut result = Ok(());
         while let Some(completed) = next {
             result = self.apply_outcome(transport, completed);
             next = match result {

@@ -63,7 +63,8 @@ impl ResumableStreams {
     /// Holds a registered stream until its client resumes it, its session closes, or the timeout
     /// expires.
     pub(super) async fn park(&self, id: &str, stream: Box<Stream>) {
-        let (client, resume_requested) = (Arc::clone(&stream.client), CancellationToken::new());
+        let client = Arc::clone(&stream.client);
+        let resume_requested = CancellationToken::new();
         if let Some(registration) = self.streams.lock().get_mut(id) {
             registration.resume_requested = resume_requested.clone();
             registration.stream = Some(stream);

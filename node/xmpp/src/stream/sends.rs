@@ -163,10 +163,8 @@ impl Stream {
                 &rejection.message,
             )];
         }
-        let (ids, message_ref) = (
-            &mut self.inbox.message_ids,
-            response.message_ref.unwrap_or_default(),
-        );
+        let ids = &mut self.inbox.message_ids;
+        let message_ref = response.message_ref.unwrap_or_default();
         ids.record(&message.to, envelope, message_ref, &message.stanza_id);
         self.receipts.track(message, response, false);
         Vec::new()
@@ -223,10 +221,8 @@ impl Stream {
 
     /// Saves the pending receipts and the latest message ids for the device's next stream.
     pub(crate) fn save_device_state(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let (receipts, ids_note) = (
-            self.receipts.take_note(),
-            self.inbox.message_ids.take_note(),
-        );
+        let receipts = self.receipts.take_note();
+        let ids_note = self.inbox.message_ids.take_note();
         let receipts = self.save_note(PENDING_RECEIPTS_TOPIC, receipts);
         join(receipts, self.save_note(MESSAGE_IDS_TOPIC, ids_note)).map(drop)
     }
@@ -237,7 +233,8 @@ impl Stream {
         topic: &'static str,
         note: Option<String>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let xmpp = Arc::clone(&self.xmpp);
+        let caller = self.identity.clone();
         async move {
             if let Some(note) = note
                 && let Ok(accounts) = context::accounts(&xmpp)

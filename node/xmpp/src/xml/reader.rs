@@ -266,7 +266,8 @@ mod tests {
     }
 
     fn read_items(text: &str) -> Result<Vec<Item>, Error> {
-        let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
+        let mut reader = Reader::for_stream(1000);
+        let mut items = Vec::new();
         // Feed one byte at a time, the smallest possible chunk.
         for byte in text.bytes() {
             let mut input = BytesMut::from(&[byte][..]);
@@ -337,7 +338,8 @@ mod tests {
             read_items(&format!("{HEADER}{upload}")),
             Err(Error::TooLarge)
         );
-        let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
+        let mut reader = Reader::for_stream(1000);
+        let mut items = Vec::new();
         reader.restart(20_000);
         let text = format!("{HEADER}{upload}<iq id='2'/>");
         // Use a typical network chunk size.

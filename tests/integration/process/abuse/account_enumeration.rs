@@ -243,7 +243,8 @@ impl Fixture {
         })));
         self.barrier.wait().await?;
         self.observer.send(&empty_message(ATTACKER.to_owned())?);
-        let (mut received, mut is_complete) = (BTreeSet::new(), false);
+        let mut received = BTreeSet::new();
+        let mut is_complete = false;
         while !is_complete {
             match self.observer.expect_frame().await? {
                 Out::Entries(entries) => {

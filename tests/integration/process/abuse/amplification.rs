@@ -103,16 +103,14 @@ async fn write_amplification_is_bounded_for_every_request_kind() -> Result<()> {
         let mut victims = add_users(&cluster, first..first + VICTIMS as usize + 1).await?;
         let attacker = victims.remove(0);
         let victims: Vec<_> = victims.into_iter().map(|victim| victim.user).collect();
-        let (grpc, mut barrier) = (
-            GrpcConnection::connect(&cluster).await?,
-            Barrier::new(&cluster).await?,
-        );
+        let grpc = GrpcConnection::connect(&cluster).await?;
+        let mut barrier = Barrier::new(&cluster).await?;
         let started_at = Instant::now();
         let mut generator = create_victim_groups(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
         barrier.wait().await?;
-        // The multipliers come from `docs/operate/security.md`. The burst allowance is 10 s, plus up to 1 s
-        // of debt.
+        // The multipliers come from `docs/operate/security.md`. The burst allowance is 10 s, plus
+        // up to 1 s of debt.
         let seconds = 10 + 1 + started_at.elapsed().as_secs() + 1;
         let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
         let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
@@ -147,11 +145,10 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
     let users = add_users(&cluster, 0..VICTIMS as usize + 1).await?;
     let members: Vec<_> = users.iter().map(|item| item.user.clone()).collect();
-    let (attacker, victims) = (&users[0], &members[1..]);
-    let (grpc, mut barrier) = (
-        GrpcConnection::connect(&cluster).await?,
-        Barrier::new(&cluster).await?,
-    );
+    let attacker = &users[0];
+    let victims = &members[1..];
+    let grpc = GrpcConnection::connect(&cluster).await?;
+    let mut barrier = Barrier::new(&cluster).await?;
     let groups: Vec<_> = (0..GROUPS).map(|item| format!("group.{item}")).collect();
     for group in &groups {
         let create = CreateGroupRequest {
@@ -162,7 +159,8 @@ async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
         grpc.call_ok(&barrier.owner, "CreateGroup", &create).await?;
     }
     barrier.wait().await?;
-    let (initial_entries, started_at) = (queue_usage(&cluster, victims).await?.0, Instant::now());
+    let initial_entries = queue_usage(&cluster, victims).await?.0;
+    let started_at = Instant::now();
 
     let leave = async |group: &String| {
         let leave = ChangeGroupRequest {
@@ -214,7 +212,8 @@ async fn queue_fair_share_applies_to_every_request_kind() -> Result<()> {
     let kinds = RequestKind::all();
     let attack = async |(number, kind)| {
         let pair = add_users(&cluster, 2 * number..2 * number + 2).await?;
-        let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
+        let attacker = &pair[0];
+        let victim = [pair[1].user.clone()];
         let grpc = GrpcConnection::connect(&cluster).await?;
         let mut generator = create_victim_groups(&grpc, attacker, &victim).await?;
         flood(&grpc, attacker, &mut generator, kind).await?;

@@ -35,7 +35,8 @@ use super::shared_budget_exhaustion::{request_upload_slot, upload};
 use super::{accounts, add_users, hello, log_in_xmpp, raw_clients, send_texts, start};
 use crate::invalid_connections::PREFACE;
 
-/// Limits from `docs/operate/security.md` for a hostile connection with at most one session, in KiB.
+/// Limits from `docs/operate/security.md` for a hostile connection with at most one session, in
+/// KiB.
 const UNAUTHENTICATED_KIB_MAX: u64 = 2 << 10;
 const USER_KIB_MAX: u64 = 12 << 10;
 
@@ -96,7 +97,8 @@ async fn add_device(
     phone: &Credentials,
     n: usize,
 ) -> Result<User> {
-    let (name, mut password) = (format!("device-{n}"), String::new());
+    let name = format!("device-{n}");
+    let mut password = String::new();
     let device = match transport {
         Transport::Grpc | Transport::WebSocket => cluster.add_device(&phone.user, &name).await?,
         Transport::Xmpp | Transport::XmppWebSocket => {
@@ -244,7 +246,8 @@ impl Transport {
         let ping = iq(&"x".repeat(4_000), "<ping xmlns='urn:xmpp:ping'/>");
         let roster = iq("r", "<query xmlns='jabber:iq:roster'/>");
         let wide_stanza = |kind: &str| {
-            let (to, children) = ("+4915299999999@localhost", "<a/>".repeat(15_000));
+            let to = "+4915299999999@localhost";
+            let children = "<a/>".repeat(15_000);
             format!("<presence xmlns='jabber:client' type='{kind}' to='{to}'>{children}</presence>")
         };
         floods.extend([
@@ -384,7 +387,8 @@ async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
     for transport in TRANSPORTS {
         for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, EXTRA_DEVICE_KIB_MAX)] {
             let mut probe = MemoryProbe::start().await?;
-            let (cluster, mut users) = (&probe.cluster, Vec::new());
+            let cluster = &probe.cluster;
+            let mut users = Vec::new();
             for pair in add_users(cluster, 0..2 * accounts).await?.chunks(2) {
                 for number in 0..devices {
                     users.push(add_device(cluster, transport, &pair[0], number).await?);

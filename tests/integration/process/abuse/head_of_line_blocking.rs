@@ -34,7 +34,9 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
 async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
     let users = add_users(&cluster, 0..3).await?;
-    let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
+    let attacker = &users[0];
+    let friend = &users[1];
+    let victim = &users[2];
     let mut client = log_in_xmpp(&cluster, victim).await?;
     let create = CreateGroupRequest {
         group: "group.busy".to_owned(),
@@ -69,7 +71,8 @@ async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     )
     .await?;
     client.send_raw("<presence/>").await?;
-    let (mut received, mut messages_since_ack_request) = (0, 0);
+    let mut received = 0;
+    let mut messages_since_ack_request = 0;
     while received < MESSAGES {
         let element = client.read_element().await?;
         if element.starts_with("<message") {
@@ -96,12 +99,12 @@ async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
     let (cluster, _sms_inbox) = start(Setup::nodes(1).shards(1)).await?;
     let users = add_users(&cluster, 0..3).await?;
-    let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
+    let attacker = &users[0];
+    let friend = &users[1];
+    let victim = &users[2];
     for (from, to) in [(attacker, victim), (victim, attacker)] {
-        let (requester, approver) = (
-            accounts(&cluster)?.login(from)?,
-            accounts(&cluster)?.login(to)?,
-        );
+        let requester = accounts(&cluster)?.login(from)?;
+        let approver = accounts(&cluster)?.login(to)?;
         requester
             .subscribe(&to.user, Subscription::Subscribe)
             .await?;

@@ -1,5 +1,5 @@
-//! Tests for the abuse limits in `docs/operate/security.md`, and for the legitimate load that those limits
-//! must allow.
+//! Tests for the abuse limits in `docs/operate/security.md`, and for the legitimate load that those
+//! limits must allow.
 //!
 //! The tests derive their requests from the protocol descriptors and the node's source code, so
 //! they automatically cover requests that are added later.

@@ -154,7 +154,8 @@ impl RequestGenerator {
                     "server_key" => &[0],
                     _ => &[32],
                 };
-                let (size, byte) = (self.choose(sizes), self.rng.random());
+                let size = self.choose(sizes);
+                let byte = self.rng.random();
                 Value::Bytes(vec![byte; size].into())
             }
             Kind::Bool => Value::Bool(self.rng.random()),

@@ -89,7 +89,8 @@ async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
         |_| "64:ff9b::c000:205".to_owned(),
     ];
     let (cluster, _sms_inbox) = start(Setup::nodes(1).toml(BEHIND_PROXY_SETTINGS)).await?;
-    let (proxy, mut numbers) = (GrpcConnection::connect(&cluster).await?, 0..);
+    let proxy = GrpcConnection::connect(&cluster).await?;
+    let mut numbers = 0..;
     for source in sources {
         let mut granted_requests = 0;
         for (n, number) in (0..2 * SHARE).zip(&mut numbers) {
@@ -228,10 +229,8 @@ async fn sessions_of_one_user_do_not_trigger_rebalancing() -> Result<()> {
     /// Time to wait for rebalancing, which starts after 5 s and considers the last 4 s.
     const BALANCING_WAIT_MS: u64 = 12_000;
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
-    let (grpc, bot) = (
-        GrpcConnection::connect(&cluster).await?,
-        cluster.add_device("bot", "bot").await?,
-    );
+    let grpc = GrpcConnection::connect(&cluster).await?;
+    let bot = cluster.add_device("bot", "bot").await?;
     let mut bystanders = Vec::new();
     for user in add_users(&cluster, 0..20).await? {
         bystanders.push(grpc.open_session(hello(&user, false)).await?);

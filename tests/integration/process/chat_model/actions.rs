@@ -319,7 +319,8 @@ impl World {
     }
 
     fn start_losing_response(&mut self, step: Step, actor: Actor) -> bool {
-        // The server may accept the retry of a send that it has rejected, or forgotten in a restore.
+        // The server may accept the retry of a send that it has rejected, or forgotten in a
+        // restore.
         let is_accepted = actor.chat != GROUP || self.model.members.contains(actor.user);
         let is_deaf =
             step.loses_response && actor.is_online && is_accepted && self.model.backup.is_none();
@@ -381,9 +382,11 @@ impl World {
     }
 
     async fn add_device(&mut self, step: Step, actor: Actor) -> Result<()> {
-        let (id, user) = (self.next_number(), actor.user);
+        let id = self.next_number();
+        let user = actor.user;
         self.describe(format!("adds {id} on {:?}", step.sdk));
-        let (mut phone, name) = (self.open(id, step.sdk, None).await?, format!("d{id}"));
+        let mut phone = self.open(id, step.sdk, None).await?;
+        let name = format!("d{id}");
         if let Action::Register { has_lock } = step.action {
             // A lock that is not active yet does not stop a stranger.
             let lock = if has_lock { LOCK } else { "" };

@@ -246,12 +246,14 @@ impl Model {
         }
     }
 
-    /// Clears everything that the device has had a chance to show. `queued` are its queued messages.
+    /// Clears everything that the device has had a chance to show. `queued` are its queued
+    /// messages.
     pub(super) fn clear(&mut self, id: DeviceId, chat: ChatId, queued: &[&str], is_deletion: bool) {
         for message in queued {
             self.withdraw(id, chat, message);
         }
-        let (device, clock) = (&self.devices[&id], self.clock);
+        let device = &self.devices[&id];
+        let clock = self.clock;
         let up_to = if device.is_online {
             clock
         } else {
@@ -462,7 +464,8 @@ impl Model {
     }
 
     fn deliver(&mut self, user: UserId, chat_id: ChatId, writer: DeviceId, send: &Send) {
-        let (author, clock) = (self.devices[&writer].user, self.clock);
+        let author = self.devices[&writer].user;
+        let clock = self.clock;
         let chat = self.chat(user, chat_id);
         match (&send.content, chat.messages.get_mut(&send.id)) {
             // The server cannot tell whether a member who has rejoined has the message.

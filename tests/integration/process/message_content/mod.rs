@@ -198,7 +198,8 @@ impl Group {
         }
         // The targets must not be redacted before they arrive.
         self.wait_for_members().await?;
-        let (mut generator, mut cases) = (Generator::new(seed), Vec::new());
+        let mut generator = Generator::new(seed);
+        let mut cases = Vec::new();
         for (target_id, target_ref) in targets {
             let message = generator.message(EVE, target_ref.into());
             let id = target_id.replace("target", "generated");
@@ -340,8 +341,10 @@ fn effect_on_device(case: &Case, messages: &[Shown]) -> Result<Option<Effect>> {
 }
 
 fn effect_on_webhook(message: &Value) -> Option<Effect> {
-    let (kind, text) = (message["kind"].as_str()?, message["text"].as_str()?);
-    let (file, custom) = (&message["file"], &message["custom"]);
+    let kind = message["kind"].as_str()?;
+    let text = message["text"].as_str()?;
+    let file = &message["file"];
+    let custom = &message["custom"];
     let details = match kind {
         "data" => return None,
         "reaction" => return (!text.is_empty()).then(|| Effect::Reaction(text.to_owned())),
@@ -359,8 +362,10 @@ fn agrees_with_stanza(effect: Option<&Effect>, stanza: &str) -> bool {
         let (_, rest) = stanza.split_once(&format!("<{name}>"))?;
         Some(rest.split_once('<')?.0)
     };
-    let (body, reaction) = (text_of("body"), text_of("reaction"));
-    let (is_edit, is_deletion) = (stanza.contains("<replace "), stanza.contains("<retract "));
+    let body = text_of("body");
+    let reaction = text_of("reaction");
+    let is_edit = stanza.contains("<replace ");
+    let is_deletion = stanza.contains("<retract ");
     let is_post = !is_edit && !is_deletion && reaction.is_none();
     let body = body.unwrap_or_default();
     match effect {

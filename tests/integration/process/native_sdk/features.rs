@@ -149,7 +149,8 @@ async fn uploads_fail_over_and_accepting_a_request_downloads_them() -> Result<()
     ann.pause().await?;
     // Each client starts with a random server.
     for number in 0..8 {
-        let (mut options, text) = (fixture.options(ANN), number.to_string());
+        let mut options = fixture.options(ANN);
+        let text = number.to_string();
         options.servers.push("127.0.0.1:1".into());
         let ann = roost_sdk::Roost::open(options).await?;
         ann.send_file(
@@ -190,7 +191,8 @@ async fn lost_file_does_not_block_sync_and_arrives_once_restored() -> Result<()>
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
-    let (keys, backend) = (tempfile::NamedTempFile::new()?, Backend::new(1));
+    let keys = tempfile::NamedTempFile::new()?;
+    let backend = Backend::new(1);
     backend.publish(keys.path())?;
     let (fixture, ann, _bob) = Fixture::start(&format!("[app]\njwks = {:?}", keys.path())).await?;
     deliver(&ann, BOB, "before").await?;
@@ -232,10 +234,8 @@ async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
     let (fixture, ann, _bob) = Fixture::start("").await?;
     deliver(&ann, BOB, "before").await?;
     // The file is large enough for clearing to take two transactions.
-    let (bytes, path) = (
-        fixture.send_file(&ann, 3_000_000).await?,
-        fixture.path("saved"),
-    );
+    let bytes = fixture.send_file(&ann, 3_000_000).await?;
+    let path = fixture.path("saved");
     let message = find(&ann, BOB, "file", is_downloaded).await?;
     ann.save_file(message.clone(), path.clone()).await?;
     ensure!(std::fs::read(path)? == bytes);

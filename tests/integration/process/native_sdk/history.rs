@@ -131,10 +131,8 @@ pub(super) async fn transfer(roost: &Roost, state: HistoryState) -> Result<Histo
 }
 
 async fn start_script(fixture: &Fixture, ann: &Roost, args: &[&str]) -> Result<Child> {
-    let (link, url) = (
-        ann.create_link_code().await?,
-        fixture.cluster.local.node(1).web_url(),
-    );
+    let link = ann.create_link_code().await?;
+    let url = fixture.cluster.local.node(1).web_url();
     let mut node = Command::new("node");
     node.args([
         "--no-warnings",

@@ -44,7 +44,8 @@ impl Fixture {
     /// Starts a node with additional settings, and signs up Ann and Bob.
     async fn start(settings: &str) -> Result<(Self, Roost, Roost)> {
         let mut fixture = Self::start_node(settings).await?;
-        let (ann, bob) = (fixture.open(ANN).await?, fixture.open(BOB).await?);
+        let ann = fixture.open(ANN).await?;
+        let bob = fixture.open(BOB).await?;
         for (roost, phone) in [(&ann, ANN), (&bob, BOB)] {
             let request = roost.request_pin(phone.into(), None).await?;
             let sms = with_timeout(STEP_TIMEOUT, "the PIN", fixture.sms.next()).await?;
@@ -88,7 +89,8 @@ impl Fixture {
 
     /// Sends Bob a random file with the caption `file`, and returns its content.
     async fn send_file(&self, ann: &Roost, size: usize) -> Result<Vec<u8>> {
-        let (path, mut bytes) = (self.path("random.bin"), vec![0; size]);
+        let path = self.path("random.bin");
+        let mut bytes = vec![0; size];
         rand::fill(&mut bytes[..]);
         std::fs::write(&path, &bytes)?;
         let attachment = Attachment {

@@ -33,7 +33,8 @@ async fn wait_until_deleted(roost: &Roost, chat: &str) -> Result<Message> {
 async fn whatever_can_be_reported_can_be_removed() -> Result<()> {
     let backend = Backend::new(1);
     let (fixture, _keys) = start(&backend).await?;
-    let (ann, eve) = (fixture.open(ANN).await?, fixture.open(EVE).await?);
+    let ann = fixture.open(ANN).await?;
+    let eve = fixture.open(EVE).await?;
     for (roost, user) in [(&ann, "ann"), (&eve, "eve")] {
         let token = backend.token("EdDSA", user, 600);
         roost.sign_in_with_token(token, "phone".into()).await?;

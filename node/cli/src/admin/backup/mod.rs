@@ -184,8 +184,10 @@ async fn write(
     admin: &AdminArgs,
     server: &ServerArgs,
 ) -> Result<Exit, Failure> {
-    let (repository, secret_file) = (args.open().await?, admin.secret_file());
-    let (admin, mut output) = (admin.admin(server)?, Output::new(args.json));
+    let repository = args.open().await?;
+    let secret_file = admin.secret_file();
+    let admin = admin.admin(server)?;
+    let mut output = Output::new(args.json);
     let warn = |error: &anyhow::Error| eprintln!("retrying: {error:#}");
     let work = repository.with_lock(async |lock| {
         let started_at = Instant::now();
@@ -250,8 +252,10 @@ async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
 }
 
 async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
-    let (repository, mut output) = (args.open().await?, Output::new(args.json));
-    let (mut backups, mut result) = (Vec::new(), Ok(()));
+    let repository = args.open().await?;
+    let mut output = Output::new(args.json);
+    let mut backups = Vec::new();
+    let mut result = Ok(());
     let mut verifier = Verifier::from_listing(&repository)
         .await
         .map_err(to_failure)?;
@@ -292,10 +296,8 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
 }
 
 async fn verify(args: &SelectionArgs) -> Result<Exit, Failure> {
-    let (repository, mut output) = (
-        args.repository.open().await?,
-        Output::new(args.repository.json),
-    );
+    let repository = args.repository.open().await?;
+    let mut output = Output::new(args.repository.json);
     let names = repository
         .select(args.backup.as_deref(), args.cluster.as_deref())
         .await;

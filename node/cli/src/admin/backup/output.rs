@@ -132,7 +132,8 @@ pub(super) fn format_summary(manifest: &BackupManifest) -> String {
 }
 
 pub(super) fn format_throughput(bytes: u64, started_at: Instant) -> String {
-    let (size, seconds) = (megabytes(bytes), started_at.elapsed().as_secs_f64());
+    let size = megabytes(bytes);
+    let seconds = started_at.elapsed().as_secs_f64();
     format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
 }
 

@@ -39,7 +39,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
-    let (config, started_at) = (args.settings.load()?, Instant::now());
+    let config = args.settings.load()?;
+    let started_at = Instant::now();
     node::reserve_for_restore(&config).map_err(to_failure)?;
     let mut replay = Replay::default();
     for path in &args.replay {
@@ -67,7 +68,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         .await
         .map_err(to_failure)?;
 
-    let (name, manifest) = (&backup.name, &backup.manifest);
+    let name = &backup.name;
+    let manifest = &backup.manifest;
     let mut output = Output::new(args.selection.repository.json);
     if restore_summary.is_repeated {
         let cluster = restore_summary.cluster_id;

@@ -140,7 +140,8 @@ impl Applier {
     }
 
     fn apply_deferred(&mut self) -> Result<Vec<Outcomes>, Error> {
-        let (mut entries, mut outcomes) = (self.deferred.take().into_iter(), Vec::new());
+        let mut entries = self.deferred.take().into_iter();
+        let mut outcomes = Vec::new();
         while entries.len() > 0 {
             self.apply_batch(&mut entries, &mut outcomes)?;
         }
@@ -159,7 +160,9 @@ impl Applier {
         let row_cache = self.replace_row_cache(RowCache::default());
         let mut txn = Txn::with_cache(view.store().as_ref(), view.prefix(), row_cache);
         let mut progress = self.progress.clone();
-        let (mut effects, mut needs_snapshot, mut split) = (Vec::new(), false, None);
+        let mut effects = Vec::new();
+        let mut needs_snapshot = false;
+        let mut split = None;
         while !needs_snapshot
             && split.is_none()
             && let Some(entry) = entries.next()

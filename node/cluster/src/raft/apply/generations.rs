@@ -116,10 +116,8 @@ impl StateGenerations {
             replica,
             generation: row.map_or(0, |row| row.generation),
         };
-        let (all, current) = (
-            replica_state_range(prefix.replica),
-            generation_range(prefix),
-        );
+        let all = replica_state_range(prefix.replica);
+        let current = generation_range(prefix);
         // A completed recovery replaces the replica with its successor. This replica can still be
         // opened, so any successor state is left over from an incomplete recovery.
         let successor = replica_state_range(prefix.replica.successor());

@@ -133,7 +133,8 @@ impl StateGenerations {
         };
         let step = self.while_open(|store| copy.step(store, STEP_BYTES));
         let bytes = step.or_else(|error| self.discard(&copy).and(Err(error)))?;
-        let (is_complete, requested_at) = (copy.is_complete(), Instant::now());
+        let is_complete = copy.is_complete();
+        let requested_at = Instant::now();
         *pending = Some(PendingSplit { copy, requested_at });
         Ok((!is_complete).then_some(bytes))
     }
@@ -154,8 +155,8 @@ impl StateGenerations {
         })
     }
 
-    /// Applies a split atomically with `ops`, the changes up to `progress`. If the copy has not been
-    /// prepared, this blocks until it is complete. Returns the child's new replica, if any.
+    /// Applies a split atomically with `ops`, the changes up to `progress`. If the copy has not
+    /// been prepared, this blocks until it is complete. Returns the child's new replica, if any.
     pub(crate) fn apply_split(
         &self,
         child: ChildGroup,
@@ -172,7 +173,8 @@ impl StateGenerations {
         });
         copied.or_else(|error| self.discard(&copy).and(Err(error)))?;
         // The old generation does not receive `ops`, so after a crash the split is applied again.
-        let (prefix, child_prefix) = (copy.parent_target(), copy.child_target());
+        let prefix = copy.parent_target();
+        let child_prefix = copy.child_target();
         self.while_open(|store| {
             copy.mirror(store, ops)?;
             copy.finish(store)

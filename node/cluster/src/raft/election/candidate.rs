@@ -19,8 +19,8 @@ use super::super::types::{
 /// of simultaneous elections would delay heartbeats, which would cause more elections.
 const CAMPAIGNS_MAX: u32 = 32;
 
-/// Minimum time for which a campaign counts toward the limit. This also limits the rate of campaigns
-/// that fail quickly.
+/// Minimum time for which a campaign counts toward the limit. This also limits the rate of
+/// campaigns that fail quickly.
 const CAMPAIGN_TIME_MIN: Duration = Duration::from_millis(100);
 /// Number of consecutive failed campaigns after which a group is assumed to have lost its majority.
 const FAILED_CAMPAIGNS_MAX: u32 = 4;
@@ -67,7 +67,8 @@ impl Candidate {
     pub(crate) async fn run(self) {
         self.wait_for_preferred_leader().await;
         let mut unreachable = self.remotes.peers.unreachable_nodes();
-        let (mut failures, mut contact_after_campaign) = (0_u32, None);
+        let mut failures = 0_u32;
+        let mut contact_after_campaign = None;
         while let Some(last_contact) = self.wait_for_timeout(&mut unreachable).await {
             let has_failed = contact_after_campaign == Some(last_contact);
             failures = if has_failed {
@@ -232,7 +233,8 @@ impl Candidate {
         let mut responses: FuturesUnordered<_> = other_voters(&members, local_replica)
             .into_iter()
             .map(|(id, node)| {
-                let (remote, request) = (self.remotes.get(id, node), &request);
+                let remote = self.remotes.get(id, node);
+                let request = &request;
                 async move {
                     let response = remote
                         .pre_vote(request, self.local.timing.election_min)

@@ -10,12 +10,13 @@
 //! for a hung disk. When the timeout expires, the replica sends a **pre-vote** request to all
 //! voters (Ongaro's thesis, section 9.6), and starts an election only if a majority grants it.
 //!
-//! A pre-vote does not change any voter's Raft state, so safety still rests on openraft alone. Elections
-//! merely start less often, and they still start whenever one is needed. A voter grants a pre-vote
-//! if it has not been contacted by a leader for a while and the candidate's log is at least as up
-//! to date as its own. The voter ignores terms, because a vote for a replica that has since died
-//! must not delay the group. When there is no leader, the connected voter with the most up-to-date
-//! log therefore gets every pre-vote, and only the real votes decide whether it is elected.
+//! A pre-vote does not change any voter's Raft state, so safety still rests on openraft alone.
+//! Elections merely start less often, and they still start whenever one is needed. A voter grants a
+//! pre-vote if it has not been contacted by a leader for a while and the candidate's log is at
+//! least as up to date as its own. The voter ignores terms, because a vote for a replica that has
+//! since died must not delay the group. When there is no leader, the connected voter with the most
+//! up-to-date log therefore gets every pre-vote, and only the real votes decide whether it is
+//! elected.
 //!
 //! Votes are synced before the response is sent, so on a slow disk a candidate takes several times
 //! longer than usual to send its first heartbeat as leader. Every replica therefore waits at least

@@ -33,10 +33,11 @@ impl Voter {
         if metrics.running_state.is_err() {
             return Err(stopped_failure("the replica has stopped"));
         }
-        // The candidate is not getting heartbeats, so a leader must resume them. A follower keeps its
-        // lease, because its leader would not know that it needs heartbeats again, unless that
+        // The candidate is not getting heartbeats, so a leader must resume them. A follower keeps
+        // its lease, because its leader would not know that it needs heartbeats again, unless that
         // leader is the candidate: it has restarted, and its node may still extend the lease.
-        let (candidate, leader) = (request.vote.leader_id, metrics.vote.leader_id);
+        let candidate = request.vote.leader_id;
+        let leader = metrics.vote.leader_id;
         let is_former_leader = candidate.node_id == leader.node_id && candidate.term > leader.term;
         if metrics.state == ServerState::Leader || is_former_leader {
             self.0.contact.wake();

@@ -35,7 +35,8 @@ pub struct Heartbeater {
     peers: Arc<dyn Peers>,
     timing: Timing,
     nodes: Mutex<BTreeMap<NodeId, PeerNode>>,
-    /// Expiry of the last revoked lease. Until then, extending any lease would also extend that one.
+    /// Expiry of the last revoked lease. Until then, extending any lease would also extend that
+    /// one.
     revoked_until: Mutex<Option<Instant>>,
 }
 
@@ -79,7 +80,8 @@ impl Heartbeater {
                 batch.push((Arc::clone(group), heartbeat));
             }
         }
-        let (mut nodes, now) = (self.nodes.lock(), Instant::now());
+        let mut nodes = self.nodes.lock();
+        let now = Instant::now();
         for id in batches.keys() {
             nodes.entry(*id).or_default();
         }
@@ -127,7 +129,8 @@ impl Heartbeater {
     /// Stops extending all leases, so that the followers of a leader that has stopped elect a new
     /// one. `groups` must yield the node's other groups, which resume their own heartbeats.
     pub fn revoke_leases<'a>(&self, groups: impl IntoIterator<Item = &'a Arc<RaftGroup>>) {
-        let (mut revoked_until, mut nodes) = (self.revoked_until.lock(), self.nodes.lock());
+        let mut revoked_until = self.revoked_until.lock();
+        let mut nodes = self.nodes.lock();
         let expiries = nodes
             .values_mut()
             .filter_map(|node| node.leased_until.take());
@@ -150,8 +153,8 @@ impl Default for PeerNode {
 }
 
 impl RaftGroup {
-    /// Whether the group is idle and in contact with its leader or, on the leader, with all members.
-    /// Its role, members and log end do not change while this is true.
+    /// Whether the group is idle and in contact with its leader or, on the leader, with all
+    /// members. Its role, members and log end do not change while this is true.
     #[must_use]
     pub fn is_quiesced(&self) -> bool {
         let role = self.leader_info.borrow().role;
@@ -165,8 +168,8 @@ impl RaftGroup {
     }
 
     /// Wakes the group and, if it had granted leases, waits until [`RaftGroup::is_responsive`]
-    /// reflects only responses from the replicas themselves. A lease just shows that a replica's node
-    /// responds.
+    /// reflects only responses from the replicas themselves. A lease just shows that a replica's
+    /// node responds.
     pub async fn refresh_responsiveness(&self) {
         if self.contact.has_follower_leases() {
             self.contact.wake();
@@ -181,7 +184,8 @@ impl RaftGroup {
             leader_info if leader_info.role == Role::Leader => leader_info.term,
             _ => return Some(Vec::new()),
         };
-        let (contact_window, timing) = (self.timing.quorum_timeout(), self.timing);
+        let contact_window = self.timing.quorum_timeout();
+        let timing = self.timing;
         // Replicas that responded recently are skipped: the entries that they acknowledged already
         // served as a heartbeat.
         let due_members = self.contact.members_due_for_heartbeat(timing.heartbeat / 2);

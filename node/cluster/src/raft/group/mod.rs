@@ -146,7 +146,8 @@ impl RaftGroup {
         let applier = Applier::open(replica, generations.clone(), config.machine, config.effects)?;
         let has_deferred = applier.deferred_flag();
         let machine = StateMachine::new(applier, generations.clone(), log.clone());
-        let (contact, timing) = (LastContact::new(replica), config.timing);
+        let contact = LastContact::new(replica);
+        let timing = config.timing;
         let remotes = Remotes {
             local_replica: replica,
             peers: config.peers,

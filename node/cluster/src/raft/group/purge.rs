@@ -57,7 +57,8 @@ impl RaftGroup {
         self.snapshots.discard_stalled().await?;
         self.generations.discard_idle_split()?;
         self.generations.sweep()?;
-        let (extent, min_retained_index) = (self.log.extent(), self.contact.min_retained_index());
+        let extent = self.log.extent();
+        let min_retained_index = self.contact.min_retained_index();
         let target = {
             let mut tracker = self.purge_tracker.lock();
             tracker.target(extent, min_retained_index, retention, Instant::now())

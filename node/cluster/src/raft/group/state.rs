@@ -289,7 +289,8 @@ pub(super) fn watch_leadership(
     watch::Receiver<LeaderInfo>,
     impl Future<Output = ()> + use<>,
 ) {
-    let (mut server_metrics, mut metrics) = (raft.server_metrics(), raft.metrics());
+    let mut server_metrics = raft.server_metrics();
+    let mut metrics = raft.metrics();
     let initial = {
         let server_metrics = server_metrics.borrow_and_update();
         contact.set_members(&server_metrics.membership_config);

@@ -389,7 +389,8 @@ impl LogInner {
         let (Some(first), Some(last)) = (log.first_index, log.last) else {
             return Ok(Vec::new());
         };
-        let (start, end) = (start.max(first), end.min(last.index + 1));
+        let start = start.max(first);
+        let end = end.min(last.index + 1);
         if start >= end {
             return Ok(Vec::new());
         }

@@ -134,7 +134,8 @@ impl AppendSender {
                 let remote_last = self.remote_last.take();
                 let follows_remote_last =
                     remote_last.is_some() && remote_last == request.prev_log_id;
-                let (remote, log) = (self.remote.clone(), self.log.clone());
+                let remote = self.remote.clone();
+                let log = self.log.clone();
                 let response = deliver(remote, log, request.clone(), follows_remote_last);
                 InFlightAppend::new(request, response)
             }
@@ -164,7 +165,8 @@ impl AppendSender {
     /// If `accepted` ends with the last entry in the log, arranges for the next entry to be sent as
     /// soon as it is written.
     fn send_next_entry_early(&self, accepted: &AppendRequest) {
-        let (vote, prev) = (accepted.vote, last_log_id_after(accepted));
+        let vote = accepted.vote;
+        let prev = last_log_id_after(accepted);
         let early = Arc::downgrade(&self.early);
         self.log.on_next_entry(prev, move |entry| {
             if let Some(early) = early.upgrade() {
@@ -202,7 +204,8 @@ impl EarlyAppend {
             entries: vec![entry.clone()],
             ..empty_append(vote, prev, self.committed)
         };
-        let (remote, sent) = (self.remote.clone(), request.clone());
+        let remote = self.remote.clone();
+        let sent = request.clone();
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             Ok(AppendOutcome {
                 response: remote.append(Lane::Traffic, &sent, APPEND_TIMEOUT).await?,
@@ -325,7 +328,8 @@ async fn probe_follower(
     log: &LogStore,
     request: &AppendRequest,
 ) -> Result<Option<AppendOutcome>, CallError> {
-    let (prev, last_requested) = (request.prev_log_id, last_log_id_after(request));
+    let prev = request.prev_log_id;
+    let last_requested = last_log_id_after(request);
     let probe = VoteRequest::new(request.vote, prev);
     let vote_response = remote.pre_vote(&probe, remote.timing.election_min).await?;
     let last = vote_response.last_log_id;

@@ -92,8 +92,8 @@ impl LastContact {
         })
     }
 
-    /// Records contact from a leader, or from a candidate that this replica voted for. This ends the
-    /// replica's lease.
+    /// Records contact from a leader, or from a candidate that this replica voted for. This ends
+    /// the replica's lease.
     pub(crate) fn record_leader_contact(&self) {
         let mut state = self.state.lock();
         state.leader_contact = Instant::now();
@@ -119,7 +119,8 @@ impl LastContact {
 
     /// Records activity, which ends all leases on this side.
     pub(crate) fn wake(&self) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.last_activity = now;
         if state.leader_lease.is_none() && state.follower_leases.is_empty() {
             return;
@@ -154,7 +155,8 @@ impl LastContact {
 
     /// Whether the group is idle and all other members hold active leases.
     pub(crate) fn are_all_followers_leased(&self, idle_time: Duration) -> bool {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let lease = |id| state.follower_leases.get(&id);
         now - state.last_activity >= idle_time
             && state
@@ -206,7 +208,8 @@ impl LastContact {
     /// Returns the other members that need a heartbeat, and their nodes. A member does not need one
     /// if it has responded within `window`, or if its lease is active and not due for renewal.
     pub(crate) fn members_due_for_heartbeat(&self, window: Duration) -> Vec<(ReplicaId, NodeId)> {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let is_due = |(id, _): &(ReplicaId, NodeId)| match state.follower_leases.get(id) {
             Some(lease) => !lease.is_active(now) || lease.needs_renewal(now),
             None => !is_recent(state.last_response(*id), window),

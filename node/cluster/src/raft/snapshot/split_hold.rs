@@ -2,8 +2,9 @@
 //!
 //! A replica creates the child's replica when it applies `Split`. If it instead installed a later
 //! snapshot, it would lose its copy of the child's users, and a minority could be left with the
-//! only copies. The parent therefore neither sends snapshots nor purges entries that a replica lacks
-//! until the child has had a leader, which proves that a majority of its replicas has its state.
+//! only copies. The parent therefore neither sends snapshots nor purges entries that a replica
+//! lacks until the child has had a leader, which proves that a majority of its replicas has its
+//! state.
 
 use std::sync::Arc;
 

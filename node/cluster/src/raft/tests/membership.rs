@@ -112,7 +112,8 @@ async fn lost_replica_is_replaced() {
         cluster.commit_batch(number).await;
     }
     let leader = cluster.leader().await;
-    let (lost_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let lost_node = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let desired_with_replica =
         |new_id| desired_replicas(&[(new_id, lost_node), (leader, leader), (other, other)]);
     cluster.replace(lost_node, ReplicaId(17)).await;
@@ -146,7 +147,8 @@ async fn new_leader_completes_its_own_move() {
     let mut cluster = Cluster::start(12).await;
     cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
-    let (lost_node, other) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
+    let lost_node = old_leader % 3 + 1;
+    let other = (old_leader + 1) % 3 + 1;
     let desired = desired_replicas(&[(17, lost_node), (old_leader, old_leader), (other, other)]);
     cluster.replace(lost_node, ReplicaId(17)).await;
     assert_eq!(
@@ -222,7 +224,8 @@ async fn moving_leader_transfers_leadership_first() {
     let mut cluster = Cluster::start(31).await;
     cluster.commit_batch(1).await;
     let old_leader = cluster.leader().await;
-    let (next_leader, other) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
+    let next_leader = old_leader % 3 + 1;
+    let other = (old_leader + 1) % 3 + 1;
     let desired = desired_replicas(&[(17, 4), (next_leader, next_leader), (other, other)]);
     cluster.replace(4, ReplicaId(17)).await;
     assert_eq!(
@@ -272,7 +275,8 @@ async fn next_leader_resumes_membership_change() {
         let mut cluster = Cluster::start(33).await;
         cluster.commit_batch(1).await;
         let old_leader = cluster.leader().await;
-        let (leaving_node, remaining_node) = (old_leader % 3 + 1, (old_leader + 1) % 3 + 1);
+        let leaving_node = old_leader % 3 + 1;
+        let remaining_node = (old_leader + 1) % 3 + 1;
         cluster.replace(4, ReplicaId(17)).await;
         cluster.isolate(4);
         let original_replicas = desired_replicas(&[

@@ -42,7 +42,8 @@ async fn time_until_leader_among(cluster: &Cluster, nodes: [u64; 2]) -> Duration
 #[tokio::test(start_paused = true)]
 async fn idle_group_only_renews_its_leases() {
     let (cluster, leader, _) = start_quiesced(0).await;
-    let (term, messages) = (cluster.term(leader), cluster.group_messages());
+    let term = cluster.term(leader);
+    let messages = cluster.group_messages();
     sleep(Duration::from_secs(60)).await;
     let messages = cluster.group_messages() - messages;
     assert!(messages <= 2 * 6, "{messages}");
@@ -102,10 +103,8 @@ async fn lease_from_before_a_restart_does_not_prevent_an_election() {
 async fn idle_group_survives_follower_faults_without_election() {
     for seed in seeds(20) {
         let (mut cluster, leader, [follower, _]) = start_quiesced(seed).await;
-        let (term, outage) = (
-            cluster.term(leader),
-            Duration::from_millis(seed * seed * 60),
-        );
+        let term = cluster.term(leader);
+        let outage = Duration::from_millis(seed * seed * 60);
         cluster.crash(follower, 0).await;
         sleep(outage).await;
         cluster.start_replica(follower).await;

@@ -164,7 +164,8 @@ async fn leader_tracks_responsive_followers() {
     let leader = cluster.leader().await;
     let other = (1..=3).find(|number| *number != leader).unwrap();
     cluster.wait_for_catch_up(other).await;
-    let (group, target) = (cluster.group(leader), ReplicaId(other));
+    let group = cluster.group(leader);
+    let target = ReplicaId(other);
     assert!(group.is_responsive(target));
     cluster.block(leader, other);
     tokio::time::sleep(timing.election_max + timing.heartbeat).await;
@@ -404,7 +405,8 @@ async fn follower_learns_of_last_commit() {
     let cluster = Cluster::start(18).await;
     cluster.commit_batch(1).await;
     let leader = cluster.leader().await;
-    let (offline_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let offline_node = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     cluster.isolate(offline_node);
     cluster.commit_batch(2).await;
     let last = cluster.group(leader).state().current().last_applied;
@@ -438,7 +440,8 @@ async fn log_retains_entries_missing_from_any_replica() {
     }
     assert_eq!(retained_entry_counts(&cluster, &[1, 2, 3]).await, [1, 1, 1]);
     let leader = cluster.leader().await;
-    let (offline_node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let offline_node = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     cluster.crash(offline_node, 0).await;
     for number in 21..=40 {
         cluster.commit_batch(number).await;

@@ -144,7 +144,8 @@ impl ShardClock {
     /// Returns the current shard time and how far it is ahead of agreed time.
     #[must_use]
     pub fn now(&self) -> Time {
-        let (wall_ms, read_at) = ((self.wall_clock)(), Instant::now());
+        let wall_ms = (self.wall_clock)();
+        let read_at = Instant::now();
         let mut last = self.last_reading.lock();
         let previous = last.unwrap_or(ClockState {
             agreed_ms: 0,
@@ -188,7 +189,8 @@ mod tests {
     }
 
     fn clock(wall: &Arc<AtomicU64>, is_confirmed: &Arc<AtomicBool>) -> ShardClock {
-        let (wall, is_confirmed) = (Arc::clone(wall), Arc::clone(is_confirmed));
+        let wall = Arc::clone(wall);
+        let is_confirmed = Arc::clone(is_confirmed);
         ShardClock::new(Arc::new(move || wall.load(Ordering::Relaxed)), move |_| {
             is_confirmed.load(Ordering::Relaxed)
         })

@@ -331,7 +331,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn readings_before_clock_jump_do_not_confirm_it() {
         const TEN_YEARS_MS: u64 = 315_360_000_000;
-        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
+        let health = PeerHealth::default();
+        let all_nodes = nodes(0..3);
         let now = 1_000_000_000_000;
         for other in &nodes(1..3) {
             health.record(*other, reading_at(now), now);
@@ -357,8 +358,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_reading_with_same_skew_does_not_confirm_jump() {
         const TEN_MINUTES_MS: u64 = 600_000;
-        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
-        let (node, now) = (node(1), 1_000_000_000_000);
+        let health = PeerHealth::default();
+        let all_nodes = nodes(0..3);
+        let node = node(1);
+        let now = 1_000_000_000_000;
         health.record(node, reading_at(now + TEN_MINUTES_MS), now);
         assert!(!health.is_clock_confirmed(&all_nodes, now + TEN_MINUTES_MS, 30_000));
         health.record(node, reading_at(now + TEN_MINUTES_MS), now + TEN_MINUTES_MS);
@@ -370,7 +373,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn majority_includes_local_node() {
-        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
+        let health = PeerHealth::default();
+        let all_nodes = nodes(0..3);
         let now = 1_000_000;
         assert!(health.is_clock_confirmed(&nodes(0..1), now, 30_000));
         assert!(!health.is_clock_confirmed(&all_nodes, now, 30_000));
@@ -399,7 +403,8 @@ mod tests {
     /// a five-node cluster, only the shard's three nodes can confirm or reject a clock.
     #[tokio::test(start_paused = true)]
     async fn only_shard_nodes_confirm_time() {
-        let (health, now) = (PeerHealth::default(), 1_000_000);
+        let health = PeerHealth::default();
+        let now = 1_000_000;
         let shard = nodes(0..3);
         health.record(node(1), reading_at(now), now);
         assert!(health.is_clock_confirmed(&shard, now, 30_000));
@@ -420,7 +425,8 @@ mod tests {
     /// clocks counted as the median.
     #[tokio::test(start_paused = true)]
     async fn offset_is_unknown_when_two_clocks_disagree() {
-        let (health, all_nodes) = (PeerHealth::default(), nodes(0..3));
+        let health = PeerHealth::default();
+        let all_nodes = nodes(0..3);
         let now: u64 = 1_000_000;
         for ahead_ms in [-40_000, 40_000] {
             health.record(

@@ -28,8 +28,8 @@ use super::clock::ShardClock;
 use crate::peer::{LinkId, LinkPushes};
 use crate::raft::RaftGroup;
 
-/// Maximum number of users that the delivery task serves before it yields. Their pushes share frames
-/// on the peer links, whereas yielding after each user would send a frame per group member.
+/// Maximum number of users that the delivery task serves before it yields. Their pushes share
+/// frames on the peer links, whereas yielding after each user would send a frame per group member.
 const USERS_PER_TURN_MAX: usize = 64;
 
 /// Returns the error for a device that is no longer allowed to have a session.
@@ -183,10 +183,11 @@ impl Delivery {
         self.update_metrics(&table);
     }
 
-    /// Closes the attachments of the users that a split has moved. Their sessions then attach to the
-    /// child.
+    /// Closes the attachments of the users that a split has moved. Their sessions then attach to
+    /// the child.
     pub fn release_moved_users(&self) {
-        let (view, mut table) = (self.group.view(), self.table.lock());
+        let view = self.group.view();
+        let mut table = self.table.lock();
         for (user, _) in table.page(None, usize::MAX) {
             if !view.owns(user_hash(user.as_str())) {
                 for attachment in table.take(&user, |_| true) {

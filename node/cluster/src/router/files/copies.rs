@@ -59,10 +59,8 @@ pub async fn find(router: &Router, node: NodeId, files: Vec<FileDigest>) -> Opti
     if is_down(router, node) {
         return None;
     }
-    let (count, request) = (
-        files.len(),
-        request::Request::FindCopies(FindCopies { files }),
-    );
+    let count = files.len();
+    let request = request::Request::FindCopies(FindCopies { files });
     match send(router, node, request, BLOCK_TIMEOUT).await? {
         response::Response::FoundCopies(found) if found.has_copy.len() == count => {
             Some(found.has_copy)

@@ -61,7 +61,8 @@ impl Inventory {
     /// Brings the reports up to date, as far as is possible within [`REFRESH_TIMEOUT`].
     pub(in crate::router) async fn refresh(&self) {
         self.requested.send_modify(|count| *count += 1);
-        let (request, mut served) = (*self.requested.borrow(), self.served.subscribe());
+        let request = *self.requested.borrow();
+        let mut served = self.served.subscribe();
         let _ = timeout(REFRESH_TIMEOUT, served.wait_for(|count| *count >= request)).await;
     }
 
@@ -70,7 +71,8 @@ impl Inventory {
         if failpoints::is_enabled(Failpoint::MoveWithoutFiles) {
             return Some(FileReport::default());
         }
-        let (prefix, shards) = (replica.view().prefix(), self.shards.lock());
+        let prefix = replica.view().prefix();
+        let shards = self.shards.lock();
         let files = shards
             .get(&replica.shard())
             .filter(|files| files.prefix == prefix)?;
@@ -163,7 +165,9 @@ impl Inventory {
     async fn scan(&self, scanner: &mut Scanner<'_>, replica: &Replica) -> Option<()> {
         replica.group().apply_deferred().await;
         replica.take_completed_files();
-        let (view, mut after, mut findings) = (replica.view(), None, Findings::default());
+        let view = replica.view();
+        let mut after = None;
+        let mut findings = Findings::default();
         loop {
             let page = reader(&view).media_page(&mut after);
             let page = page
@@ -226,7 +230,8 @@ struct CatchUpTargets(BTreeMap<ShardId, (ReplicaId, u64)>);
 
 impl CatchUpTargets {
     fn is_reached(&mut self, replica: &Replica) -> bool {
-        let (group, id) = (replica.group(), replica.id());
+        let group = replica.group();
+        let id = replica.id();
         let (Some(lag), Some(applied)) = (group.lag_entries(), group.last_applied()) else {
             return false;
         };
@@ -246,7 +251,8 @@ impl CatchUpTargets {
 
 /// Keeps the inventory up to date. Never returns.
 pub(super) async fn run(router: Arc<Router>) {
-    let (inventory, mut targets) = (&router.inventory, CatchUpTargets::default());
+    let inventory = &router.inventory;
+    let mut targets = CatchUpTargets::default();
     let mut requests = inventory.requested.subscribe();
     loop {
         let request = *requests.borrow_and_update();
@@ -258,7 +264,8 @@ pub(super) async fn run(router: Arc<Router>) {
 }
 
 async fn run_round(router: &Router, targets: &mut CatchUpTargets, is_requested: bool) {
-    let (inventory, mut scanner) = (&router.inventory, Scanner::new(router));
+    let inventory = &router.inventory;
+    let mut scanner = Scanner::new(router);
     inventory.invalidate(router);
     for replica in router.replicas.all() {
         if is_requested {

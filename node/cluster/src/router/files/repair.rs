@@ -21,8 +21,10 @@ const CONCURRENT_FETCHES_MAX: usize = 8;
 pub(super) async fn run(router: Arc<Router>) {
     let rate = || router.context.settings().raft.snapshot_bytes_per_second;
     // Snapshots have their own throttle, so that they never wait for files.
-    let (router, throttle) = (&*router, &ByteThrottle::new(rate()));
-    let (mut fetches, mut active) = (FuturesUnordered::new(), BTreeSet::new());
+    let router = &*router;
+    let throttle = &ByteThrottle::new(rate());
+    let mut fetches = FuturesUnordered::new();
+    let mut active = BTreeSet::new();
     loop {
         throttle.set_rate(rate());
         while active.len() < CONCURRENT_FETCHES_MAX
@@ -57,7 +59,8 @@ async fn fetch(router: &Router, throttle: &ByteThrottle, file: RequiredFile) -> 
         mut holders,
         ..
     } = file;
-    let (blobs, expected) = (&router.context.blobs, digest.clone());
+    let blobs = &router.context.blobs;
+    let expected = digest.clone();
     if blobs.run(move |blobs| blobs.has(id, &expected)).await? {
         return Ok(true);
     }

@@ -289,7 +289,9 @@ async fn stream_file(
     let file = media.find_any(&file.owner, &file.id).await?;
     let block_numbers = 0..file.row.size.div_ceil(BLOCK_BYTES as u64);
     let blocks = stream::iter(block_numbers).then(move |number| {
-        let (router, media, file) = (Arc::clone(&router), Arc::clone(&media), file.clone());
+        let router = Arc::clone(&router);
+        let media = Arc::clone(&media);
+        let file = file.clone();
         async move {
             // Use a non-retryable code, so that the caller can distinguish this from a cluster
             // outage.

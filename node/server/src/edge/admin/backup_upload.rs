@@ -37,7 +37,8 @@ pub(crate) fn install(
     services: &Arc<ServiceHandle>,
     uploads: &roost_cluster::replica::Checkpoints,
 ) {
-    let (services, running) = (Arc::downgrade(services), Mutex::new(Vec::new()));
+    let services = Arc::downgrade(services);
+    let running = Mutex::new(Vec::new());
     let poll = move |request: UploadShardRequest| {
         let running: &mut Vec<(Arc<Upload>, DropGuard)> = &mut running.lock();
         let snapshot_id = |it: &UploadShardRequest| it.snapshot.as_ref().map(|it| it.snapshot_id);

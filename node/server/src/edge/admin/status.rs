@@ -128,7 +128,8 @@ fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<Strin
     /// Number of nodes up to which any shard count is reasonable.
     const SMALL_CLUSTER_NODES: usize = 8;
     let accounts = leaders(responses).map(|(_, it)| it.accounts).max();
-    let (shards, nodes) = (placement.shards as usize, placement.nodes().len());
+    let shards = placement.shards as usize;
+    let nodes = placement.nodes().len();
     let reason = match accounts {
         Some(accounts) if accounts > ACCOUNTS_MAX => format!("a shard has {accounts} accounts"),
         _ if nodes > shards.max(SMALL_CLUSTER_NODES) => {

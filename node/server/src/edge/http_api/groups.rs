@@ -142,7 +142,8 @@ pub(super) async fn put_group(
     Path(id): Path<String>,
     Json(change): Json<GroupChange>,
 ) -> JsonResult<Group> {
-    let (group, accounts) = (AppGroup::from_app_id(&id)?, caller.accounts());
+    let group = AppGroup::from_app_id(&id)?;
+    let accounts = caller.accounts();
     let is_about_members = change.remove.is_some() || change.roles.is_some();
     let edit = change.into_edit()?;
     // An empty edit would create the group, but an empty list of removals must not.
@@ -244,7 +245,8 @@ pub(super) async fn list_mutes(
     Path(id): Path<String>,
     Query(page): Query<PageRequest>,
 ) -> JsonResult<Page<Mute>> {
-    let (group, now_ms) = (AppGroup::from_app_id(&id)?, caller.now_ms());
+    let group = AppGroup::from_app_id(&id)?;
+    let now_ms = caller.now_ms();
     caller.accounts().app_group(&group).await?;
     let to_mute = |AccessListEntry { user, mute_ends_ms }| {
         (now_ms < mute_ends_ms).then(|| Mute {

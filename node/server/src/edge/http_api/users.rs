@@ -218,7 +218,8 @@ pub(super) async fn list_user_groups(
     let user = AppUser::from_app_id(&id)?;
     let groups = caller.accounts().app_user_groups(&user).await?;
     let items = groups.into_iter().map(|group| {
-        let (address, name) = (address(&group.group), group.name);
+        let address = address(&group.group);
+        let name = group.name;
         (group.group, Membership { address, name })
     });
     page.select(items).map(Json)
@@ -247,7 +248,8 @@ pub(super) async fn allow_pair(
     caller: Caller,
     Path((id, peer)): Path<(String, String)>,
 ) -> EmptyResult {
-    let (user, peer) = (AppUser::from_app_id(&id)?, AppUser::from_address(&peer)?);
+    let user = AppUser::from_app_id(&id)?;
+    let peer = AppUser::from_address(&peer)?;
     caller.accounts().allow_pair(&user, &peer).await?;
     Ok(NoContent)
 }
@@ -260,7 +262,8 @@ pub(super) async fn forbid_pair(
     caller: Caller,
     Path((id, peer)): Path<(String, String)>,
 ) -> EmptyResult {
-    let (user, peer) = (AppUser::from_app_id(&id)?, AppUser::from_address(&peer)?);
+    let user = AppUser::from_app_id(&id)?;
+    let peer = AppUser::from_address(&peer)?;
     caller.accounts().forbid_pair(&user, &peer).await?;
     // Report a mistyped id, which would otherwise leave the intended pair allowed.
     caller.accounts().app_user(&user).await?;

@@ -230,7 +230,8 @@ impl Bootstrap {
     /// # Errors
     /// Fails on irreconcilable settings, a copied data directory, or data from another cluster.
     pub(crate) async fn wait_for_cluster(&self) -> anyhow::Result<BootstrapPlan> {
-        let (mut rounds, started_at) = (0u32, Instant::now());
+        let mut rounds = 0u32;
+        let started_at = Instant::now();
         loop {
             if let Some(plan) = &*self.plan.borrow() {
                 return Ok(plan.clone());
@@ -381,7 +382,8 @@ impl Bootstrap {
         cluster: Option<ClusterState>,
         token: AdminToken,
     ) -> anyhow::Result<()> {
-        let (store, data_dir) = (&self.context.store, &self.context.config.data_dir);
+        let store = &self.context.store;
+        let data_dir = &self.context.config.data_dir;
         let path = admin_secret_files::path(data_dir);
         if !path.exists() {
             token.write_new_file(&path)?;

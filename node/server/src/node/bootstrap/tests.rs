@@ -94,7 +94,8 @@ async fn bootstrap_nodes_listen_for_existing_cluster_before_creating_one() {
 /// disks and the old settings, and created a second cluster with the same token.
 #[tokio::test]
 async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
-    let (current, empty) = (Node::start(), Node::start());
+    let current = Node::start();
+    let empty = Node::start();
     let plan = current.bootstrap.wait_for_cluster().await.unwrap();
     let context = &current.bootstrap.context;
     context
@@ -117,7 +118,9 @@ async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
 /// It rejected the new members and never found its cluster again.
 #[tokio::test]
 async fn stale_node_discovers_current_members() {
-    let (stale, former, current) = (Node::start(), Node::start(), Node::start());
+    let stale = Node::start();
+    let former = Node::start();
+    let current = Node::start();
     let plan = stale.bootstrap.wait_for_cluster().await.unwrap();
     let token = || {
         AdminToken::read(&admin_secret_files::path(
@@ -154,7 +157,9 @@ async fn stale_node_discovers_current_members() {
 /// An old cluster that is still running after a restore is reported, whichever side makes contact.
 #[tokio::test]
 async fn nodes_of_different_clusters_warn_about_each_other() {
-    let (restored, old, empty) = (Node::start(), Node::start(), Node::start());
+    let restored = Node::start();
+    let old = Node::start();
+    let empty = Node::start();
     let warnings = |node: &Node| node.bootstrap.context.warnings().join("\n");
     let restored_id = restored
         .bootstrap

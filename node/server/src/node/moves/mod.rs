@@ -71,7 +71,8 @@ impl Moves {
     /// Stops the replicas that the cluster no longer needs here, and deletes their data.
     pub(crate) async fn retire_moved(&self, rows: &mut [LocalReplica]) -> anyhow::Result<()> {
         let is_moved = |placement: &Placement, row: &LocalReplica| {
-            let (shard, id) = (ShardId(row.shard), ReplicaId(row.replica));
+            let shard = ShardId(row.shard);
+            let id = ReplicaId(row.replica);
             row.state() != ReplicaState::Retired && !placement.needs_replica(shard, id)
         };
         let cached = self.router.placement();
@@ -172,7 +173,8 @@ impl Moves {
     /// Reconciles a shard's membership with the placement, if this replica is the leader. Runs in a
     /// separate task, at most one per shard, because each change waits for a majority.
     pub(crate) fn reconcile_membership(&self, replica: &Arc<Replica>) {
-        let (shard, placement) = (replica.shard(), self.router.placement());
+        let shard = replica.shard();
+        let placement = self.router.placement();
         let is_settled = || {
             let target = MembershipTarget::new(shard, &placement, replica.group());
             target.active_move.is_none()
@@ -185,7 +187,8 @@ impl Moves {
         if !self.reconfiguring.lock().insert(shard) {
             return;
         }
-        let (router, replica) = (Arc::clone(&self.router), Arc::clone(replica));
+        let router = Arc::clone(&self.router);
+        let replica = Arc::clone(replica);
         let reconfiguring = Arc::clone(&self.reconfiguring);
         self.router.context.spawn(async move {
             while advance_membership(&router, &replica).await {}
@@ -205,8 +208,8 @@ struct MembershipTarget {
 
 impl MembershipTarget {
     fn new(shard: ShardId, placement: &Placement, group: &RaftGroup) -> Self {
-        let (assigned_replicas, replica_move) =
-            (placement.replicas(shard), placement.move_of(shard));
+        let assigned_replicas = placement.replicas(shard);
+        let replica_move = placement.move_of(shard);
         let state = group.state().current();
         let (desired, is_cancelled) = target_replicas(
             assigned_replicas,
@@ -237,7 +240,8 @@ impl MembershipTarget {
 /// Makes the next membership change in a shard that this replica leads. Returns whether another
 /// change may follow immediately.
 async fn advance_membership(router: &Router, replica: &Replica) -> bool {
-    let (shard, group) = (replica.shard(), replica.group());
+    let shard = replica.shard();
+    let group = replica.group();
     // The cached placement is sufficient if the decision is merely to wait.
     let placement = router.placement();
     let cached = MembershipTarget::new(shard, &placement, group);
@@ -302,7 +306,8 @@ async fn advance_membership(router: &Router, replica: &Replica) -> bool {
 /// learners. If a recovered meta shard has no record of a member's node, that node will send its
 /// record shortly. If that node is dead, the member is left out and the shard continues without it.
 fn current_members(placement: &Placement, leader: &Replica) -> Vec<(ReplicaId, NodeId)> {
-    let (leader_id, group) = (leader.id(), leader.group());
+    let leader_id = leader.id();
+    let group = leader.group();
     let state = group.state().current();
     let members = state.members.iter().map(|(id, node)| (*id, *node));
     let mut members: Vec<_> = members
@@ -327,7 +332,8 @@ async fn replace_silent_learner(router: &Router, replica_move: &Move, lagging: R
     };
     let command = command::Command::StartMove(start);
     let response = router.propose(ShardId::META, command, META_TIMEOUT).await;
-    let (shard, to) = (ShardId(replica_move.shard), replica_move.to);
+    let shard = ShardId(replica_move.shard);
+    let to = replica_move.to;
     let replaced = matches!(
         response.map(|outcome| outcome.outcome),
         Ok(Some(outcome::Outcome::Move(_)))
@@ -358,7 +364,8 @@ fn target_replicas(
     let Some(replica_move) = replica_move else {
         return (without_incoming(assigned_replicas.to_vec()), false);
     };
-    let (from, to) = (ReplicaId(replica_move.from), ReplicaId(replica_move.to));
+    let from = ReplicaId(replica_move.from);
+    let to = ReplicaId(replica_move.to);
     if !replica_move.cancel_requested || voters.contains(&to) {
         let desired = DesiredReplicas {
             replicas: replicas_after_move(assigned_replicas, replica_move),
@@ -412,11 +419,9 @@ async fn finish_move(router: &Router, replica_move: &Move, cancelled: bool) {
     if proposal.await.is_err() {
         return;
     }
-    let (shard, from, to) = (
-        ShardId(replica_move.shard),
-        replica_move.from,
-        replica_move.to,
-    );
+    let shard = ShardId(replica_move.shard);
+    let from = replica_move.from;
+    let to = replica_move.to;
     if cancelled {
         tracing::info!(%shard, from, to, "replica move cancelled")
     } else {

@@ -203,7 +203,8 @@ pub(crate) fn progress(
         .filter(|(_, id)| lost_ids.contains(&id.0))
         .count();
     (pending_count > 0).then(|| {
-        let (replaced, total) = (assigned.len() - pending_count, assigned.len());
+        let replaced = assigned.len() - pending_count;
+        let total = assigned.len();
         format!("rebuilding: {replaced} of {total} replicas replaced")
     })
 }

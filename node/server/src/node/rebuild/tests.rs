@@ -98,10 +98,8 @@ fn start(config: &Config, plan: &BootstrapPlan) -> (Arc<dyn Store>, Arc<Bootstra
     {
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
     }
-    let (node_id, store_id) = (
-        bootstrap.context.node_id,
-        bootstrap.context.sync_counts.at_open().store_id,
-    );
+    let node_id = bootstrap.context.node_id;
+    let store_id = bootstrap.context.sync_counts.at_open().store_id;
     let local_rows = replica_records::all(&*store).unwrap();
     let lost = find_lost_replicas(node_id, store_id, &placement(plan), &local_rows);
     replica_records::write(&*store, &lost).unwrap();
@@ -124,10 +122,8 @@ impl CorruptNode {
         let (store, identity_file) = open(&config, OPEN_FILES_MAX).unwrap();
         let bootstrap =
             node::open(&config, "test", Arc::clone(&store), identity_file, None).unwrap();
-        let (node_id, store_id) = (
-            bootstrap.context.node_id,
-            bootstrap.context.sync_counts.at_open().store_id,
-        );
+        let node_id = bootstrap.context.node_id;
+        let store_id = bootstrap.context.sync_counts.at_open().store_id;
         let plan = plan(node_id);
         bootstrap.adopt(plan.clone(), None, token()).unwrap();
         let mut batch = Batch::default();
@@ -186,7 +182,8 @@ fn quarantine_survives_crash_at_any_step() {
     images
         .borrow_mut()
         .push(("before", crash_image(corrupt_node.dir.path())));
-    let (captured_images, dir) = (Rc::clone(&images), corrupt_node.dir.path().to_owned());
+    let captured_images = Rc::clone(&images);
+    let dir = corrupt_node.dir.path().to_owned();
     let watcher = move |step| captured_images.borrow_mut().push((step, crash_image(&dir)));
     let config = config(corrupt_node.dir.path());
     let node = disk_step_hooks::watch(watcher, || start(&config, &corrupt_node.plan));

@@ -67,10 +67,8 @@ pub(super) async fn restore_shard(
         secret: ClusterSecret::new(&plan.secret),
     };
     let objects = ShardObjects::connect(location, machine.secret.clone(), Arc::default())?;
-    let (members, node) = (
-        replicas(plan, location.shard)?,
-        NodeId::parse(&target.record.id)?,
-    );
+    let members = replicas(plan, location.shard)?;
+    let node = NodeId::parse(&target.record.id)?;
     let rank = members.iter().position(|(_, host)| *host == node);
     let rank = rank.context("the node was emptied during the restore")?;
 
@@ -140,7 +138,8 @@ impl State {
     fn replay(&self, lines: &[String], mut log: AuditLog, start: &Position) -> Result<Vec<String>> {
         let lines = lines.iter().map(|line| serde_json::from_str(line));
         let mut lines: Vec<AuditRecord> = lines.collect::<Result<_, _>>()?;
-        let (shard, apply) = (reader(&self.view), |command| self.apply(command));
+        let shard = reader(&self.view);
+        let apply = |command| self.apply(command);
         let verdicts = audit_log_replay::run(&mut lines, &shard, &self.machine.secret, apply)?;
         // Copy the replayed lines to the new audit log, because the new cluster may be lost before
         // its first backup and the old logs may be gone by then. Lines that block a user are

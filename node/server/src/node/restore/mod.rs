@@ -107,7 +107,8 @@ pub async fn restore(
 }
 
 /// Marks the local data directory, so that a node waits for the restore instead of creating an
-/// empty cluster. Call this before anything that can fail. Does nothing if `cluster.restore` is set.
+/// empty cluster. Call this before anything that can fail. Does nothing if `cluster.restore` is
+/// set.
 ///
 /// # Errors
 /// Fails if the directory is not empty or not writable.
@@ -274,7 +275,8 @@ fn digest(requests: &[RestoreShard]) -> Bytes {
 fn existing_cluster(states: &[RestoreResponse], digest: &Bytes) -> Result<Option<String>> {
     let mut cluster_id = None;
     for state in states.iter().filter(|state| state.has_cluster) {
-        let (node, plan) = (state.node.clone(), state.plan.clone().unwrap_or_default());
+        let node = state.node.clone();
+        let plan = state.plan.clone().unwrap_or_default();
         ensure!(
             plan.restore_digest == *digest,
             "node {} already belongs to cluster {}; a backup can only be restored to nodes with \
@@ -338,7 +340,8 @@ fn choose_plan(
 /// Has the first node create the cluster, and waits until all nodes have joined it.
 async fn finish(nodes: &[Node], cluster_id: &str) -> Result<()> {
     for (number, node) in nodes.iter().enumerate() {
-        let (step, started_at) = ((number == 0).then(|| cluster_id.to_owned()), Instant::now());
+        let step = (number == 0).then(|| cluster_id.to_owned());
+        let started_at = Instant::now();
         while !node.call(step.clone().map(Step::Finish)).await?.has_cluster {
             ensure!(
                 started_at.elapsed() < OUTAGE_MAX,
@@ -357,7 +360,8 @@ impl Node {
             Self::Local(target) => return target.run_offline(step).await,
             Self::Remote(address, tls) => (address, tls),
         };
-        let (request, mut outage_start) = (RestoreRequest { step }, None);
+        let request = RestoreRequest { step };
+        let mut outage_start = None;
         loop {
             match grpc::restore(tls, address, request.clone()).await {
                 Err(ConnectError::NoConnection { .. })

@@ -58,7 +58,8 @@ pub(super) fn check_compatible(
     shards: u32,
     factor: u32,
 ) -> Result<()> {
-    let (min, max) = (versions::FEATURE_LEVEL_MIN, versions::feature_level());
+    let min = versions::FEATURE_LEVEL_MIN;
+    let max = versions::feature_level();
     versions::check_active_level(level, min, max).map_err(anyhow::Error::msg)?;
     Ok(config.cluster.check_immutable(shards, factor)?)
 }
@@ -113,7 +114,8 @@ impl Target {
 
     /// Runs a step on its own thread, because it blocks. Dropping the future interrupts the step.
     pub(crate) async fn run(self: &Arc<Self>, step: Option<Step>) -> Result<RestoreResponse> {
-        let (target, guard) = (Arc::clone(self), self.lock().await);
+        let target = Arc::clone(self);
+        let guard = self.lock().await;
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let task = tokio::task::spawn_blocking(move || {
@@ -128,7 +130,8 @@ impl Target {
         self: &Arc<Self>,
         step: Option<Step>,
     ) -> Result<RestoreResponse> {
-        let (is_finish, data_dir) = (matches!(step, Some(Step::Finish(_))), &self.config.data_dir);
+        let is_finish = matches!(step, Some(Step::Finish(_)));
+        let data_dir = &self.config.data_dir;
         let response = self.run(step).await?;
         if is_finish && let Some(plan) = self.finished_plan()?.filter(|_| !response.has_cluster) {
             let token = admin_secret_files::load_or_generate(data_dir)?;
@@ -195,7 +198,8 @@ impl Target {
         match step {
             None => response.plan = self.read(PLAN_FILE)?,
             Some(Step::Begin(plan)) => {
-                let (level, factor) = (plan.active_level, plan.replication_factor);
+                let level = plan.active_level;
+                let factor = plan.replication_factor;
                 check_compatible(&self.config, level, plan.shards, factor)?;
                 self.discard_unless(&plan.cluster_id)?;
                 self.write(PLAN_FILE, &plan)?;

@@ -1,5 +1,5 @@
-//! Benchmarks that are measured in instructions (docs/internals/performance.md). They share the simulation's
-//! binary, so that no other tests have to be compiled with optimization.
+//! Benchmarks that are measured in instructions (docs/internals/performance.md). They share the
+//! simulation's binary, so that no other tests have to be compiled with optimization.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,5 @@
-//! Instruction count benchmarks (docs/internals/performance.md): sending a busy shard's batch to a follower.
+//! Instruction count benchmarks (docs/internals/performance.md): sending a busy shard's batch to a
+//! follower.
 
 use bytes::Bytes;
 use roost_cluster::raft::testing;

@@ -1,5 +1,5 @@
-//! Instruction-count benchmark (docs/internals/performance.md): a session sends to many users, and the leader
-//! responds immediately.
+//! Instruction-count benchmark (docs/internals/performance.md): a session sends to many users, and
+//! the leader responds immediately.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Instruction count benchmarks (docs/internals/performance.md) that apply one batch on a busy shard.
+//! Instruction count benchmarks (docs/internals/performance.md) that apply one batch on a busy
+//! shard.
 
 use bytes::Bytes;
 use roost_proto::storage::command::Command;

@@ -140,7 +140,8 @@ impl Cluster {
         };
         cluster.network.set_delay(0..=3);
         for index in 0..layout.nodes {
-            let (id, offset_ms) = (node_id(index), offsets_ms.get(index).copied().unwrap_or(0));
+            let id = node_id(index);
+            let offset_ms = offsets_ms.get(index).copied().unwrap_or(0);
             let node = Node {
                 id,
                 disk: cluster.bootstrapped_disk(id),
@@ -345,7 +346,8 @@ impl Cluster {
             .replicas
             .get(shard)
             .expect("every node has a replica");
-        let (view, mut batch) = (replica.view(), roost_state::storage::Batch::default());
+        let view = replica.view();
+        let mut batch = roost_state::storage::Batch::default();
         batch.put_row(
             &Key::Block(view.prefix(), UserRef::new(user), UserRef::new(user)),
             &(),
@@ -466,7 +468,8 @@ impl Cluster {
     }
 
     fn wall_clock(&self, node: &Node) -> WallClock {
-        let (start, offset_ms) = (self.start, Arc::clone(&node.offset_ms));
+        let start = self.start;
+        let offset_ms = Arc::clone(&node.offset_ms);
         Arc::new(move || {
             let elapsed_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             (EPOCH_MS + elapsed_ms).saturating_add_signed(offset_ms.load(Ordering::Relaxed))

@@ -13,8 +13,10 @@ use roost_state::storage::{Read, value};
 /// must be empty.
 pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> {
     // Both sides format a fact as the same string, so the two sets can be compared.
-    let (mut first_side, mut second_side) = (BTreeSet::new(), BTreeSet::new());
-    let (mut accounts, mut subscriptions) = (BTreeSet::new(), Vec::new());
+    let mut first_side = BTreeSet::new();
+    let mut second_side = BTreeSet::new();
+    let mut accounts = BTreeSet::new();
+    let mut subscriptions = Vec::new();
     for &(store, prefix) in shards {
         let reader = Reader::new(store, prefix);
         for (user, row) in reader

@@ -49,7 +49,9 @@ fn wiped_node_regains_replicas_within_seconds() {
 fn missed_split_and_lost_disk_leave_the_child_a_majority() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
-        let (cluster, parent, child) = (&scenario.cluster, ShardId(0), ShardId(SHARDS));
+        let cluster = &scenario.cluster;
+        let parent = ShardId(0);
+        let child = ShardId(SHARDS);
         let has_child = |node| {
             cluster
                 .router(node)
@@ -62,7 +64,8 @@ fn missed_split_and_lost_disk_leave_the_child_a_majority() {
                 sleep(Duration::from_millis(1)).await;
             }
             let leader = cluster.leader(parent).expect("the parent has just split");
-            let (absent, wiped) = ((leader + 1) % NODES, (leader + 2) % NODES);
+            let absent = (leader + 1) % NODES;
+            let wiped = (leader + 2) % NODES;
             assert!(!has_child(absent));
             cluster.crash(absent, 0);
             // The parent purges the entries that the absent node lacks.

@@ -27,7 +27,8 @@ fn fan_out_survives_leader_crash_at_each_step() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
         let workload = GroupWorkload::new(&scenario, MESSAGES_PER_WRITER).await;
-        let (shards, kills) = (workload.shards(), Cell::new(0));
+        let shards = workload.shards();
+        let kills = Cell::new(0);
         let kill_leaders = async {
             for shard in shards.iter().cycle() {
                 let sent = workload.sent_count.get();

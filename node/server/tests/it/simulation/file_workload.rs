@@ -65,7 +65,8 @@ pub(super) struct Upload {
 impl<'a> FileWorkload<'a> {
     /// Creates the users and the group. All nodes must be running.
     pub(super) async fn new(scenario: &'a Scenario) -> Self {
-        let (mut rng, mut accounts) = (scenario.rng(5, 0), Vec::new());
+        let mut rng = scenario.rng(5, 0);
+        let mut accounts = Vec::new();
         for user in USERS {
             accounts.push(scenario.add_device(user, 1, rng.random(), false).await);
         }
@@ -195,7 +196,8 @@ impl<'a> FileWorkload<'a> {
     }
 
     async fn toggle_guest(&self) {
-        let (guest, mut edit) = (USERS[3].to_owned(), GroupEdit::default());
+        let guest = USERS[3].to_owned();
+        let mut edit = GroupEdit::default();
         if self.members.borrow_mut().remove(&guest) {
             edit.remove.push(guest);
         } else {
@@ -262,7 +264,8 @@ impl<'a> FileWorkload<'a> {
         )
         .await;
 
-        let (guest, name) = (USERS[3], "successor".to_owned());
+        let guest = USERS[3];
+        let name = "successor".to_owned();
         let unsent = self.upload(USERS[0], guest, b"draft").await;
         let unsent = unsent.expect("the upload completes");
         sleep(Duration::from_millis(CLOCK_ERROR_MAX_MS)).await;
@@ -290,7 +293,8 @@ impl<'a> FileWorkload<'a> {
     /// Checks that a file that was uploaded for the erased guest becomes readable by the new guest
     /// when it is sent, and not earlier.
     async fn check_unsent_file(&self, id: &str) {
-        let (owner, guest) = (USERS[0], USERS[3]);
+        let owner = USERS[0];
+        let guest = USERS[3];
         let before = self.call(guest, async |media, actor| {
             Ok(media.find(&actor, owner, id).await.is_ok())
         });
@@ -319,7 +323,8 @@ impl<'a> FileWorkload<'a> {
             return;
         }
         let content = self.call(user, async |media, actor| {
-            let (file, mut content) = (media.find(&actor, owner, &id).await?, Vec::new());
+            let file = media.find(&actor, owner, &id).await?;
+            let mut content = Vec::new();
             for number in 0..file.row.size.div_ceil(BLOCK_BYTES as u64) {
                 let block = media.read_block(&file, number).await;
                 let retryable = !expected.may_be_gone;

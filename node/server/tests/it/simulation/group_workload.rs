@@ -155,7 +155,8 @@ impl<'a> GroupWorkload<'a> {
     /// Repeatedly adds and removes the guest while the writers are sending. The guest ends up as a
     /// member.
     async fn toggle_guest(&self) {
-        let (mut rng, mut is_member) = (self.scenario.rng(4, 0), false);
+        let mut rng = self.scenario.rng(4, 0);
+        let mut is_member = false;
         while !self.scenario.is_past_deadline() && (self.active_count.get() > 1 || !is_member) {
             is_member = !is_member;
             let guest = vec![self.group.guest.clone()];
@@ -241,9 +242,11 @@ impl Participant<'_> {
             return;
         };
         conn.send_frame(client_frame::Frame::Ping(Ping::default()));
-        let (producer_id, mut position) = (self.rng.random_range(1..u64::MAX), 0);
+        let producer_id = self.rng.random_range(1..u64::MAX);
+        let mut position = 0;
         let duration = Duration::from_millis(self.rng.random_range(500..12_000));
-        let (deadline, mut last_activity) = (Instant::now() + duration, Instant::now());
+        let deadline = Instant::now() + duration;
+        let mut last_activity = Instant::now();
         let mut next_send_at = Instant::now();
         let mut must_resend = self.pending.is_some();
         while !self.is_done() {
@@ -331,7 +334,8 @@ impl Participant<'_> {
         self.accepted_ids.insert(message_ref.seq, pending.id);
         if self.remaining > 0 {
             self.remaining -= 1;
-            let (active, is_last) = (&self.workload.active_count, self.remaining == 0);
+            let active = &self.workload.active_count;
+            let is_last = self.remaining == 0;
             active.set(active.get() - usize::from(is_last));
         } else {
             self.must_send_end = false;

@@ -1,6 +1,6 @@
-//! A benchmark that is measured in instructions (docs/internals/performance.md). Messages travel the full
-//! path from a client of one node to a client of another, and receipts travel back. No faults are
-//! injected.
+//! A benchmark that is measured in instructions (docs/internals/performance.md). Messages travel
+//! the full path from a client of one node to a client of another, and receipts travel back. No
+//! faults are injected.
 
 use roost_cluster::router::health;
 use roost_proto::v1::client_frame::Frame as ToServer;
@@ -22,7 +22,8 @@ fn end_to_end_delivery() {
     let runtime = run::runtime();
     let scenario = runtime.block_on(Scenario::new(plan(1)));
     // Each user has a single device, so no copies are sent to other devices.
-    let (from, to) = (&scenario.accounts[5], &scenario.accounts[4]);
+    let from = &scenario.accounts[5];
+    let to = &scenario.accounts[4];
     let (mut sender, now_ms) = runtime.block_on(connect(&scenario, 0, from));
     let (mut receiver, _) = runtime.block_on(connect(&scenario, 1, to));
     // Finish each node's first check of its files, which makes followers apply their logs early.
@@ -76,7 +77,8 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
     let send_message =
         |conn: &ClientConnection, position| conn.send_frame(message(to, position, now_ms));
     (1..=IN_FLIGHT_MAX).for_each(|position| send_message(conn, position));
-    let (mut next_position, mut delivered) = (IN_FLIGHT_MAX + 1, 0);
+    let mut next_position = IN_FLIGHT_MAX + 1;
+    let mut delivered = 0;
     while delivered < MESSAGES {
         match conn.next_frame().await {
             Some(FromServer::Send(response)) => {

@@ -26,7 +26,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 fn long_queue_drains_without_pauses() {
     run::runtime().block_on(async {
         let scenario = Scenario::new(plan(1)).await;
-        let (from, to) = (&scenario.accounts[0], &scenario.accounts[4]);
+        let from = &scenario.accounts[0];
+        let to = &scenario.accounts[4];
         let (mut sender, now_ms) = connect(&scenario, 0, from).await;
         let mut sent = 0;
         for accepted in 0..MESSAGES {
@@ -41,7 +42,9 @@ fn long_queue_drains_without_pauses() {
         }
 
         let (mut receiver, _) = connect(&scenario, 1, to).await;
-        let (mut received, mut ack_sent, mut acked) = (0, 0, 0);
+        let mut received = 0;
+        let mut ack_sent = 0;
+        let mut acked = 0;
         let drain = async {
             while acked < MESSAGES {
                 match receiver.next_frame().await {

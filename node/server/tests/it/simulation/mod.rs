@@ -107,7 +107,9 @@ fn check_seeds(seeds: &[u64]) {
     let started_at = Instant::now();
     let plans: Vec<Plan> = seeds.iter().map(|&seed| plan(seed)).collect();
     let mut event_counts: BTreeMap<String, u64> = BTreeMap::new();
-    let (mut accepted, mut virtual_s, mut failures) = (0, 0, Vec::new());
+    let mut accepted = 0;
+    let mut virtual_s = 0;
+    let mut failures = Vec::new();
     process_per_seed::run_all(&plans, None, |result| {
         match result {
             Ok(result) => {

@@ -45,7 +45,8 @@ struct Operator<'a> {
 
 /// Runs a procedure, and waits until every file is fully replicated again.
 pub(super) async fn run(scenario: &Scenario, files: &FileWorkload<'_>, procedure: Procedure) {
-    let (operator, node_count) = (Operator { scenario, files }, scenario.cluster.node_count());
+    let operator = Operator { scenario, files };
+    let node_count = scenario.cluster.node_count();
     match procedure {
         Procedure::RecoverShards if node_count == NODES => operator.recover_shards().await,
         Procedure::ReplaceDisks | Procedure::RecoverShards => {
@@ -90,7 +91,8 @@ impl Operator<'_> {
     }
 
     async fn recover_shards(&self) {
-        let (cluster, survivor) = (&self.scenario.cluster, self.files.pick(NODES));
+        let cluster = &self.scenario.cluster;
+        let survivor = self.files.pick(NODES);
         self.wait_until_healthy().await;
         self.wait_for_copies().await;
         let safe_count = self.files.uploads.borrow().len();
@@ -204,7 +206,8 @@ impl Operator<'_> {
     }
 
     async fn wait_for_dry_run(&self, node: usize) {
-        let (router, node) = (self.router(0), self.scenario.cluster.node_id(node));
+        let router = self.router(0);
+        let node = self.scenario.cluster.node_id(node);
         let losses = async || {
             let losses = analyze_loss(&router, node, REQUEST_TIMEOUT)
                 .await
@@ -228,10 +231,8 @@ impl Operator<'_> {
     }
 
     fn misplaced_files(&self, node: usize) -> Vec<String> {
-        let (router, copies) = (
-            self.router(node),
-            self.scenario.cluster.volume(node).files(),
-        );
+        let router = self.router(node);
+        let copies = self.scenario.cluster.volume(node).files();
         let uploads = self.files.uploads.borrow();
         let misplaced = uploads.iter().filter(|upload| {
             let copy = copies.get(&blob_id(&upload.id));

@@ -64,10 +64,8 @@ fn unreachable_leader_is_reached_through_third_node() {
 async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
     let requests = pairs.map(async |(node, shard)| {
-        let (router, started_at) = (
-            cluster.router(node).expect("the node is running"),
-            Instant::now(),
-        );
+        let router = cluster.router(node).expect("the node is running");
+        let started_at = Instant::now();
         let response = router
             .propose(
                 ShardId(shard),

@@ -70,7 +70,8 @@ pub(crate) fn run_all(
     mut on_result: impl FnMut(Result<RunResult, String>) -> bool + Send,
 ) {
     let workers = thread::available_parallelism().map_or(1, usize::from);
-    let (next_index, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let next_index = AtomicUsize::new(0);
+    let stop = AtomicBool::new(false);
     let on_result = Mutex::new(&mut on_result);
     thread::scope(|scope| {
         for _ in 0..workers.min(plans.len()) {

@@ -264,7 +264,8 @@ impl Receiver<'_> {
             // This is a copy of the user's own message, which the checker treats as a skipped seq.
             assert_eq!(envelope.from, self.account.device.user);
             assert_ne!(envelope.device, self.account.device.device);
-            let (first, last) = (entry.seq, entry.seq);
+            let first = entry.seq;
+            let last = entry.seq;
             return self.skip_range(client_state, incarnation, Range { first, last }, "copy");
         }
         self.scenario.recorder.record(Event::Delivered {

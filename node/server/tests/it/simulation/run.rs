@@ -89,7 +89,8 @@ pub(crate) fn run(plan: Plan) -> RunResult {
             default_hook(info);
         }));
     });
-    let (panics_before, started_at) = (PANICS.get(), Instant::now());
+    let panics_before = PANICS.get();
+    let started_at = Instant::now();
     let counters = Counters::default();
     let mut outcome = metrics::with_local_recorder(&counters, || {
         runtime().block_on(async { Scenario::new(plan).await.run().await })
@@ -118,7 +119,8 @@ pub(crate) fn run(plan: Plan) -> RunResult {
         .chain(internal_findings("IdReused", outcome.reused_ids))
         .chain(internal_findings("InvariantViolated", outcome.violations))
         .collect();
-    let (mut history, mut relevant_lines) = (None, Vec::new());
+    let mut history = None;
+    let mut relevant_lines = Vec::new();
     if !findings.is_empty() {
         let name = format!("{}-{}", plan.seed, std::process::id());
         history = Some(recorder::save_history(&name, &outcome.records));

@@ -289,10 +289,8 @@ impl Scenario {
             let names = replicas.iter().map(|replica| format!("replica {replica}"));
             names.collect::<Vec<_>>()
         };
-        let (term_regressions, reused_ids) = (
-            describe(&observer.term_regressions),
-            describe(&observer.reused_ids),
-        );
+        let term_regressions = describe(&observer.term_regressions);
+        let reused_ids = describe(&observer.reused_ids);
         drop(observer);
         let accepted = self.recorder.accepted_count();
         let records = self.recorder.into_records();

@@ -366,7 +366,9 @@ impl<'a> Sender<'a> {
     }
 
     fn handle_send_response(&mut self, response: SendResponse) -> NextAction {
-        let (client, to, id) = (self.client_id, response.to.clone(), response.id.clone());
+        let client = self.client_id;
+        let to = response.to.clone();
+        let id = response.id.clone();
         let Some(index) = self.find_sent_message(&to, &id) else {
             return self.report_unexpected(&response);
         };

@@ -168,7 +168,9 @@ impl World {
     fn random_step(&mut self) {
         let mut pick =
             |names: &[&'static str]| *names.choose(&mut self.rng).expect("the list is not empty");
-        let (user, peer, group) = (pick(&USERS), pick(&USERS), pick(&GROUPS));
+        let user = pick(&USERS);
+        let peer = pick(&USERS);
+        let group = pick(&GROUPS);
         let owner = self.owner(group);
         let edit = |add: &[&str], remove: &[&str]| GroupEdit {
             name: format!("name of {peer}"),
@@ -194,7 +196,8 @@ impl World {
             _ => {
                 // Pick from only a few users, so that requests get matching responses.
                 let mut pick = || USERS[self.rng.random_range(0..3)];
-                let (user, peer) = (pick(), pick());
+                let user = pick();
+                let peer = pick();
                 let subscribe = Subscribe {
                     user: user.to_owned(),
                     by_device: 1,
@@ -217,7 +220,8 @@ impl World {
 
     /// Sends a message from the owner to a group. Returns the group, the owner and the message id.
     fn send_to_group(&mut self, group: &'static str) -> Option<(&'static str, String, String)> {
-        let (from, producer_id) = (self.owner(group)?, self.rng.random_range(1..u64::MAX));
+        let from = self.owner(group)?;
+        let producer_id = self.rng.random_range(1..u64::MAX);
         let item = SendItem {
             id: producer_id.to_string(),
             producer_id,
@@ -241,7 +245,8 @@ impl World {
     /// Runs jobs and forwards outboxes in random order until no work remains.
     fn run_until_idle(&mut self) {
         for _ in 0..100 {
-            let (mut is_busy, first) = (false, self.rng.random_range(0..SHARDS));
+            let mut is_busy = false;
+            let first = self.rng.random_range(0..SHARDS);
             for shard in (0..SHARDS).map(|shard| ShardId((first + shard) % SHARDS)) {
                 is_busy |= self.forward_outboxes(shard);
                 let reader = Reader::new(&self.stores[shard.0 as usize], STATE_PREFIX);
@@ -325,7 +330,8 @@ impl World {
     }
 
     fn copy_store(&self, shard: ShardId) -> MemoryStore {
-        let (copy, mut rows) = (MemoryStore::new(), WriteBatch::default());
+        let copy = MemoryStore::new();
+        let mut rows = WriteBatch::default();
         for row in self.stores[shard.0 as usize].scan(Column::State, generation_range(STATE_PREFIX))
         {
             let (key, value) = row.expect("the store is readable");

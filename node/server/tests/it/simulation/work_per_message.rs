@@ -149,7 +149,8 @@ async fn measure(load: Load, counters: &Counters) -> [f64; 5] {
         .zip(0..)
         .map(|(it, number)| clients.run(it, number));
     let (before, _) = tokio::join!(baseline, join_all(devices));
-    let (after, store) = (read_metrics(), take_store_counts());
+    let after = read_metrics();
+    let store = take_store_counts();
 
     let deliveries = clients.accepted.get() * if load.is_group { load.users - 1 } else { 1 };
     assert_eq!(clients.received.get(), deliveries * load.devices as usize);
@@ -214,7 +215,8 @@ struct Clients<'a> {
 impl Clients<'_> {
     /// Runs a device that sends with Poisson arrivals, and acknowledges everything immediately.
     async fn run(&self, account: &Account, number: usize) {
-        let (load, mut rng) = (self.load, self.scenario.rng(6, number as u64));
+        let load = self.load;
+        let mut rng = self.scenario.rng(6, number as u64);
         let (mut conn, now_ms) = connect(self.scenario, rng.random_range(0..NODES), account).await;
         let contact = user((number + rng.random_range(1..load.users)) % load.users);
         let to = if load.is_group { GROUP } else { &contact };
@@ -254,7 +256,8 @@ impl Clients<'_> {
     fn acknowledge(&self, conn: &ClientConnection, account: &Account, entries: Entries) {
         let incarnation = entries.incarnation;
         for entry in entries.entries {
-            let (seq, envelope) = (entry.seq, entry.envelope.unwrap_or_default());
+            let seq = entry.seq;
+            let envelope = entry.envelope.unwrap_or_default();
             let cursor = Some(Cursor { incarnation, seq });
             conn.send_frame(ToServer::Ack(Ack { cursor }));
             if envelope.kind() != Kind::Text || !envelope.to.is_empty() {

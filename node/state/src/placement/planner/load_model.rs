@@ -107,7 +107,8 @@ impl LoadModel {
     fn add_nodes(&mut self, input: &PlannerInput<'_>) {
         let mut nodes: Vec<_> = input.nodes.iter().collect();
         nodes.sort_unstable_by_key(|node| node.id);
-        let (mut names, mut outer_names) = (BTreeMap::new(), BTreeMap::new());
+        let mut names = BTreeMap::new();
+        let mut outer_names = BTreeMap::new();
         for node in nodes {
             let new_index = self.zones.len();
             let zone = match node.zone.as_str() {

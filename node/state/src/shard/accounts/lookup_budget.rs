@@ -70,7 +70,8 @@ pub(crate) fn charge_lookups(
     let mut account = settings::load(ctx, user_id)?;
     let wait_before_ms = lookup_wait_ms(&account, ctx.now());
     if !new_peers.is_empty() {
-        let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new_peers.len()));
+        let mut budget = budget(&account);
+        let cost = LOOKUPS.cost(new_peers.len());
         let now = Duration::from_millis(ctx.now());
         if lookup.force {
             budget.charge(now, cost);

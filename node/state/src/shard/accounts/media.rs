@@ -296,7 +296,8 @@ fn evict_history(
     if !(1..=account.history_media_bytes).contains(&excess_bytes) {
         return Ok(());
     }
-    let (mut files, mut evictable_bytes) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut evictable_bytes = 0;
     for row in ctx
         .txn
         .scan(keys::media_of(ctx.prefix(), user, ""))

@@ -97,10 +97,8 @@ pub(crate) fn submit_report(
         return Ok(done());
     }
     let envelope = envelope(ctx, Event::Report(report.clone()));
-    let (reporter, bytes) = (
-        ctx.user_hash(UserRef::new(&report.reporter)),
-        entries::entry_bytes(&envelope),
-    );
+    let reporter = ctx.user_hash(UserRef::new(&report.reporter));
+    let bytes = entries::entry_bytes(&envelope);
     let outcome =
         match eviction::ensure_capacity(ctx, service, &mut user, Share::Sender(reporter), bytes)? {
             Capacity::Available { is_counted } => {

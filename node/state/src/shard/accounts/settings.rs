@@ -181,7 +181,8 @@ pub(crate) fn set_lock(
     if old_row.lock_hash == set.lock_hash {
         return Ok(done());
     }
-    let (is_set, was_active) = (!set.lock_hash.is_empty(), is_lock_active(ctx, &old_row));
+    let is_set = !set.lock_hash.is_empty();
+    let was_active = is_lock_active(ctx, &old_row);
     let row = AccountSettings {
         lock_hash: set.lock_hash.clone(),
         lock_since_ms: match (is_set, was_active) {
@@ -217,7 +218,8 @@ pub(crate) fn verify_lock(
     if row.lock_hash.is_empty() {
         return Ok(Verdict::Accepted(()));
     }
-    let (is_correct, is_active) = (row.lock_hash == code_hash, is_lock_active(ctx, &row));
+    let is_correct = row.lock_hash == code_hash;
+    let is_active = is_lock_active(ctx, &row);
     if !is_active && (is_correct || purpose == LockPurpose::Change) {
         return Ok(Verdict::Accepted(()));
     }

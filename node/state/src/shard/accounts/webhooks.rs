@@ -68,7 +68,8 @@ fn update_index(
     seq: u64,
     envelope: &mut Envelope,
 ) -> Result<(), Error> {
-    let (prefix, page) = (ctx.prefix(), seq / INDEX_PAGE_ENTRIES_MAX);
+    let prefix = ctx.prefix();
+    let page = seq / INDEX_PAGE_ENTRIES_MAX;
     let previous_page = page.saturating_sub(1);
     if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
         let start = |page| Key::MessageId(prefix, user_id, page, UserHash([0; 16]), 0).encode();
@@ -90,10 +91,8 @@ fn update_index(
         let indexed_id = indexed_id.or(ctx.txn.row(&key(previous_page, message_seq))?);
         envelope.relates_to_id = indexed_id.unwrap_or_default().id;
     }
-    let (message_seq, id) = (
-        envelope.message_ref.map_or(seq, |reference| reference.seq),
-        message_id(envelope),
-    );
+    let message_seq = envelope.message_ref.map_or(seq, |reference| reference.seq);
+    let id = message_id(envelope);
     ctx.txn.put_row(&key(page, message_seq), &MessageId { id });
     Ok(())
 }

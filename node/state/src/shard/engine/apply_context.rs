@@ -194,10 +194,8 @@ impl<'t, 's> ApplyContext<'t, 's> {
 /// Fails if this binary does not support the level. This happens after installing a snapshot with
 /// rows in a newer format, whose unknown fields this binary would drop.
 pub(crate) fn level_after(applied: &AppliedState, batch: &Batch) -> Result<u32, Error> {
-    let (level, supported_level) = (
-        applied.feature_level.max(batch.feature_level),
-        versions::feature_level(),
-    );
+    let level = applied.feature_level.max(batch.feature_level);
+    let supported_level = versions::feature_level();
     if level <= supported_level {
         return Ok(level);
     }

@@ -368,7 +368,8 @@ fn load_trim_batch(
     let prefix = ctx.prefix();
     let numbers = first..last.saturating_add(1);
     let key = |number| Key::Outbox(prefix, destination, number);
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     for row in numbered_rows::rows(&*ctx.txn, numbers, key) {
         let (number, row): (u64, OutboxRow) = row?;
         bytes += row.item.as_ref().map_or(0, copy_bytes);
@@ -530,7 +531,8 @@ impl WatermarkRow {
         to: UserRef<'_>,
         receipt: &Receipt,
     ) -> Result<Option<Self>, Error> {
-        let (prefix, destination) = (ctx.prefix(), ctx.shard_of(to).receipt_outbox());
+        let prefix = ctx.prefix();
+        let destination = ctx.shard_of(to).receipt_outbox();
         let Some(index) = index_key(ctx.secret, prefix, destination, to, receipt) else {
             return Ok(None);
         };
@@ -561,10 +563,8 @@ fn index_key(
     receipt: &Receipt,
 ) -> Option<Key<'static>> {
     is_watermark(receipt).then(|| {
-        let (to, peer) = (
-            secret.user_hash(to.as_str()),
-            secret.user_hash(&receipt.peer),
-        );
+        let to = secret.user_hash(to.as_str());
+        let peer = secret.user_hash(&receipt.peer);
         Key::OutboxIndex(prefix, destination, to, peer, receipt.status())
     })
 }

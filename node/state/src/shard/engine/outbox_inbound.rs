@@ -33,7 +33,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_, '_>, inbound: &Inbound) -> Result
     let source = OutboxId(inbound.source);
     let key = Key::InboundMark(ctx.prefix(), source);
     let mark: Number = ctx.txn.row(&key)?.unwrap_or_default();
-    let (mut number, mut dropped) = (mark.number, 0);
+    let mut number = mark.number;
+    let mut dropped = 0;
     for row in &inbound.items {
         if row.number <= number && !failpoints::is_enabled(Failpoint::RowsRepeated) {
             continue;

@@ -21,7 +21,8 @@ const RUN_STEP_JOBS_MAX: usize = 16;
 
 /// Runs due jobs that affect only this shard.
 pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
-    let (mut count, now) = (0, ctx.now());
+    let mut count = 0;
+    let now = ctx.now();
     // A job can make an external job earlier in the list obsolete. Repeat until a pass does not run
     // any job, so that a retry of the command is a no-op.
     loop {

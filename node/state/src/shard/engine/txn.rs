@@ -249,7 +249,8 @@ impl<'a> Txn<'a> {
         row: &impl Message,
     ) -> Result<(), storage::Error> {
         let key = key.encode();
-        let (value, is_new) = (value::encode(&key, row), self.get(&key)?.is_none());
+        let value = value::encode(&key, row);
+        let is_new = self.get(&key)?.is_none();
         self.set(key, value, is_new);
         Ok(())
     }

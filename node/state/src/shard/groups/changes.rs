@@ -121,7 +121,8 @@ fn report_departure(
     number: u64,
     actor: Option<UserRef<'_>>,
 ) -> Result<(), Error> {
-    let (service, member) = (&group.row.service, &group.members[&number]);
+    let service = &group.row.service;
+    let member = &group.members[&number];
     let never_joined = actor.is_none() && member.join_state() == JoinState::Pending;
     if service.is_empty() || never_joined {
         return Ok(());

@@ -160,7 +160,8 @@ pub(crate) fn post(
     let Some((number, sender)) = &group_sender.sender else {
         return Ok(Verdict::Rejected(rejection(Code::NotFound, NOT_A_MEMBER)));
     };
-    let (number, mut role) = (*number, sender.role());
+    let number = *number;
+    let mut role = sender.role();
     if let Some(restriction) = &group_sender.restriction {
         let target = envelope.relates_to.as_deref_mut();
         let Some(target) = target.filter(|it| it.relation() == Relation::Deletion) else {
@@ -268,10 +269,8 @@ pub(crate) fn deliver(
     };
     let group = UserRef::new(&envelope.group);
     let ttl_ms = message.expires_ms.saturating_sub(ctx.now());
-    let (change, message_ref) = (
-        decode_group_notice(envelope),
-        envelope.message_ref.unwrap_or_default(),
-    );
+    let change = decode_group_notice(envelope);
+    let message_ref = envelope.message_ref.unwrap_or_default();
     let mut response = GroupResponse {
         incarnation: message_ref.incarnation,
         // A membership check is not a message, so it does not produce receipts.
@@ -447,7 +446,8 @@ fn decode_group_notice(envelope: &Envelope) -> Option<GroupNotice> {
 
 /// Builds the notice body for one member. A joining or leaving member sees only their own change.
 fn notice_body_for(change: &GroupNotice, user: UserRef<'_>, membership: Membership) -> Bytes {
-    let (mut change, user) = (change.clone(), vec![user.to_owned()]);
+    let mut change = change.clone();
+    let user = vec![user.to_owned()];
     match membership {
         Membership::Join => change.added = user,
         Membership::Unchanged | Membership::Check | Membership::Former => {}

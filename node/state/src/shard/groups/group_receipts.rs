@@ -122,7 +122,8 @@ pub(crate) fn prune(
     user: &mut User,
     max: usize,
 ) -> Result<Option<u64>, Error> {
-    let (prefix, now) = (ctx.prefix(), ctx.now());
+    let prefix = ctx.prefix();
+    let now = ctx.now();
     let seqs = user.trimmed_seq + 1..user.next_seq;
     let oldest = load_rows(ctx, group, seqs, max + 1)?;
     for (index, (seq, receipts)) in oldest.iter().enumerate() {

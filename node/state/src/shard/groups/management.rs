@@ -184,7 +184,8 @@ fn moderate(
             return moderation::delete_message(ctx, after, service, *seq);
         }
         Some(ModerationAction::Restrict(restriction)) => {
-            let (list, user) = (restriction.list(), &restriction.user);
+            let list = restriction.list();
+            let user = &restriction.user;
             if !matches!(list, AccessList::Bans | AccessList::Mutes) || !UserId::is_app_user(user) {
                 let reason = "only app users can be banned or muted";
                 return Ok(rejected(Code::Invalid, reason));

@@ -38,7 +38,8 @@ use crate::storage::keys::Key;
 /// Accepts messages from one sender device to one recipient, in order.
 pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
     let to = UserRef::new(&send.to);
-    let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
+    let mut responses = Vec::with_capacity(send.items.len());
+    let mut has_no_account = false;
     if !UserId::is_valid(&send.from) {
         let invalid_error = || rejection(Code::Invalid, "invalid sender");
         responses.extend(
@@ -115,7 +116,8 @@ impl<'a> PairRows<'a> {
         let (user_index, recipient) = ctx.txn.take_hot(&Key::User(prefix, to))?;
         let (sender_index, sender) = ctx.txn.take_hot(&id.key(prefix))?;
         let (usage_index, usage) = ctx.txn.take_hot(&id.usage_key(prefix))?;
-        let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
+        let mut sender = sender.unwrap_or_default();
+        let mut usage = usage.unwrap_or_default();
         let mut is_dirty = dedup_quota::prune(ctx, &mut usage);
         is_dirty |= dedup::prune_before(&mut sender, dedup_quota::first_retained(ctx, &usage));
         is_dirty |= producers::prune(ctx, &mut sender.producers);
@@ -463,7 +465,8 @@ impl<'a> PairRows<'a> {
         };
         self.sender.has_accepted_message |= row.message_ref.is_some();
         let segment = dedup_quota::record_id(ctx, &mut self.usage, item.sent_at_ms, old_segment);
-        let (id, stored_row) = ((segment, &item.id[..]), row.clone());
+        let id = (segment, &item.id[..]);
+        let stored_row = row.clone();
         dedup::insert(ctx, self.id, &mut self.sender, id, stored_row, old_segment);
         producers::advance(ctx, &mut self.sender.producers, item);
         self.is_dirty = true;
@@ -542,9 +545,9 @@ fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
     window_start_ms.max(retention_start_ms)
 }
 
-/// Returns the seq for a dropped message. The sender's devices need distinct, ascending seqs to edit
-/// such messages. They follow the time, so that a restore does not repeat them, and stay below 2^53
-/// for JavaScript clients.
+/// Returns the seq for a dropped message. The sender's devices need distinct, ascending seqs to
+/// edit such messages. They follow the time, so that a restore does not repeat them, and stay below
+/// 2^53 for JavaScript clients.
 fn next_dropped_seq(ctx: &mut ApplyContext<'_, '_>) -> u64 {
     const SEQS_PER_MS: u64 = 256;
     let first = DROPPED_SEQ_MIN.saturating_add(ctx.now().saturating_mul(SEQS_PER_MS));

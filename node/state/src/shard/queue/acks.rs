@@ -110,14 +110,14 @@ pub(crate) fn remove_copies(
     let Some(slowest_device) = user.devices.iter().min_by_key(|device| device.cursor_seq) else {
         return Ok(());
     };
-    let (sender, other_devices) = (slowest_device.device, user.devices.iter());
+    let sender = slowest_device.device;
+    let other_devices = user.devices.iter();
     let other_devices = other_devices.filter(|device| device.device != sender);
     let last = other_devices.map(|device| device.cursor_seq).min();
-    let (first, last) = (
-        first.max(user.trimmable_seq + 1),
-        last.unwrap_or(user.next_seq - 1)
-            .min(history::released_seq(user)),
-    );
+    let first = first.max(user.trimmable_seq + 1);
+    let last = last
+        .unwrap_or(user.next_seq - 1)
+        .min(history::released_seq(user));
     if first > last {
         return Ok(());
     }
@@ -137,7 +137,8 @@ pub(crate) fn trim_entries(
     if user.trimmed_seq == user.trimmable_seq {
         return Ok(Admission::Admitted);
     }
-    let (first, last) = (user.trimmed_seq + 1, user.trimmable_seq);
+    let first = user.trimmed_seq + 1;
+    let last = user.trimmable_seq;
     let headers = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
     if delivery_tracking::report_removed(ctx, user_id, user, &headers)?.is_outbox_full() {
         return Ok(Admission::OutboxFull);

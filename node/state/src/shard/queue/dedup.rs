@@ -154,7 +154,8 @@ pub(crate) fn mark_expired(
         incarnation,
         seq: entry.seq,
     });
-    let (key, usage_key) = (pair.key(ctx.prefix()), pair.usage_key(ctx.prefix()));
+    let key = pair.key(ctx.prefix());
+    let usage_key = pair.usage_key(ctx.prefix());
     let mut usage: DedupUsage = ctx.txn.hot(&usage_key)?.unwrap_or_default();
     dedup_quota::prune(ctx, &mut usage);
     let mut row: Sender = ctx.txn.hot(&key)?.unwrap_or_default();

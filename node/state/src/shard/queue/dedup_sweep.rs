@@ -14,8 +14,8 @@ use crate::storage::{Column, Error, value};
 /// Maximum number of sender rows that one sweep command scans.
 const STEP_ROWS_MAX: usize = 256;
 
-/// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows. A sweep starts
-/// only when a day has left the dedup window.
+/// Continues the sweep, which scans the `Sender` rows and then the `DedupUsage` rows. A sweep
+/// starts only when a day has left the dedup window.
 pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
     let prefix = ctx.prefix();
     if ctx.applied.swept_day < ctx.applied.first_dedup_day {
@@ -98,7 +98,8 @@ fn delete_empty(
 /// row of the current type.
 fn key_at(prefix: StatePrefix, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
-    let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));
+    let sender = hash(&position.sender)?;
+    let device = DeviceId(position.device);
     Some(if position.is_scanning_usage {
         Key::DedupUsage(prefix, sender, device)
     } else {

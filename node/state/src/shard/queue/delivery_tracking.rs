@@ -61,7 +61,8 @@ pub(crate) fn report_delivered(
     if user.receipts_issued_seq == user.delivered_seq {
         return Ok(Admission::Admitted);
     }
-    let (first, last) = (user.receipts_issued_seq + 1, user.delivered_seq);
+    let first = user.receipts_issued_seq + 1;
+    let last = user.delivered_seq;
     let entries = entries::load_headers(ctx, user_id, first, last, REPORT_STEP_ENTRIES_MAX)?;
     if outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))?
         .is_outbox_full()

@@ -60,7 +60,8 @@ impl Share {
 
     /// Returns the reason why a holder that uses `held` of a limit cannot add `amount`.
     fn check(self, limit: FairShare, held: u64, amount: u64) -> Option<Code> {
-        let (used, total) = (held.saturating_add(amount), limit.max);
+        let used = held.saturating_add(amount);
+        let total = limit.max;
         let (has_capacity, is_allowed) = match self {
             Self::Sender(_) => (limit.has_capacity(amount), limit.allows(held, amount)),
             Self::Receipts(_) => (
@@ -233,10 +234,8 @@ pub(crate) fn move_to_history(
     if user.history_window.is_none() || user.history_seq >= user.receipts_issued_seq {
         return Ok(0);
     }
-    let (first, last) = (
-        user.history_seq.max(user.trimmed_seq) + 1,
-        user.receipts_issued_seq,
-    );
+    let first = user.history_seq.max(user.trimmed_seq) + 1;
+    let last = user.receipts_issued_seq;
     let delivered = entries::load_headers(ctx, user_id, first, last, EVICT_STEP_ENTRIES_MAX)?;
     entries::release_quota(ctx, user_id, user, &delivered)?;
     for entry in &delivered {

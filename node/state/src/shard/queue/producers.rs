@@ -71,7 +71,8 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
 /// Removes producers that have been idle for longer than the dedup window. Returns false if there
 /// were none.
 pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
-    let (now, window) = (ctx.now(), ctx.limits.dedup_window_ms);
+    let now = ctx.now();
+    let window = ctx.limits.dedup_window_ms;
     let old_len = producers.len();
     producers.retain(|producer| producer.used_ms.saturating_add(window) >= now);
     old_len != producers.len()

@@ -52,7 +52,8 @@ pub fn account(
     user: UserRef<'_>,
 ) -> Result<AccountState, Error> {
     let user = UserId::parse(user.as_str())?;
-    let (row, account) = (reader.user(user.to_ref())?, reader.account(user.to_ref())?);
+    let row = reader.user(user.to_ref())?;
+    let account = reader.account(user.to_ref())?;
     let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
         let key = Key::FormerAccount(reader.prefix, secret.user_hash(user.as_str()));
         let tombstone: FormerAccount = value::get(reader.store, &key)?.unwrap_or_default();
@@ -146,7 +147,8 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
 
 /// Returns a page of an access list.
 pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<AccessListPage, Error> {
-    let (owner, list) = (UserId::parse(&request.owner)?, request.list());
+    let owner = UserId::parse(&request.owner)?;
+    let list = request.list();
     let rows = if request.only_user.is_empty() {
         if !request.after.is_empty() {
             UserId::parse(&request.after)?;
@@ -212,10 +214,8 @@ pub fn file_recipients(
 /// Returns the part of a user's profile that is visible to the requester. Returns an empty profile
 /// if the user does not exist, to prevent account enumeration.
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
-    let (user, requester) = (
-        UserId::parse(&request.user)?,
-        UserId::parse(&request.requester)?,
-    );
+    let user = UserId::parse(&request.user)?;
+    let requester = UserId::parse(&request.requester)?;
     Ok(visible_profile(reader, &user, &requester)?)
 }
 
@@ -239,10 +239,8 @@ pub fn published(
     reader: &Reader<'_>,
     request: &ReadPublishedItems,
 ) -> Result<PublishedItems, Error> {
-    let (user, requester) = (
-        UserId::parse(&request.user)?,
-        UserId::parse(&request.requester)?,
-    );
+    let user = UserId::parse(&request.user)?;
+    let requester = UserId::parse(&request.requester)?;
     let mut published = PublishedItems::default();
     let Some(contact) = reader.contact(user.to_ref(), requester.to_ref())? else {
         return Ok(published);
@@ -296,7 +294,8 @@ pub fn published(
 
 /// Returns a group with its members, or an empty group if the requester is not a member.
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
-    let (group, requester) = (UserId::parse(&request.group)?, &request.requester);
+    let group = UserId::parse(&request.group)?;
+    let requester = &request.requester;
     let (row, members) = reader.group(group.to_ref())?;
     let members: Vec<_> = members
         .iter()
@@ -330,10 +329,8 @@ pub fn message_receipts(
     reader: &Reader<'_>,
     request: &ReadGroupReceipts,
 ) -> Result<GroupReceipts, Error> {
-    let (group, requester) = (
-        UserId::parse(&request.group)?,
-        UserId::parse(&request.requester)?,
-    );
+    let group = UserId::parse(&request.group)?;
+    let requester = UserId::parse(&request.requester)?;
     let receipts = reader.group_receipts(group.to_ref(), request.seq)?;
     let (_, members) = reader.group(group.to_ref())?;
     let Some(receipts) = receipts else {
@@ -524,7 +521,8 @@ mod tests {
 
     /// Returns whether Ann's event and her presence request, respectively, reach Bob.
     fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
-        let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
+        let ann = UserId::parse("ann").unwrap();
+        let bob = UserId::parse("bob").unwrap();
         let filtered_request =
             filter_ephemeral(&shard.reader(), &bob, &ann, request, false).unwrap();
         let filtered_request = filtered_request.unwrap_or_default();

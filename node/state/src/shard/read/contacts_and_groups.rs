@@ -205,7 +205,8 @@ impl Reader<'_> {
     /// # Errors
     /// Fails if the store fails or a row is corrupt.
     pub fn group(&self, user_id: UserRef<'_>) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
-        let (prefix, store) = (self.prefix, self.store);
+        let prefix = self.prefix;
+        let store = self.store;
         let row: GroupRow = value::get(store, &Key::Group(prefix, user_id))?.unwrap_or_default();
         let key = |number| Key::Member(prefix, user_id, number);
         let members = numbered_rows::rows(store, 0..u64::MAX, key).collect::<Result<_, _>>()?;

@@ -384,7 +384,8 @@ fn entry_json(seq: u64, entry: Entry) -> Value {
         fields["text"] = content.text().into();
     }
     if let Some((relation, target)) = content.relation() {
-        let (relation, seq) = (relation.as_str_name(), target.message_ref.seq);
+        let relation = relation.as_str_name();
+        let seq = target.message_ref.seq;
         fields["relates_to"] = json!({ "relation": relation, "author": target.author, "seq": seq });
     }
     if let Content::Post { body, .. } = content {

@@ -180,7 +180,9 @@ impl<'a> Reader<'a> {
     ) -> Result<Vec<(u64, OutboxItem)>, Error> {
         let numbers = from_number..self.outbox_head(destination)?.next_number;
         let key = |number| Key::Outbox(self.prefix, destination, number);
-        let (mut items, mut total_bytes, mut total_queues) = (Vec::new(), 0, 0_usize);
+        let mut items = Vec::new();
+        let mut total_bytes = 0;
+        let mut total_queues = 0_usize;
         for row in numbered_rows::rows(self.store, numbers, key).take(max) {
             let (number, row): (u64, OutboxRow) = row?;
             let item = row.item.unwrap_or_default();
@@ -207,7 +209,8 @@ impl<'a> Reader<'a> {
         bytes_max: u64,
     ) -> Result<Option<Inbound>, Error> {
         // Read before the rows: these only become outdated in ways that the destination detects.
-        let (shards, head) = (self.applied()?.shards, self.outbox_head(destination)?);
+        let shards = self.applied()?.shards;
+        let head = self.outbox_head(destination)?;
         let rows = self.outbox(destination, from_number, max, bytes_max)?;
         let Some((first, _)) = rows.first() else {
             return Ok(None);

@@ -80,7 +80,8 @@ pub(crate) fn renumber_batch(
 
 /// Advances the shard-wide counters.
 fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
-    let (prefix, distance) = (txn.prefix(), leap.distance);
+    let prefix = txn.prefix();
+    let distance = leap.distance;
     let key = Key::AppliedState(prefix);
     let mut applied: AppliedState = txn.hot(&key)?.unwrap_or_default();
     applied.skipped_seq_count += distance;

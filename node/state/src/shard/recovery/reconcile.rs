@@ -190,10 +190,8 @@ fn reconcile_account(
     if user.removed {
         return Ok(Some(0));
     }
-    let (mut groups, mut contacts) = (
-        user_group_list::load_all(ctx, user_id)?,
-        load_contacts(ctx, user_id)?,
-    );
+    let mut groups = user_group_list::load_all(ctx, user_id)?;
+    let mut contacts = load_contacts(ctx, user_id)?;
     let rows_read = groups.len() + contacts.len();
     groups.retain(|(group, _)| includes_shard(scan, ctx.shard_of(UserRef::new(group))));
     contacts.retain(|entry| {
@@ -219,10 +217,8 @@ fn reconcile_account(
     );
     for mut contact in contacts {
         let to = std::mem::replace(&mut contact.user, user_id.to_owned());
-        let (shard, content) = (
-            ctx.shard_of(UserRef::new(&to)),
-            Some(Content::ContactCheck(contact)),
-        );
+        let shard = ctx.shard_of(UserRef::new(&to));
+        let content = Some(Content::ContactCheck(contact));
         outbox::enqueue_item(ctx, shard, OutboxItem { to, content })?;
     }
     Ok(Some(rows_read))

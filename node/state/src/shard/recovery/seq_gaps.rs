@@ -80,7 +80,8 @@ impl Leap {
 
 /// Advances the counters of a user or group.
 pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
-    let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
+    let first = user.next_seq;
+    let last = user.next_seq + leap.distance - 1;
     let watermarks = [
         &mut user.trimmable_seq,
         &mut user.trimmed_seq,

@@ -95,7 +95,8 @@ impl SplitCopy {
     pub fn step(&mut self, store: &dyn Store, bytes_max: usize) -> Result<usize, Error> {
         let end = keys::generation_range(self.source).end;
         let start = std::mem::replace(&mut self.next_key, end.clone());
-        let (mut batch, mut bytes) = (Batch::default(), 0);
+        let mut batch = Batch::default();
+        let mut bytes = 0;
         for row in store.scan(Column::State, start..end) {
             let (key, row) = row?;
             if bytes >= bytes_max {
@@ -119,7 +120,8 @@ impl SplitCopy {
         if failpoints::is_enabled(Failpoint::SplitNotMirrored) {
             return Ok(());
         }
-        let (mut batch, mut user_keys) = (Batch::default(), BTreeSet::new());
+        let mut batch = Batch::default();
+        let mut user_keys = BTreeSet::new();
         for op in ops {
             let key = match op {
                 Op::Put(_, key, _) | Op::Delete(_, key) => key,

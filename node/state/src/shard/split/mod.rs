@@ -1,8 +1,9 @@
-//! Shard splits, as the state machine sees them. `docs/internals/decisions/splits.md` describes the protocol.
+//! Shard splits, as the state machine sees them. `docs/internals/decisions/splits.md` describes the
+//! protocol.
 //!
-//! The shard count is part of the state and only increases. A shard learns about the splits of other
-//! shards from its batches and from inbound rows. It passes one of its own children only through a
-//! `Split` command, after which the caller divides the state with a [`SplitCopy`].
+//! The shard count is part of the state and only increases. A shard learns about the splits of
+//! other shards from its batches and from inbound rows. It passes one of its own children only
+//! through a `Split` command, after which the caller divides the state with a [`SplitCopy`].
 //!
 //! Outbox rows arrive exactly once and in order across splits:
 //!
@@ -73,7 +74,8 @@ fn add_shard(txn: &mut Txn<'_>, applied: &mut AppliedState) -> Result<Vec<Outbox
     let parent = child.or_ancestor(applied.shards);
     applied.shards += 1;
     extend_reconciliation(txn, applied, parent, child)?;
-    let (prefix, mut pending) = (txn.prefix(), Vec::new());
+    let prefix = txn.prefix();
+    let mut pending = Vec::new();
     for outbox_of in [ShardId::receipt_outbox, ShardId::copy_outbox] {
         let from = outbox_of(parent);
         let to = outbox_of(child);

@@ -48,7 +48,8 @@ struct Totals {
 /// Scans all rows. Returns the totals computed from the rows and the totals recorded in the
 /// counters.
 fn compute_totals(shard: &Shard) -> (Totals, Totals) {
-    let (mut actual, mut recorded) = (Totals::default(), Totals::default());
+    let mut actual = Totals::default();
+    let mut recorded = Totals::default();
     for (key, row) in shard.rows() {
         macro_rules! decode {
             ($type:ty) => {

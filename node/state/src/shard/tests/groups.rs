@@ -282,7 +282,8 @@ fn cost_of_adding_unknown_users_is_linear() {
         );
         bytes
     };
-    let (few_bytes, many) = (cost(200), cost(800));
+    let few_bytes = cost(200);
+    let many = cost(800);
     assert!(
         many < 5 * few_bytes,
         "cost is not linear: {few_bytes} bytes for 200 users, {many} bytes for 800"

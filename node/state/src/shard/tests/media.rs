@@ -118,7 +118,8 @@ fn paging_returns_all_files() {
     for number in 0..1_500 {
         assert_eq!(shard.execute(begin(&format!("{number}"), 1)), Ok(false));
     }
-    let (mut after, mut ids) = (None, std::collections::BTreeSet::new());
+    let mut after = None;
+    let mut ids = std::collections::BTreeSet::new();
     loop {
         let page = shard.reader().media_page(&mut after).unwrap();
         if page.is_empty() {

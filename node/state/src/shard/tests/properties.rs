@@ -332,7 +332,8 @@ impl Fixture {
             Operation::ReceiptAck(user, device) => self.ack_receipts(USERS[*user], *device),
             Operation::Add(user, device) => self.add_device(USERS[*user], DEVICES[*device]),
             Operation::Remove(user, device) => {
-                let (user, device) = (USERS[*user], DEVICES[*device]);
+                let user = USERS[*user];
+                let device = DEVICES[*device];
                 let expected = self.model.remove_device(user, device);
                 assert_eq!(self.execute(remove_device(user, device)), expected);
             }
@@ -395,7 +396,8 @@ impl Fixture {
                 continue;
             };
             assert!(user.next_device >= lost.next_device);
-            let (incarnation, devices) = (user.incarnation, user.devices.clone());
+            let incarnation = user.incarnation;
+            let devices = user.devices.clone();
             let is_survivor = |device: &&Device| {
                 devices
                     .iter()
@@ -631,7 +633,8 @@ impl Fixture {
     fn check_receipts(&self) {
         for ((to, incarnation, seq), message) in &self.model.messages {
             let key = (message.from.clone(), to.clone(), *incarnation);
-            let (mut delivered, mut expired) = (false, false);
+            let mut delivered = false;
+            let mut expired = false;
             if let Some(state) = self.receipts.get(&key) {
                 expired = state.expired.contains(seq);
                 let is_covered = *seq <= state.delivered.max(state.read);
@@ -705,7 +708,10 @@ impl Fixture {
     }
 
     fn check_rows(&self) {
-        let (mut entries, mut bytes, mut accounts, mut outbox) = (0, 0, 0, 0);
+        let mut entries = 0;
+        let mut bytes = 0;
+        let mut accounts = 0;
+        let mut outbox = 0;
         let mut shares = 0;
         let rows: BTreeMap<Bytes, Bytes> = self.shard.rows().into_iter().collect();
         let exists = |key: Key<'_>| rows.contains_key(&key.encode());
@@ -836,7 +842,8 @@ fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, prefix: Sta
 /// Takes up to `size` consecutive commands that have the same time and limits.
 fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     let first = rest.first()?;
-    let (time_ms, limits) = (first.time_ms, first.limits);
+    let time_ms = first.time_ms;
+    let limits = first.limits;
     let is_same = |proposal: &&Proposal| proposal.time_ms == time_ms && proposal.limits == limits;
     let run_length = rest.iter().take_while(is_same).count();
     let (batch, remainder) = rest.split_at(run_length.min(size));

@@ -197,7 +197,8 @@ impl Model {
         item: &SendItem,
     ) -> Result<Status, Code> {
         let exists = self.user(to).is_some();
-        let (now_ms, first_day) = (self.now_ms, self.first_day);
+        let now_ms = self.now_ms;
+        let first_day = self.first_day;
         let key = (to.to_owned(), from.to_owned(), device);
         let pair = self.pairs.entry(key).or_default();
         let usage = self.usage.entry((from.to_owned(), device)).or_default();
@@ -268,7 +269,8 @@ impl Model {
         }
         let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
         self.user(to).ok_or(Code::NotFound)?;
-        let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        let entries = self.users[to].queue.len() as u64;
+        let queued_bytes = self.queued_bytes(to);
         let is_counted = entries + 1 > limits.queue_entries_max / 8
             || queued_bytes + bytes > limits.queue_bytes_max / 8;
         while let Some(code) = self
@@ -303,7 +305,8 @@ impl Model {
     /// Returns the error code if a sender's message of size `bytes` does not fit in a queue, or
     /// `None` if it fits.
     fn capacity_error(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
-        let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        let entries = self.users[to].queue.len() as u64;
+        let queued_bytes = self.queued_bytes(to);
         if entries + 1 > limits.queue_entries_max || queued_bytes + bytes > limits.queue_bytes_max {
             return Some(Code::QueueFull);
         }
@@ -511,7 +514,8 @@ impl Model {
         user.devices.clear();
         user.read_seqs.clear();
         user.due_ms = None;
-        let (incarnation, removed_seqs) = (user.incarnation, std::mem::take(&mut user.queue));
+        let incarnation = user.incarnation;
+        let removed_seqs = std::mem::take(&mut user.queue);
         user.trimmable_seq = user.next_seq - 1;
         for seq in removed_seqs {
             self.on_entry_removed((user_id.to_owned(), incarnation, seq));
@@ -520,14 +524,16 @@ impl Model {
     }
 
     pub(crate) fn expire(&mut self, user_id: &str) {
-        let (now_ms, first_unacked) = (self.now_ms, self.first_unacked_seq(user_id));
+        let now_ms = self.now_ms;
+        let first_unacked = self.first_unacked_seq(user_id);
         let Some(user) = self.users.get_mut(user_id).filter(|user| !user.removed) else {
             return;
         };
         if user.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
             return;
         }
-        let (mut next_ms, mut removed_seqs) = (u64::MAX, Vec::new());
+        let mut next_ms = u64::MAX;
+        let mut removed_seqs = Vec::new();
         for seq in user.queue.clone() {
             let entry_ref = (user_id.to_owned(), user.incarnation, seq);
             let message = &self.messages[&entry_ref];
@@ -578,7 +584,8 @@ impl Model {
             return;
         }
         let previous = existing.map(|(segment, _)| *segment);
-        let (now_ms, sent_at_ms) = (self.now_ms, message.sent_at_ms);
+        let now_ms = self.now_ms;
+        let sent_at_ms = message.sent_at_ms;
         let segment = usage.record_id(self.segment_ids_max, now_ms, sent_at_ms, previous);
         ids.insert(message.id.clone(), (segment, Ok(entry_ref)));
     }
@@ -592,10 +599,8 @@ impl Model {
             user.trimmable_seq = user.trimmable_seq.max(slowest_seq);
         }
         let retained_seqs = user.queue.split_off(&(user.trimmable_seq + 1));
-        let (incarnation, removed_seqs) = (
-            user.incarnation,
-            std::mem::replace(&mut user.queue, retained_seqs),
-        );
+        let incarnation = user.incarnation;
+        let removed_seqs = std::mem::replace(&mut user.queue, retained_seqs);
         if user.queue.is_empty() {
             user.due_ms = None;
         }

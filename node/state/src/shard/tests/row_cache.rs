@@ -49,7 +49,8 @@ fn user_name(user: usize) -> String {
 #[test]
 fn row_cache_does_not_affect_state() {
     let log = generate_log();
-    let (mut uncached, cached) = (Shard::empty(), Shard::empty());
+    let mut uncached = Shard::empty();
+    let cached = Shard::empty();
     let mut cache = RowCache::default();
     let mut peak_bytes = 0;
     for batches in log.chunks(300) {

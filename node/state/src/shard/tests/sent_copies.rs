@@ -51,7 +51,8 @@ fn visible_seqs(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
     let read = shard
         .reader()
         .entries("alice".into(), 1, usize::MAX, u64::MAX);
-    let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
+    let mut slice = read.unwrap();
+    let mut own_seqs = Vec::new();
     slice.remove_own_copies(device, &mut own_seqs);
     let seqs = slice.entries.iter().map(|(seq, _)| *seq);
     (seqs.collect(), own_seqs)
@@ -142,7 +143,8 @@ fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     let read = shard
         .reader()
         .entries("alice".into(), 1, usize::MAX, u64::MAX);
-    let (mut slice, mut own_seqs) = (read.unwrap(), Vec::new());
+    let mut slice = read.unwrap();
+    let mut own_seqs = Vec::new();
     slice.remove_own_copies(PHONE, &mut own_seqs);
     assert_eq!(slice.skipped, [Range { first: 2, last: 2 }]);
     assert_eq!(own_seqs, [Range { first: 4, last: 4 }]);

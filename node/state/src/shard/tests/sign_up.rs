@@ -432,7 +432,8 @@ fn registration_after_long_inactivity_resets_account() {
     for (days, is_reset) in [(45, false), (46, true)] {
         let mut shard = registered_shard();
         touch_device(&mut shard);
-        let (user, by_device) = (PHONE.to_owned(), 1);
+        let user = PHONE.to_owned();
+        let by_device = 1;
         let [contact, blocked] = ["alice", "bob"].map(str::to_owned);
         let profile = roost_proto::accounts::Profile {
             name: "Ann".to_owned(),

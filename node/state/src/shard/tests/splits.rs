@@ -70,7 +70,8 @@ impl Cluster {
 
     /// Copies about `bytes` bytes of the next parent, and splits it if the copy is complete.
     fn advance_split(&mut self, bytes: usize) {
-        let (parent, child) = (self.next_parent(), ShardId(self.count()));
+        let parent = self.next_parent();
+        let child = ShardId(self.count());
         if child.0 == FINAL_SHARDS {
             return;
         }
@@ -88,7 +89,8 @@ impl Cluster {
         self.copy.take().unwrap().finish(&source.store).unwrap();
         let [parent_half, child_half] =
             [(parent, TARGETS[0]), (child, TARGETS[1])].map(|(id, target)| {
-                let (shard, mut rows) = (new_shard(id.0, child.0 + 1), WriteBatch::default());
+                let shard = new_shard(id.0, child.0 + 1);
+                let mut rows = WriteBatch::default();
                 for row in source
                     .store
                     .scan(Column::State, keys::generation_range(target))
@@ -117,7 +119,8 @@ impl Cluster {
         let Some(inbound) = inbound.unwrap() else {
             return false;
         };
-        let (destination, number) = (outbox.0, inbound.items.last().unwrap().number);
+        let destination = outbox.0;
+        let number = inbound.items.last().unwrap().number;
         match self.apply(outbox.shard(), Kind::Inbound(inbound)) {
             outcome::Outcome::Moved(_) => self.announce_count(source),
             _ => drop(self.apply(
@@ -192,7 +195,8 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 0..4000),
         step_sizes in prop::collection::vec(0..1_500_usize, 1..20),
     ) {
-        let (mut fixed, mut growing) = (Cluster::new(FINAL_SHARDS), Cluster::new(1));
+        let mut fixed = Cluster::new(FINAL_SHARDS);
+        let mut growing = Cluster::new(1);
         let log = command_generator::generate_log(&bytes, 150);
         for ((now_ms, command), step_bytes) in log.into_iter().zip(step_sizes.iter().cycle()) {
             let Some(user) = command_policy(&command).subject.map(str::to_owned) else {
@@ -226,7 +230,8 @@ fn pending_rows_keep_their_order_across_splits() {
             .find(|name| ShardId::of_str(name, FINAL_SHARDS).0 == shard)
             .unwrap()
     };
-    let (sender, recipient) = (in_shard("user", 6), in_shard("user", 7));
+    let sender = in_shard("user", 6);
+    let recipient = in_shard("user", 7);
     let mut cluster = Cluster::new(2);
     for (user, device) in [
         (&sender, "phone"),

@@ -35,7 +35,8 @@ fn layouts_are_frozen() {
         recipient: hash("r"),
         id: "i",
     };
-    let (replica, prefix) = (STATE_PREFIX.replica, STATE_PREFIX);
+    let replica = STATE_PREFIX.replica;
+    let prefix = STATE_PREFIX;
     let golden: [(Key<'_>, &str); 50] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
@@ -250,7 +251,8 @@ const KIND_COUNT: u8 = 50;
 
 impl KeyParts {
     fn key(&self) -> Key<'_> {
-        let (prefix, replica) = (self.prefix, self.prefix.replica);
+        let prefix = self.prefix;
+        let replica = self.prefix.replica;
         let [a, b, c] = self.texts.each_ref().map(String::as_str);
         let user = UserRef::new(a);
         let peer = UserRef::new(b);
@@ -507,7 +509,8 @@ proptest! {
 
     #[test]
     fn byte_order_matches_logical_order((one, other) in pair()) {
-        let (one, other) = (one.key(), other.key());
+        let one = one.key();
+        let other = other.key();
         if one.column() == other.column() {
             prop_assert_eq!(
                 one.encode().cmp(&other.encode()),
@@ -518,7 +521,8 @@ proptest! {
 
     #[test]
     fn no_key_is_a_prefix_of_another((one, other) in pair()) {
-        let (one, other) = (one.key(), other.key());
+        let one = one.key();
+        let other = other.key();
         if one.column() == other.column() && one != other {
             prop_assert!(!other.encode().starts_with(&one.encode()));
         }
@@ -537,10 +541,13 @@ proptest! {
     /// only if the function's documentation includes it.
     #[test]
     fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
-        let (prefix, replica) = (one.prefix, one.prefix.replica);
+        let prefix = one.prefix;
+        let replica = one.prefix.replica;
         let [a, b, _] = one.texts.each_ref().map(String::as_str);
         let user = UserRef::new(a);
-        let (n, small, device) = (one.number, one.small, one.device);
+        let n = one.number;
+        let small = one.small;
+        let device = one.device;
         let up_to = n.saturating_add(2);
         let key = other.key();
         let bytes = key.encode();

@@ -170,7 +170,9 @@ impl TestCluster {
     }
 
     fn cost(&self) -> Cost {
-        let (mut misplaced, mut outer_crowding, mut crowding) = (0, 0, 0);
+        let mut misplaced = 0;
+        let mut outer_crowding = 0;
+        let mut crowding = 0;
         let mut loads = BTreeMap::new();
         for shard in self.projected_shards() {
             misplaced += self.replication_factor.saturating_sub(shard.replicas.len());
@@ -354,8 +356,8 @@ impl TestCluster {
             eligible.count() == leader_counts.len() && shard.replicas.len() > 2
         });
         if is_fully_replicated && !leader_counts.is_empty() {
-            let (min_count, max_count) =
-                (leader_counts.values().min(), leader_counts.values().max());
+            let min_count = leader_counts.values().min();
+            let max_count = leader_counts.values().max();
             assert!(max_count.unwrap() - min_count.unwrap() <= 1, "{self:?}");
         }
     }
@@ -464,7 +466,8 @@ proptest! {
             let loads = nodes
                 .iter()
                 .map(|node| node_ids.iter().filter(|id| ***id == node.id.to_string()).count());
-            let (min_count, max_count) = (loads.clone().min(), loads.max());
+            let min_count = loads.clone().min();
+            let max_count = loads.max();
             prop_assert!(max_count.unwrap() - min_count.unwrap() <= 1);
         }
     }

@@ -13,7 +13,9 @@ const ZONES: u32 = 10;
 
 /// Applies all moves and leader changes, a few moves at a time, and prints the totals.
 fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
-    let (mut moves, mut calls, mut longest_call) = (0, 0, Duration::ZERO);
+    let mut moves = 0;
+    let mut calls = 0;
+    let mut longest_call = Duration::ZERO;
     loop {
         let start = Instant::now();
         let new_moves = next_moves(&cluster.input());
@@ -31,7 +33,8 @@ fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
             }
         }
     }
-    let (mut leaders, mut leader_calls) = (0, 0);
+    let mut leaders = 0;
+    let mut leader_calls = 0;
     loop {
         let changes: BTreeMap<_, _> = next_leaders(&cluster.input()).into_iter().collect();
         if changes.is_empty() {
@@ -45,10 +48,8 @@ fn converge_incrementally(cluster: &mut TestCluster, label: &str) -> usize {
             }
         }
     }
-    let (loads, leader_counts) = (
-        load_range(cluster, |_| true),
-        load_range(cluster, |position| position == 0),
-    );
+    let loads = load_range(cluster, |_| true);
+    let leader_counts = load_range(cluster, |position| position == 0);
     println!(
         "{label}: {moves} moves in {calls} steps, longest call {longest_call:?}; {leaders} leader \
          changes in {leader_calls} steps; replicas per node {loads:?}, leaders per node \
