@@ -22,7 +22,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::doc_examples::{javascript_modules, project_root, run};
-use crate::media::SAMPLE_MEDIA_DIR;
 use crate::{CAROL, STEP_TIMEOUT};
 
 const CONVERSE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../browser/converse");
@@ -53,8 +52,9 @@ async fn create_group(
 /// The metric that counts sessions of all protocols.
 const SESSIONS_METRIC: &str = "roost_session_open_sessions";
 
+/// Returns a path without `..`, because Chromium does not let a page read a file at such a path.
 fn photo_path() -> PathBuf {
-    Path::new(SAMPLE_MEDIA_DIR).join("coffee.jpg")
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("sample-media/coffee.jpg")
 }
 
 /// Runs a script from `tests/browser` against a cluster that serves the web app. The script's
