@@ -1,7 +1,9 @@
 // Takes the screenshots for docs/build/web-app.md and the README.
-// Usage: SCREENSHOT_DIR=DIRECTORY node tests/browser/screenshots.mjs URL PHOTO
+// Usage: SCREENSHOT_DIR=docs/images node tests/browser/screenshots.mjs URL PHOTO
 //
-// The cluster at URL must be empty. Install the Inter and Noto Color Emoji fonts first.
+// URL is a node of `roost dev --fresh`. Set ROOST_MODULES to tmp/javascript in the target
+// directory, where the browser tests install Puppeteer. Install the Inter and Noto Color Emoji
+// fonts first, and compress the results with pngquant.
 
 import { PHONE, runTest, TestUser } from './app_driver.mjs'
 
@@ -24,7 +26,8 @@ async function takeScreenshot(user, file) {
 async function createUser(name, number, screen) {
   const user = await TestUser.launch(name, `+49151000000${number}`, url, screen)
   if (screen === SCREENS.phone) await takeScreenshot(user, 'chat-start')
-  await user.signUp()
+  await user.page.evaluate(() => localStorage.setItem('roost-notifications-offered', Date.now()))
+  await user.signUp(undefined, () => user.waitForText('Your PIN is').then(() => ''))
   await user.setName(name)
   return user
 }
@@ -101,6 +104,7 @@ await runTest(async () => {
   await jonas.page.setOfflineMode(true)
   await jonas.page.reload()
   await jonas.sendText('In the tunnel now')
+  await jonas.sendText('See you at seven')
   await jonas.waitForText('You are offline')
   await jonas.page.waitForSelector('.bubble.pending')
   await takeScreenshot(jonas, 'chat-offline')
