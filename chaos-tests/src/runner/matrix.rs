@@ -285,18 +285,7 @@ pub fn format_table(runs: &[Run]) -> String {
         runs.iter().map(|run| run.faults.len()).sum::<usize>(),
         runs.iter().map(|run| run.files).sum::<u64>(),
     );
-    let records = runs.iter().flat_map(|run| &run.faults);
-    let failovers = sorted(records.filter_map(|records| records.failover_ms));
-    if !failovers.is_empty() {
-        table += &format!(
-            "\nFailover time, from killing a leader until all its shards accepted a message sent \
-             after the kill: p50 {} ms, p99 {} ms, max {} ms, over {} kills.\n",
-            percentile(&failovers, 50),
-            percentile(&failovers, 99),
-            percentile(&failovers, 100),
-            failovers.len()
-        );
-    }
+    table += &format_failovers(runs);
     for run in runs.iter().filter(|run| !run.passed()) {
         let reason = run
             .failures
@@ -312,6 +301,30 @@ pub fn format_table(runs: &[Run]) -> String {
         table += &format!("\n- Seed {} at {} failed: {reason}", run.seed, run.commit);
     }
     table
+}
+
+/// Formats the failover times separately for each fault, because they depend on the sync time.
+fn format_failovers(runs: &[Run]) -> String {
+    let mut text = String::from(
+        "\nFailover time, from killing a leader until all its shards accepted a message sent \
+         after the kill:\n\n",
+    );
+    for spec in FAULTS {
+        let records = runs.iter().flat_map(|run| &run.faults);
+        let records = records.filter(|record| record.fault == spec.name);
+        let times = sorted(records.filter_map(|record| record.failover_ms));
+        if !times.is_empty() {
+            text += &format!(
+                "- `{}`: p50 {} ms, p99 {} ms, max {} ms, over {} kills\n",
+                spec.name,
+                percentile(&times, 50),
+                percentile(&times, 99),
+                percentile(&times, 100),
+                times.len()
+            );
+        }
+    }
+    text
 }
 
 fn sorted(values: impl Iterator<Item = u64>) -> Vec<u64> {
@@ -377,7 +390,12 @@ mod tests {
 
     #[test]
     fn table_aggregates_runs_per_fault() {
-        let text = format_table(&[run(&[("kill-one", 7), ("kill-one", 9)], 0)]);
+        let faults = [("kill-one", 7), ("kill-one", 9), ("syncs-slow", 5_000)];
+        let text = format_table(&[run(&faults, 0)]);
+        assert!(
+            text.contains("- `kill-one`: p50 7 ms, p99 9 ms, max 9 ms, over 2 kills"),
+            "{text}"
+        );
         assert!(
             text.contains("nothing lost | 2 | 16 | 0 | 0 | 0 | 7, 9, 9 | 1, 1 |"),
             "{text}"
