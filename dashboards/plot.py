@@ -30,7 +30,6 @@ def fetch(server, path, **params):
 
 def query_series(args, target):
     """Yields the label and the (timestamp, value) pairs of each series that a query returns."""
-    step = max(5, (args.end - args.start) / 240)
     if args.instance is None and '="$instance"' in target["expr"]:
         sys.exit("plot.py: this dashboard shows one node; select it with --instance")
     # An unknown variable raises an error, instead of producing an empty panel.
@@ -38,11 +37,11 @@ def query_series(args, target):
         job=args.job,
         instance=args.instance or ".*",
         shard=".*",
-        __rate_interval=f"{max(60, math.ceil(4 * step))}s",
+        __rate_interval=f"{max(60, math.ceil(4 * args.step))}s",
         __range=f"{args.minutes}m",
     )
     for result in fetch(
-        args.prometheus, "query_range", query=query, start=args.start, end=args.end, step=step
+        args.prometheus, "query_range", query=query, start=args.start, end=args.end, step=args.step
     ):
         label = target.get("legendFormat", "")
         for name, value in result["metric"].items():
@@ -88,11 +87,13 @@ def draw_chart(args, lines, unit, left, top, width, height):
         yield f'<text x="{x_position(timestamp):.1f}" y="{base + 14}" text-anchor="{anchor}" fill="#666">{minutes} min</text>'
     x = left
     for color, (label, points) in zip(COLORS * 9, lines):
-        path = " ".join(
-            f"{x_position(timestamp):.1f},{base - value / highest * (base - top):.1f}"
-            for timestamp, value in points
-        )
-        yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="1.5"/>'
+        path, previous = "", -math.inf
+        for timestamp, value in points:
+            # Leave a gap where samples are missing, such as while a node is down.
+            path += "M" if timestamp - previous > 1.5 * args.step else "L"
+            path += f"{x_position(timestamp):.1f},{base - value / highest * (base - top):.1f}"
+            previous = timestamp
+        yield f'<path d="{path}" fill="none" stroke="{color}" stroke-width="1.5"/>'
         if label and x < right - 40 and len(lines) <= LEGENDS_MAX:
             yield f'<text x="{x}" y="{base + 29}" fill="{color}">{escape(label)}</text>'
             x += 7.5 * len(label) + 14
@@ -150,6 +151,7 @@ def main():
     parser.add_argument("--out", required=True)
     args = parser.parse_args()
     args.start = args.end - 60 * args.minutes
+    args.step = max(5, (args.end - args.start) / 240)
     with open(args.dashboard) as file:
         dashboard = json.load(file)
     *parts, height = draw_dashboard(args, dashboard)
