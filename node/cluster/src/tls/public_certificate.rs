@@ -134,6 +134,12 @@ impl Certificate {
     async fn reload(&self) {
         let path = self.chain_path.display();
         match read_certified_key(&self.chain_path, &self.key_path).await {
+            Ok(new) if self.is_expired_predecessor(&new) => {
+                tracing::warn!(
+                    %path,
+                    "the new public TLS certificate has expired; keeping the old one"
+                );
+            }
             Ok(new) if new.cert != self.current.read().cert => {
                 *self.current.write() = Arc::new(new);
                 tracing::info!(%path, "reloaded the public TLS certificate");
@@ -146,6 +152,14 @@ impl Certificate {
                 );
             }
         }
+    }
+
+    /// Whether `new` has expired, and earlier than the current certificate. The second condition
+    /// lets a node whose clock is far ahead still pick up a renewal.
+    fn is_expired_predecessor(&self, new: &CertifiedKey) -> bool {
+        let new_expiry = new.cert.first().and_then(|leaf| parse_expiry(leaf));
+        let expiries = new_expiry.zip(self.expires_at());
+        expiries.is_some_and(|(new, current)| new < current.min(SystemTime::now()))
     }
 
     /// Returns the certificate's expiry time, or `None` if it cannot be parsed.
@@ -391,6 +405,33 @@ mod tests {
                 load(dir.path()).await.is_err(),
                 "a node must not start with these files"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn reload_rejects_expired_certificate_unless_it_is_newer() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let write_expiring_in = |year| {
+            let mut parameters = CertificateParams::default();
+            parameters.not_after = rcgen::date_time_ymd(year, 1, 1);
+            let files = SelfSigned::sign(&parameters).expect("failed to sign the certificate");
+            write(dir.path(), &files);
+        };
+        for (old_year, new_year, is_replaced) in [
+            (2100, 2020, false),
+            (2100, 2090, true),
+            (2020, 2100, true),
+            (2020, 2021, true),
+        ] {
+            write_expiring_in(old_year);
+            let certificate = load(dir.path())
+                .await
+                .expect("failed to load the certificate");
+            let old_expiry = certificate.expires_at();
+            write_expiring_in(new_year);
+            certificate.reload().await;
+            let has_changed = certificate.expires_at() != old_expiry;
+            assert_eq!(has_changed, is_replaced, "{old_year} to {new_year}");
         }
     }
 
