@@ -35,6 +35,8 @@ use tokio::net::UdpSocket;
 
 /// The host that runs the clients.
 pub const CLIENT_HOST: u16 = 0;
+/// Size of the largest packet that passes [`Hosts::drop_large_packets`]. A TLS handshake fits.
+pub const SMALL_PACKET_BYTES_MAX: usize = 1_200;
 /// Name of each host's `nft` table.
 const TABLE: &str = "chaos";
 
@@ -53,6 +55,8 @@ pub struct Hosts {
 struct IngressFaults {
     /// Hosts whose packets are dropped.
     blocked_from: BTreeSet<u16>,
+    /// Hosts whose large packets are dropped.
+    large_dropped_from: BTreeSet<u16>,
     /// Packet loss, in percent.
     loss_percent: u8,
 }
@@ -139,6 +143,17 @@ impl Hosts {
             .or_default()
             .blocked_from
             .insert(from);
+        self.apply_rules(to).await
+    }
+
+    /// Silently drops the packets from host `from` to host `to` that are larger than
+    /// [`SMALL_PACKET_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// Fails if `nft` fails.
+    pub async fn drop_large_packets(&mut self, from: u16, to: u16) -> Result<()> {
+        let faults = self.ingress_faults.entry(to).or_default();
+        faults.large_dropped_from.insert(from);
         self.apply_rules(to).await
     }
 
@@ -291,6 +306,13 @@ fn format_rules(faults: &IngressFaults) -> String {
     for from in &faults.blocked_from {
         let _ = writeln!(text, "ip saddr {} counter drop", address(*from));
     }
+    for from in &faults.large_dropped_from {
+        let source = address(*from);
+        let _ = writeln!(
+            text,
+            "ip saddr {source} meta length > {SMALL_PACKET_BYTES_MAX} counter drop"
+        );
+    }
     if faults.loss_percent > 0 {
         let _ = writeln!(
             text,
@@ -311,6 +333,7 @@ mod tests {
         let text = format_rules(&IngressFaults {
             blocked_from,
             loss_percent: 7,
+            ..IngressFaults::default()
         });
         assert!(text.contains("ip saddr 10.77.0.2 counter drop"), "{text}");
         assert!(text.contains("ip saddr 10.77.0.254 counter drop"), "{text}");

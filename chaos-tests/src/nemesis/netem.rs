@@ -1,12 +1,12 @@
-//! Degraded links: packet loss, delay, reordering, and limited bandwidth.
+//! Degraded links: packet loss, a wrong MTU, delay, reordering, and limited bandwidth.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
 
 use super::{Fault, FaultContext, FaultFuture};
-use crate::hosts::{CLIENT_HOST, Delay, PACKET_BYTES_MIN};
+use crate::hosts::{CLIENT_HOST, Delay, PACKET_BYTES_MIN, SMALL_PACKET_BYTES_MAX};
 
 /// Number of probe packets, enough to measure 1% loss.
 const LOSS_PACKETS: usize = 2_000;
@@ -58,6 +58,94 @@ impl Fault for PacketLoss {
                 evidence.push(format!("{loss_percent:.1}%"));
             }
             Ok(format!("probe packets lost: {}", evidence.join(", ")))
+        })
+    }
+
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { heal_links(ctx).await })
+    }
+}
+
+/// The packets of a node that a fault affects.
+#[derive(Clone, Copy, Debug)]
+pub enum Direction {
+    /// Those that it sends to other nodes.
+    Outbound,
+    /// Those that other nodes send to it.
+    Inbound,
+}
+
+/// Drops a leader's large packets, as a path with a lower MTU does if it also drops ICMP. Heartbeats
+/// pass, and new connections open.
+#[derive(Debug)]
+pub struct LargePacketLoss {
+    direction: Direction,
+    /// The leader, and a user on a shard that it led.
+    target: Option<(u16, String)>,
+}
+
+impl LargePacketLoss {
+    /// Creates the fault.
+    #[must_use]
+    pub fn new(direction: Direction) -> Self {
+        let target = None;
+        Self { direction, target }
+    }
+
+    /// Returns the affected links, as (from, to) pairs.
+    fn links(&self, ctx: &FaultContext, leader: u16) -> Vec<(u16, u16)> {
+        let others = ctx.members_except(&[leader]).into_iter();
+        let links = others.map(|other| match self.direction {
+            Direction::Outbound => (leader, other),
+            Direction::Inbound => (other, leader),
+        });
+        links.collect()
+    }
+}
+
+impl Fault for LargePacketLoss {
+    fn description(&self) -> String {
+        let direction = match self.direction {
+            Direction::Outbound => "from",
+            Direction::Inbound => "to",
+        };
+        format!("packets over {SMALL_PACKET_BYTES_MAX} bytes {direction} a leader are dropped")
+    }
+
+    fn targets(&self) -> Vec<u16> {
+        self.target.iter().map(|(leader, _)| *leader).collect()
+    }
+
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move {
+            let (leader, user) = ctx.random_leader().await?;
+            ctx.cluster
+                .record_fault(format!("node {leader}: {}", self.description()));
+            for (from, to) in self.links(ctx, leader) {
+                ctx.hosts.drop_large_packets(from, to).await?;
+            }
+            self.target = Some((leader, user));
+            Ok(())
+        })
+    }
+
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
+        Box::pin(async move {
+            let (leader, user) = self.target.as_ref().context("no leader was chosen")?;
+            for (from, to) in self.links(ctx, *leader) {
+                ctx.verify_link_up(from, to).await?;
+                let hosts = &ctx.hosts;
+                let large = hosts.probe(from, to, 1, SMALL_PACKET_BYTES_MAX, LOSS_PROBE_TIMEOUT);
+                ensure!(
+                    !large.await?.all_received(),
+                    "a large packet passed from host {from} to host {to}"
+                );
+            }
+            let new_leader = ctx.wait_for_other_leader(user, &[*leader]).await?;
+            Ok(format!(
+                "small probe packets were delivered and large ones dropped; node {new_leader} took \
+                 over a shard from node {leader}"
+            ))
         })
     }
 

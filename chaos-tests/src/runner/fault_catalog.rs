@@ -23,7 +23,7 @@ use crate::nemesis::half_of_nodes_down::HalfDown;
 use crate::nemesis::kill_after_accept::{KnownLossCase, LossCase};
 use crate::nemesis::membership::{Change, MembershipChange};
 use crate::nemesis::memory_pressure::MemoryLimit;
-use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};
+use crate::nemesis::netem::{BandwidthLimit, Direction, LargePacketLoss, PacketDelay, PacketLoss};
 use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
 use crate::nemesis::process::{Kill, KillTarget, PauseLeader, RollingRestart};
 use crate::nemesis::shard_split::ShardSplit;
@@ -146,6 +146,18 @@ pub const FAULTS: &[FaultSpec] = &[
         description: "packets from other nodes to a leader are dropped",
         requirements: BASIC,
         constructor: || Box::new(Partition::new(PartitionKind::DropInbound)),
+    },
+    FaultSpec {
+        name: "large-packets-out",
+        description: "large packets from a leader to other nodes are dropped, as with a wrong MTU",
+        requirements: BASIC,
+        constructor: || Box::new(LargePacketLoss::new(Direction::Outbound)),
+    },
+    FaultSpec {
+        name: "large-packets-in",
+        description: "large packets from other nodes to a leader are dropped",
+        requirements: BASIC,
+        constructor: || Box::new(LargePacketLoss::new(Direction::Inbound)),
     },
     FaultSpec {
         name: "bridge",

@@ -128,8 +128,14 @@ const SETS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "links",
-        "packet loss and low bandwidth",
-        &["loss-light", "loss-heavy", "bandwidth"],
+        "packet loss, dropped large packets and low bandwidth",
+        &[
+            "large-packets-out",
+            "large-packets-in",
+            "loss-light",
+            "loss-heavy",
+            "bandwidth",
+        ],
     ),
     (
         "disks",
@@ -274,12 +280,12 @@ mod tests {
                 rootless.faults_requiring_root().len(),
             )
         });
-        assert_eq!(rootless, Some((35, 0)));
+        assert_eq!(rootless, Some((37, 0)));
         assert!(parse("no-such-thing").is_none());
         let combined_scenario = parse("links+kill-one*2");
         assert_eq!(
             combined_scenario.map(|combined_scenario| combined_scenario.faults.len()),
-            Some(5)
+            Some(7)
         );
         assert!(parse("links+no-such-thing").is_none());
     }

@@ -15,7 +15,14 @@ const UNAVAILABLE_MAX_MS: u64 = 30_000;
 /// Longest allowed outage under [`FAILOVER_FAULTS`], which only take out a leader. The limit is ten
 /// times the typical outage.
 const FAILOVER_UNAVAILABLE_MAX_MS: u64 = 10_000;
-const FAILOVER_FAULTS: [&str; 4] = ["kill-one", "kill-leader", "pause-leader", "isolate-leader"];
+const FAILOVER_FAULTS: [&str; 6] = [
+    "kill-one",
+    "kill-leader",
+    "pause-leader",
+    "isolate-leader",
+    "large-packets-out",
+    "large-packets-in",
+];
 /// Limit on the 99th percentile of the time until a dead leader's shards accept messages again
 /// (C8). Enforced only for runs with at least [`KILLS_MIN`] kills.
 const FAILOVER_P99_MAX_MS: u64 = 2_000;

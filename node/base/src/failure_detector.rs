@@ -8,6 +8,7 @@
 //! | this node cannot reach any other node | [`PartitionDetector`] | it redirects its sessions and is not ready |
 //! | a shard has lost its majority | [`NO_MAJORITY_MAX`] | its nodes become ready without it |
 //! | a leader loses contact with its majority | [`QUORUM_SILENCE_MAX`] | it stops serving reads and attachments |
+//! | a leader does not commit, and others could | `commit_timeout` | it resigns, and its node goes on [`Probation`] |
 //! | a node's disk is far slower than its peers' | [`is_disk_slow`] | it transfers leadership away |
 //! | a peer is silent for longer than a restart takes | [`NODE_DOWN_TIMEOUT`] | moves to it are canceled |
 //! | a peer has a full or slow disk or clock skew, or is stopping | [`HealthTracker`] | leadership is not transferred to it |
@@ -18,8 +19,9 @@
 //!
 //! The callers are `replica/node_readiness.rs` and `context/mod.rs` for this node,
 //! `replica/clock/peer_health.rs` and `controller/mod.rs` for peers, `replica/leadership_checks.rs`
-//! for what a leader may serve, and `router/leader_cache.rs` for leader discovery. Election
-//! timeouts are in `Timing`, and link timeouts are in `peer`.
+//! for what a leader may serve, `controller/progress.rs` for whether it commits, and
+//! `router/leader_cache.rs` for leader discovery. Election timeouts are in `Timing`, and link
+//! timeouts are in `peer`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -195,6 +197,37 @@ impl HealthTracker {
     }
 }
 
+/// Shortest [`Probation`].
+const PROBATION_MIN: Duration = Duration::from_secs(15);
+/// Longest [`Probation`]. A node that has been free of it for this long starts over.
+const PROBATION_MAX: Duration = Duration::from_secs(16 * 60);
+
+/// The period in which a node that failed to commit does not get leadership back. It doubles with
+/// each relapse, because the fault may show only while the node leads.
+#[derive(Debug, Default)]
+pub struct Probation {
+    period: Duration,
+    ends_at: Option<Instant>,
+}
+
+impl Probation {
+    /// Begins the next period, or restarts the current one.
+    pub fn begin(&mut self, now: Instant) {
+        self.period = match self.ends_at {
+            Some(ends_at) if now < ends_at => self.period,
+            Some(ends_at) if now < ends_at + PROBATION_MAX => PROBATION_MAX.min(self.period * 2),
+            _ => PROBATION_MIN,
+        };
+        self.ends_at = Some(now + self.period);
+    }
+
+    /// Whether the last period has ended.
+    #[must_use]
+    pub fn is_over(&self, now: Instant) -> bool {
+        self.ends_at.is_none_or(|ends_at| now >= ends_at)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -275,6 +308,17 @@ mod tests {
         assert_eq!(responses.silent_at(node(1), at(10)), at(5_000));
         assert_eq!(responses.silent_at(node(1), at(4_000)), at(7_000));
         assert_eq!(responses.silent_at(node(2), at(10)), at(3_010));
+    }
+
+    #[test]
+    fn probation_doubles_with_each_relapse() {
+        let at = clock();
+        let mut probation = Probation::default();
+        for (begin_s, end_s) in [(0, 15), (5, 20), (25, 55), (55, 115), (2_000, 2_015)] {
+            probation.begin(at(begin_s * 1_000));
+            assert!(!probation.is_over(at(end_s * 1_000 - 1)), "{begin_s}");
+            assert!(probation.is_over(at(end_s * 1_000)), "{begin_s}");
+        }
     }
 
     #[test]

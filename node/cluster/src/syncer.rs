@@ -162,6 +162,22 @@ impl Syncer {
         }
     }
 
+    /// Waits until every batch written before this call is durable.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the syncer has stopped, which it does after a failed sync.
+    pub async fn sync(&self) -> Result<(), Error> {
+        let (done, synced) = tokio::sync::oneshot::channel();
+        self.request(Box::new(move || {
+            // Fails only if the caller has stopped waiting.
+            let _ = done.send(());
+        }));
+        synced.await.map_err(|_| Error::Io {
+            action: "syncing",
+            message: "the syncer has stopped".to_owned(),
+        })
+    }
+
     /// Returns the start time of the sync in progress, if any. If a sync takes longer than three
     /// times `raft.election_timeout_ms`, the node must stop its heartbeats.
     #[must_use]

@@ -218,6 +218,9 @@ metrics! {
          happen), or incomplete (a replica was down or too slow)."
     Counter RESTARTS = "roost_replica_restarts_total", Count;
         "Replicas on this node that were restarted because their Raft task died."
+    Counter RESIGNATIONS = "roost_replica_resignations_total", Count, by "reason";
+        "Leaders on this node that gave up their shard, by reason: stalled (its entries did not \
+         commit, and the other replicas were faster) or cut_off (only heartbeats reached them)."
 
     // Raft.
     Gauge RAFT_ROLE = "roost_raft_role", Count, by "shard";

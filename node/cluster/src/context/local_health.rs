@@ -12,6 +12,7 @@ use tokio::time::Instant;
 pub struct Health {
     disk_low: AtomicBool,
     file_space_low: AtomicBool,
+    is_on_probation: AtomicBool,
     sessions: AtomicU64,
     /// Time at which the node's tasks last ran.
     last_progress: Mutex<Option<Instant>>,
@@ -69,6 +70,18 @@ impl Health {
     /// Sets whether the disk has too little space for user files.
     pub fn set_file_space_low(&self, is_low: bool) {
         self.file_space_low.store(is_low, Ordering::Relaxed);
+    }
+
+    /// Whether this node is on [probation](roost_base::failure_detector::Probation).
+    #[must_use]
+    pub fn is_on_probation(&self) -> bool {
+        self.is_on_probation.load(Ordering::Relaxed)
+    }
+
+    /// Begins or ends this node's probation.
+    pub fn set_on_probation(&self, is_on_probation: bool) {
+        self.is_on_probation
+            .store(is_on_probation, Ordering::Relaxed);
     }
 
     /// Returns the number of client sessions on this node, as of about a second ago.

@@ -1,11 +1,13 @@
 //! Per-node background controller. It probes the clocks of other nodes and keeps the placement up
 //! to date. It transfers leadership back to the preferred nodes, and away from a node with a full
-//! disk or a skewed clock. It also admits [new nodes](join_requests), [plans replica
-//! moves](rebalance), [splits shards](splits), and raises the active feature level.
+//! disk or a skewed clock. It also replaces [leaders that do not commit](progress), admits [new
+//! nodes](join_requests), [plans replica moves](rebalance), [splits shards](splits), and raises the
+//! active feature level.
 
 mod auto_upgrade_delay;
 pub mod disk_loss_impact;
 pub mod join_requests;
+mod progress;
 pub mod rebalance;
 pub mod splits;
 
@@ -87,6 +89,8 @@ impl Controller {
         self.context
             .spawn(Rebalancer::new(Arc::clone(&self.router)).run());
         self.context.spawn(splits::run(Arc::clone(&self.router)));
+        self.context
+            .spawn(progress::run(Arc::clone(&self.router.replicas)));
         let mut interval = tokio::time::interval(ROUND_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshed_at: Option<Instant> = None;
@@ -99,6 +103,7 @@ impl Controller {
             self.uptime.record(all_up);
             self.update_clock_warning();
             self.update_disk_warning();
+            self.update_link_warning();
             self.propose_bootstrap().await;
             self.update_node_record().await;
             let is_stale = refreshed_at.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
@@ -163,6 +168,22 @@ impl Controller {
         self.context.health.set_warning("slow disk", warning);
     }
 
+    fn update_link_warning(&self) {
+        let placement = self.router.placement();
+        let peer_health = &self.router.replicas.peer_health;
+        let nodes = placement.nodes().iter();
+        let nodes = nodes.filter(|(id, _)| peer_health.is_link_broken(**id));
+        let names: Vec<&str> = nodes.map(|(_, record)| record.name.as_str()).collect();
+        let warning = (!names.is_empty()).then(|| {
+            format!(
+                "heartbeats pass between this node and {}, but requests and entries do not; check \
+                 the path for packet loss and a wrong MTU",
+                names.join(", ")
+            )
+        });
+        self.context.health.set_warning("links", warning);
+    }
+
     /// Whether this node's disk is far slower than those of the other nodes.
     fn is_disk_slow(&self) -> bool {
         let sync_latency = self.context.syncer.stats().median_latency;
@@ -216,6 +237,9 @@ impl Controller {
                 is_shutting_down: clock.is_shutting_down,
                 sync_latency: Duration::from_micros(clock.sync_latency_us),
                 disk_slow: clock.disk_slow,
+                is_link_broken: clock.cannot_reach_caller
+                    || (self.router.peers.unreachable_nodes().borrow()).contains(node),
+                is_on_probation: clock.is_on_probation,
                 sessions: clock.sessions,
             };
             let peer_health = &self.router.replicas.peer_health;
@@ -458,7 +482,8 @@ pub async fn transfer_all_leaders(router: &Router) {
     let transfers = router.replicas.all().into_iter().map(|replica| {
         let placement = Arc::clone(&placement);
         async move {
-            let candidates = placement.replicas(replica.shard()).to_vec();
+            let mut candidates = placement.replicas(replica.shard()).to_vec();
+            candidates.sort_by_key(|(_, node)| !router.replicas.peer_health.can_lead(*node));
             for (id, node) in candidates {
                 if node != local_node
                     && replica.is_serving()

@@ -142,7 +142,8 @@ impl Dialer {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, ConnectError> {
         let mut client = self.connect(address, node).await?;
-        let request = self.open_request(node, frames);
+        let mut request = self.open_request(node, frames);
+        lane.pad(request.metadata_mut());
         let response = match lane {
             Lane::Control => client.control(request).await,
             Lane::Traffic => client.traffic(request).await,

@@ -8,7 +8,7 @@
 //! Its attachments to itself are the exception: they use a loopback link without a socket.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -94,6 +94,8 @@ struct Link {
     /// The calling side of the link. `None` from a failed dial attempt until the next successful
     /// one.
     caller: Mutex<Option<Arc<Caller>>>,
+    /// Whether the last dial attempt failed.
+    has_failed: AtomicBool,
     credits: Arc<Credits>,
     open_calls: ::metrics::Gauge,
 }
@@ -134,6 +136,7 @@ impl Links {
             let (caller, frames) = self.0.new_caller(node);
             let link = Arc::new(Link {
                 caller: Mutex::new(Some(Arc::clone(&caller))),
+                has_failed: AtomicBool::new(false),
                 credits: Credits::new(self.0.limits.open_calls_max),
                 open_calls: metrics::OPEN_CALLS.of(lane.as_str()),
             });
@@ -379,17 +382,21 @@ impl Redialer {
         }
     }
 
-    /// Records whether the node is unreachable (see [`Peers::unreachable_nodes`]).
-    fn set_unreachable(&self, is_unreachable: bool) {
-        if self.lane == Lane::Control {
-            self.inner.unreachable.send_if_modified(|nodes| {
-                if is_unreachable {
-                    nodes.insert(self.node)
-                } else {
-                    nodes.remove(&self.node)
-                }
-            });
-        }
+    /// Records the result of a dial attempt (see [`Peers::unreachable_nodes`]).
+    fn set_unreachable(&self, has_failed: bool) {
+        let links = self.inner.links.lock();
+        self.link.has_failed.store(has_failed, Ordering::Relaxed);
+        let is_unreachable = [Lane::Control, Lane::Traffic].into_iter().any(|lane| {
+            let link = links.get(&(self.node, lane));
+            link.is_some_and(|link| link.has_failed.load(Ordering::Relaxed))
+        });
+        self.inner.unreachable.send_if_modified(|nodes| {
+            if is_unreachable {
+                nodes.insert(self.node)
+            } else {
+                nodes.remove(&self.node)
+            }
+        });
     }
 
     /// Sets the link that callers use, and returns the previous one.

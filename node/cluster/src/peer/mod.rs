@@ -43,12 +43,16 @@ use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Push, Request, Response,
 };
 use tokio::sync::{mpsc, watch};
+use tonic::metadata::MetadataMap;
 
 /// Maximum size of a message, and therefore of a frame, in either direction. A frame is limited to
 /// [`LinkLimits::frame_bytes_max`] unless it holds a single larger message. The largest message is
 /// a Raft append request with one proposal, which holds up to 1 MiB of commands or a single larger
 /// command. The rest of the limit is headroom for the encoding.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// Size of a message that needs a full-size packet, even on a network with jumbo frames.
+pub const FULL_PACKET_BYTES: usize = 10_000;
 
 /// Limits on a node's links. Every node uses the defaults; tests override them.
 #[derive(Clone, Copy, Debug)]
@@ -113,6 +117,25 @@ pub enum Lane {
 }
 
 impl Lane {
+    /// Whether a link opens only if [`FULL_PACKET_BYTES`] pass in both directions, like IS-IS's
+    /// hello padding (RFC 3719, section 6). A path that drops large packets then fails cleanly,
+    /// instead of reconnecting and stalling forever. The control lane still works on such a path,
+    /// so that the two nodes can tell each other.
+    fn needs_full_packets(self) -> bool {
+        self != Self::Control
+    }
+
+    /// Adds the padding for [`Lane::needs_full_packets`] to the request or response that opens a
+    /// link.
+    fn pad(self, metadata: &mut MetadataMap) {
+        // HPACK's Huffman code for this letter has eight bits (RFC 7541, appendix B).
+        if self.needs_full_packets()
+            && let Ok(padding) = "X".repeat(FULL_PACKET_BYTES).parse()
+        {
+            metadata.insert("roost-padding", padding);
+        }
+    }
+
     /// Returns the lane's name for metrics and logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -183,8 +206,8 @@ pub trait Peers: Send + Sync + 'static {
     /// Ends an attachment whose session has ended. Best effort, like [`Peers::grant`].
     fn detach(&self, node: NodeId, detach: Detach);
 
-    /// Watches the set of nodes whose control link broke or never opened, and that have not been
-    /// redialed successfully since. If only the process died, the node is listed immediately,
+    /// Watches the set of nodes whose control or traffic link broke or never opened, and has not
+    /// been redialed successfully since. If only the process died, the node is listed immediately,
     /// because its host resets the link and refuses new connections. If the host or the network
     /// failed, the node is listed when a dial times out. A listed node is not necessarily dead: it
     /// may still be able to reach this node.

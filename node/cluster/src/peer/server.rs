@@ -134,7 +134,9 @@ impl Server {
         );
         let (incoming, rejection) = split_at_decode_error(from, request.into_inner());
         tokio::spawn(callee.run(incoming));
-        Ok(Response::new(frames.map(Ok).chain(rejection).boxed()))
+        let mut response = Response::new(frames.map(Ok).chain(rejection).boxed());
+        lane.pad(response.metadata_mut());
+        Ok(response)
     }
 
     /// Validates the metadata of a new link.

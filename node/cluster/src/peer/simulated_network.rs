@@ -1,5 +1,5 @@
-//! Simulated in-process network that runs on tokio's clock. Tests can add latency, block traffic in
-//! one direction, or crash nodes.
+//! Simulated in-process network that runs on tokio's clock. Tests can add latency, block or degrade
+//! traffic in one direction, or crash nodes.
 //!
 //! Links behave like real connections: messages arrive in order, or the link breaks. A partition
 //! holds frames back. If it lasts longer than [`Network::BREAK_AFTER`], all links between the two
@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::ids::NodeId;
@@ -28,6 +29,21 @@ use super::callee::Callee;
 use super::{
     CONNECT_TIMEOUT, Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service,
 };
+
+/// Size of the largest frame that passes [`Degradation::DropsLargePackets`].
+const SMALL_FRAME_BYTES_MAX: usize = 1_400;
+
+/// A fault under which the path from one node to another half works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Degradation {
+    /// Log entries vanish. Heartbeats and all other messages pass, and the links stay open.
+    DropsEntries,
+    /// A path MTU black hole: a frame that needs a full-size packet stalls its link until the link
+    /// breaks.
+    DropsLargePackets,
+    /// Each link carries this many bytes per second.
+    Narrow(u32),
+}
 
 /// The simulated network. Cheap to clone.
 #[derive(Clone)]
@@ -44,6 +60,7 @@ struct Inner {
 struct Topology {
     nodes: BTreeMap<NodeId, Arc<dyn Service>>,
     blocked: BTreeSet<(NodeId, NodeId)>,
+    degraded: BTreeMap<(NodeId, NodeId), Degradation>,
     delay_ms: RangeInclusive<u64>,
     /// Fraction of snapshot chunks to corrupt with a bit flip, and the number corrupted so far.
     bit_flips: (f64, u64),
@@ -65,6 +82,7 @@ impl Network {
             state: Mutex::new(Topology {
                 nodes: BTreeMap::new(),
                 blocked: BTreeSet::new(),
+                degraded: BTreeMap::new(),
                 delay_ms: 0..=0,
                 bit_flips: (0.0, 0),
                 links: Vec::new(),
@@ -140,8 +158,16 @@ impl Network {
         self.block(b, a);
     }
 
-    /// Heals all partitions.
+    /// Degrades the path from `from` to `to` until [`Network::heal`] is called.
+    pub fn degrade(&self, from: NodeId, to: NodeId, degradation: Degradation) {
+        self.0.state.lock().degraded.insert((from, to), degradation);
+    }
+
+    /// Heals all partitions and degraded paths.
     pub fn heal(&self) {
+        let degraded = std::mem::take(&mut self.0.state.lock().degraded);
+        // A link that has lost messages must not stay open.
+        self.break_links(|from, to| degraded.get(&(from, to)) == Some(&Degradation::DropsEntries));
         self.0.state.lock().blocked.clear();
         self.0.healed.notify_waiters();
     }
@@ -153,6 +179,10 @@ impl Network {
 
     fn is_blocked(&self, from: NodeId, to: NodeId) -> bool {
         self.0.state.lock().blocked.contains(&(from, to))
+    }
+
+    fn degradation(&self, from: NodeId, to: NodeId) -> Option<Degradation> {
+        self.0.state.lock().degraded.get(&(from, to)).copied()
     }
 
     fn break_links(&self, matches: impl Fn(NodeId, NodeId) -> bool) {
@@ -180,10 +210,11 @@ impl Network {
         &self,
         from: NodeId,
         to: NodeId,
+        lane: Lane,
         closed: CancellationToken,
         frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
     ) -> BoxStream<'static, Frame> {
-        let arrivals = self.schedule_arrivals(frames, closed.clone());
+        let arrivals = self.schedule_arrivals(from, to, lane, frames, closed.clone());
         let network = self.clone();
         stream::unfold(
             (arrivals, network, closed),
@@ -204,6 +235,9 @@ impl Network {
     /// Assigns each sent frame an arrival time, never earlier than that of the previous frame.
     fn schedule_arrivals(
         &self,
+        from: NodeId,
+        to: NodeId,
+        lane: Lane,
         mut frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
         closed: CancellationToken,
     ) -> mpsc::UnboundedReceiver<(Instant, Frame)> {
@@ -215,6 +249,22 @@ impl Network {
             let mut last_arrival = Instant::now();
             while let Some(Some(mut frame)) = closed.run_until_cancelled(frames.next()).await {
                 network.flip_bits(&mut frame);
+                match network.degradation(from, to) {
+                    Some(Degradation::DropsEntries) if lane == Lane::Traffic => {
+                        frame.messages.retain_mut(|it| raft_body(it).is_none());
+                    }
+                    Some(Degradation::DropsLargePackets)
+                        if frame.encoded_len() > SMALL_FRAME_BYTES_MAX =>
+                    {
+                        tokio::time::sleep(Self::BREAK_AFTER).await;
+                        return closed.cancel();
+                    }
+                    Some(Degradation::Narrow(rate)) => {
+                        let seconds = frame.encoded_len() as f64 / f64::from(rate);
+                        tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
+                    }
+                    _ => {}
+                }
                 last_arrival = last_arrival.max(Instant::now() + network.random_delay());
                 if sender.send((last_arrival, frame)).is_err() {
                     break;
@@ -269,6 +319,13 @@ impl MemoryDialer {
             tokio::time::sleep(CONNECT_TIMEOUT).await;
             return Err(no_connection(node, "network partitioned"));
         }
+        let paths = [(self.local_node, node), (node, self.local_node)];
+        let drops_large_packets =
+            |(from, to)| network.degradation(from, to) == Some(Degradation::DropsLargePackets);
+        if lane.needs_full_packets() && paths.into_iter().any(drops_large_packets) {
+            tokio::time::sleep(Network::BREAK_AFTER).await;
+            return Err(no_connection(node, "the padding was dropped"));
+        }
         let closed = CancellationToken::new();
         let (service, link) = {
             let mut state = network.0.state.lock();
@@ -287,8 +344,14 @@ impl MemoryDialer {
             &network.0.limits,
             closed.clone(),
         );
-        tokio::spawn(callee.run(network.forward(self.local_node, node, closed.clone(), frames)));
-        Ok(network.forward(node, self.local_node, closed, responses))
+        tokio::spawn(callee.run(network.forward(
+            self.local_node,
+            node,
+            lane,
+            closed.clone(),
+            frames,
+        )));
+        Ok(network.forward(node, self.local_node, lane, closed, responses))
     }
 }
 
@@ -305,14 +368,19 @@ impl Dial for MemoryDialer {
 
 /// Returns the snapshot chunk in a message, if any.
 fn snapshot_chunk(message: &mut Message) -> Option<&mut Bytes> {
+    match raft_body(message)? {
+        raft_request::Body::SnapshotChunk(chunk) => Some(chunk),
+        _ => None,
+    }
+}
+
+/// Returns the body of the Raft request in a message, if any.
+fn raft_body(message: &mut Message) -> Option<&mut raft_request::Body> {
     let Some(message::Message::Call(call)) = &mut message.message else {
         return None;
     };
     match call.request.as_mut()?.request.as_mut()? {
-        request::Request::Raft(raft) => match raft.body.as_mut()? {
-            raft_request::Body::SnapshotChunk(chunk) => Some(chunk),
-            _ => None,
-        },
+        request::Request::Raft(raft) => raft.body.as_mut(),
         _ => None,
     }
 }

@@ -88,6 +88,13 @@ impl Timing {
         self.election_max
     }
 
+    /// Time without a commit after which a leader with pending entries checks whether the other
+    /// replicas would do better.
+    #[must_use]
+    pub fn commit_timeout(&self) -> Duration {
+        Duration::from_secs(2).max(self.election_max * 2)
+    }
+
     /// Maximum interval between heartbeats that go through openraft's cores on the leader and its
     /// followers; see the `heartbeat` module.
     pub(super) fn core_heartbeat_interval(&self) -> Duration {

@@ -12,6 +12,7 @@ mod delivery;
 mod device_last_seen;
 mod due_time;
 mod error;
+mod exchange_check;
 mod external_job_queues;
 mod global_rate_limit;
 mod leader_transfer;

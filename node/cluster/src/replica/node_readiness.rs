@@ -1,5 +1,7 @@
 //! Node readiness: the disk responds, other nodes are reachable, and the replicas have caught up.
 
+use std::time::Duration;
+
 use parking_lot::Mutex;
 use roost_base::failure_detector::{NO_MAJORITY_MAX, PartitionDetector};
 use roost_base::metrics;
@@ -45,7 +47,17 @@ impl Replicas {
             .values()
             .map(|replica| replica.group())
             .filter(|group| group.leader_info().borrow().role != Role::Stopped);
-        let times_since_contact = running_groups.map(|group| group.time_since_contact());
+        let times_since_contact = running_groups.map(|group| {
+            // Heartbeats are of no use to a node whose requests do not get through.
+            let is_cut_off = self
+                .peer_health
+                .is_cut_off(&group.leader_info().borrow().voters);
+            if is_cut_off {
+                Duration::MAX
+            } else {
+                group.time_since_contact()
+            }
+        });
         let election_max = self.timing.election_max;
         let is_partitioned = self
             .faults

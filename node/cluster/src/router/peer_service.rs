@@ -76,6 +76,8 @@ impl Service for PeerService {
                     sync_latency_us: sync_latency.as_micros() as u64,
                     disk_slow: replicas.peer_health.is_disk_slow(sync_latency),
                     has_files: context.blobs.has_files(),
+                    cannot_reach_caller: router.peers.unreachable_nodes().borrow().contains(&from),
+                    is_on_probation: context.health.is_on_probation(),
                     sessions: router
                         .readiness()
                         .is_ok()
@@ -83,6 +85,16 @@ impl Service for PeerService {
                 };
                 respond(async move { Ok(PeerResponse::HealthProbeResponse(clock)) }).boxed()
             }
+            Some(PeerRequest::CheckExchange(check)) => respond(async move {
+                let response = replicas.check_exchange(&check).await;
+                Ok(PeerResponse::CheckExchange(response))
+            })
+            .boxed(),
+            Some(PeerRequest::TestEntry(entry)) => respond(async move {
+                let response = replicas.handle_test_entry(&entry).await;
+                response.map(PeerResponse::TestEntry)
+            })
+            .boxed(),
             Some(PeerRequest::Status(_)) => {
                 let router = Arc::clone(&self.0);
                 respond(

@@ -219,7 +219,8 @@ impl Candidate {
         self.local.contact.record_leader_contact();
     }
 
-    /// Requests pre-votes, and returns whether a majority of the voters granted one.
+    /// Requests pre-votes, and returns whether a majority of the voters granted one. Voters that
+    /// this replica could not send entries to do not count.
     async fn run_pre_vote(&self) -> bool {
         let (request, members) = {
             let metrics = self.local.raft.metrics();
@@ -230,8 +231,10 @@ impl Candidate {
         };
         let local_replica = self.remotes.local_replica;
         let mut granted = BTreeSet::from([local_replica]);
+        let unreachable = self.remotes.peers.unreachable_nodes().borrow().clone();
         let mut responses: FuturesUnordered<_> = other_voters(&members, local_replica)
             .into_iter()
+            .filter(|(_, node)| !unreachable.contains(node))
             .map(|(id, node)| {
                 let remote = self.remotes.get(id, node);
                 let request = &request;

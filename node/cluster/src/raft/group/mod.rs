@@ -7,11 +7,13 @@
 //! for all groups every [`Timing::heartbeat`] ([`Heartbeater`]), and stops when the disk hangs.
 //!
 //! Submodules: [`state`] exposes a group's state to higher layers, [`membership`] changes its
-//! membership, [`leader_transfer`] transfers leadership, and [`purge`] removes old log entries.
+//! membership, [`leader_transfer`] transfers leadership, [`progress`] gives it up without a
+//! successor, and [`purge`] removes old log entries.
 
 mod heartbeat;
 mod leader_transfer;
 mod membership;
+mod progress;
 mod purge;
 mod state;
 

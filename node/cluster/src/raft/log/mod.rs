@@ -26,7 +26,6 @@ use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId};
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Batch, Column, Error, Store, value};
-use tokio::sync::oneshot;
 
 use self::cache::Cache;
 pub use self::cache::LogCacheLimit;
@@ -206,16 +205,7 @@ impl LogStore {
 
     /// Waits until everything written so far is durable.
     pub(super) async fn sync(&self) -> Result<(), Error> {
-        let (done, synced) = oneshot::channel();
-        self.on_synced(move || {
-            // Fails only if the caller has stopped waiting.
-            let _ = done.send(());
-        });
-        // A failed sync terminates the process, so its callback never runs.
-        synced.await.map_err(|_| Error::Io {
-            action: "syncing",
-            message: "the syncer has stopped".to_owned(),
-        })
+        self.0.syncer.sync().await
     }
 
     pub(super) fn contains(&self, id: LogId) -> Result<bool, Error> {

@@ -43,6 +43,8 @@ struct ContactState {
     leader_lease: Option<Lease>,
     /// The leases that this replica has granted as the leader.
     follower_leases: BTreeMap<ReplicaId, Lease>,
+    /// Time until which this leader acts as if no majority responded.
+    resigned_until: Option<Instant>,
 }
 
 impl LastContact {
@@ -58,6 +60,7 @@ impl LastContact {
             last_activity: opened_at,
             leader_lease: None,
             follower_leases: BTreeMap::new(),
+            resigned_until: None,
         };
         Self {
             local_replica,
@@ -96,10 +99,16 @@ impl LastContact {
     /// the replica's lease.
     pub(crate) fn record_leader_contact(&self) {
         let mut state = self.state.lock();
-        state.leader_contact = Instant::now();
+        (state.leader_contact, state.resigned_until) = (Instant::now(), None);
         if state.leader_lease.take().is_some() {
             self.leases_ended.notify_one();
         }
+    }
+
+    /// Makes this leader act as if no majority responded, for `duration` or until it has a
+    /// successor.
+    pub(crate) fn resign(&self, duration: Duration) {
+        self.state.lock().resigned_until = Some(Instant::now() + duration);
     }
 
     /// Records a heartbeat that grants this replica a lease.
@@ -232,9 +241,13 @@ impl LastContact {
     }
 
     /// Returns the time since a majority of the voters last responded; this replica always counts
-    /// as responsive. During joint consensus, both sets need a majority.
+    /// as responsive. During joint consensus, both sets need a majority. The time is infinite on a
+    /// leader that has [resigned](LastContact::resign).
     pub(crate) fn time_since_quorum(&self) -> Duration {
         let state = self.state.lock();
+        if (state.resigned_until).is_some_and(|until| Instant::now() < until) {
+            return Duration::MAX;
+        }
         let age = |id: &u64| {
             if *id == self.local_replica.0 {
                 Duration::ZERO

@@ -26,6 +26,9 @@ struct Report {
     received_at: Instant,
     /// This node's wall clock at the time of the reading.
     local_wall_ms: u64,
+    /// Whether this reading and the previous one both found the link broken. One is not enough,
+    /// because a node that has just returned does not open all of its links at the same moment.
+    stays_broken: bool,
 }
 
 /// A node's report on its own health.
@@ -43,6 +46,11 @@ pub struct HealthReading {
     pub sync_latency: Duration,
     /// Whether the node's disk is much slower than those of the other nodes.
     pub disk_slow: bool,
+    /// Whether either node cannot open a link for requests and entries to the other, although this
+    /// reading has arrived.
+    pub is_link_broken: bool,
+    /// See [`Probation`](failure_detector::Probation).
+    pub is_on_probation: bool,
     /// Number of sessions on the node, or `None` while clients should not be sent to it.
     pub sessions: Option<u64>,
 }
@@ -71,12 +79,30 @@ impl PeerHealth {
 
     /// Records a peer's reading, taken when the local wall clock was `local_wall_ms`.
     pub fn record(&self, node: NodeId, reading: HealthReading, local_wall_ms: u64) {
+        let mut reports = self.reports.lock();
+        let was_broken = reports.get(&node).is_some_and(Report::shows_broken_link);
         let report = Report {
             reading,
             received_at: Instant::now(),
             local_wall_ms,
+            stays_broken: was_broken && reading.is_link_broken,
         };
-        self.reports.lock().insert(node, report);
+        reports.insert(node, report);
+    }
+
+    /// Whether a peer is running, but cannot exchange requests and entries with this node.
+    #[must_use]
+    pub fn is_link_broken(&self, node: NodeId) -> bool {
+        let reports = self.reports.lock();
+        let report = reports.get(&node);
+        report.is_some_and(|report| report.stays_broken && report.shows_broken_link())
+    }
+
+    /// Whether the links to a majority of `voters` are [broken](Self::is_link_broken).
+    #[must_use]
+    pub fn is_cut_off(&self, voters: &[NodeId]) -> bool {
+        let broken = voters.iter().filter(|node| self.is_link_broken(**node));
+        2 * broken.count() > voters.len()
     }
 
     /// Whether the clocks of a majority of `nodes` are within `tolerance_ms` of `wall_ms`, the
@@ -160,8 +186,15 @@ impl PeerHealth {
         report.is_some_and(|report| is_fresh(report.received_at) && report.reading.disk_low)
     }
 
-    /// Whether a node has recently reported that its disk is neither full nor slow, and that it is
-    /// not shutting down.
+    /// Whether a peer's last report said that it is on probation.
+    #[must_use]
+    pub fn is_on_probation(&self, node: NodeId) -> bool {
+        let reports = self.reports.lock();
+        (reports.get(&node)).is_some_and(|report| report.reading.is_on_probation)
+    }
+
+    /// Whether a node has recently reported that its disk is neither full nor slow, that its link
+    /// to this node works, and that it is neither on probation nor shutting down.
     #[must_use]
     pub fn can_lead(&self, node: NodeId) -> bool {
         let reports = self.reports.lock();
@@ -173,6 +206,7 @@ impl PeerHealth {
              }| {
                 is_fresh(*at)
                     && !(reading.disk_low || reading.disk_slow || reading.is_shutting_down)
+                    && !(reading.is_link_broken || reading.is_on_probation)
             },
         )
     }
@@ -216,6 +250,14 @@ impl PeerHealth {
             })
             .collect();
         fresh_reports.into_iter()
+    }
+}
+
+impl Report {
+    /// Whether the link was broken in one of the last few probes. An older report may come from a
+    /// node that has since stopped.
+    fn shows_broken_link(&self) -> bool {
+        self.reading.is_link_broken && self.received_at.elapsed() < REPORT_AGE_MAX / 3
     }
 }
 

@@ -1,5 +1,5 @@
-//! Fault injection: power losses, partitions, link resets, a wiped disk, bit flips and clock skew.
-//! Faults mostly occur one at a time, but sometimes overlap.
+//! Fault injection: power losses, partitions, dropped entries, link resets, a wiped disk, bit flips
+//! and clock skew. Faults mostly occur one at a time, but sometimes overlap.
 //!
 //! For each seed, one node is chosen to have a faulty disk. All corruption happens on that disk, so
 //! that a majority of every shard's replicas stays intact. At most one clock at a time exceeds the
@@ -11,6 +11,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use roost_base::ids::ShardId;
+use roost_cluster::peer::simulated_network::Degradation;
 use roost_proto::storage::{CancelMove, command, outcome};
 use tokio::time::sleep;
 
@@ -68,7 +69,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
             }
             continue;
         }
-        match rng.random_range(0..20) {
+        match rng.random_range(0..21) {
             0..=1 => injector.crash_all(rng).await,
             2..=8 => injector.crash_one(rng).await,
             9..=10 => injector.partition_one_way(rng).await,
@@ -76,6 +77,7 @@ pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
             14 => injector.reset_links(rng),
             15..=16 => injector.skew_clock(rng).await,
             17 => injector.wipe(rng).await,
+            18 => injector.drop_entries(rng).await,
             _ => injector.flip_bit(rng),
         }
     }
@@ -125,6 +127,22 @@ impl FaultInjector<'_> {
             self.crash_one(rng).await;
         }
         self.record_fault("the partition heals".to_owned());
+        cluster.network.heal();
+    }
+
+    /// Drops the entries, but not the heartbeats, that a node sends to one or all other nodes.
+    async fn drop_entries(&mut self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let (from, only) = random_pair(rng);
+        let affects_all = rng.random_bool(0.7);
+        for to in (0..cluster.node_count()).filter(|to| affects_all && *to != from || *to == only) {
+            self.record_fault(format!("entries from node {from} to node {to} are dropped"));
+            let (from, to) = (cluster.node_id(from), cluster.node_id(to));
+            cluster.network.degrade(from, to, Degradation::DropsEntries);
+        }
+        self.scenario.count_event("dropped entries");
+        sleep(Duration::from_millis(rng.random_range(1_000..8_000))).await;
+        self.record_fault("entries pass again".to_owned());
         cluster.network.heal();
     }
 

@@ -22,6 +22,7 @@ mod client;
 mod cluster;
 mod consistency_check;
 mod cross_shard_invariants;
+mod degraded_links;
 mod disk_loss;
 mod fan_out;
 mod faults;
@@ -66,7 +67,8 @@ const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, in seconds.
 const CLIENT_TIMEOUT_S: u64 = 300;
 /// Events that must each occur in at least one seed.
-const REQUIRED_EVENTS: [&str; 19] = [
+const REQUIRED_EVENTS: [&str; 20] = [
+    "dropped entries",
     "file download",
     "corrupted file",
     "replaced disk",
