@@ -31,6 +31,19 @@ fails_with Error upgrade --set image.tag=mistyped --timeout=20s
 rollback "$good" --wait
 test "$(uids)" = "$before"
 "#;
+/// Replaces the StatefulSet in both ways, each time also with too few `replicas`.
+pub(crate) const REPLACE_STATEFULSET: &str = r#"
+before=$(uids)
+replace() { upgrade --force-replace --server-side=false "$@"; }
+recreate() { k delete statefulset roost --cascade=orphan && upgrade "$@"; }
+for procedure in replace recreate; do
+  $procedure
+  $procedure --set replicas=3 2>&1 | grep 'roost-3, roost-4'
+  test "$(uids)" = "$before"
+done
+upgrade --wait
+k wait statefulset roost --for=jsonpath='{.status.readyReplicas}'=5
+"#;
 /// Rolls out a revision that passes validation but crashes, deletes another pod meanwhile and again
 /// afterward, and rolls back. Then rolls back once more while the broken pod is still crashing.
 pub(crate) const BROKEN_REVISION: &str = r#"

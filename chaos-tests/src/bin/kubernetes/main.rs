@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use self::faults::{
     BROKEN_REVISION, FAILED_RESTORE, KILL_HOST, KILL_POD, KUBECTL_SCALE, LOSE_VOLUME, LOSE_ZONE,
-    POD_DOWN, PROLOGUE, UNSAFE_CHANGES,
+    POD_DOWN, PROLOGUE, REPLACE_STATEFULSET, UNSAFE_CHANGES,
 };
 use self::readme::Step;
 
@@ -97,6 +97,7 @@ const BEFORE_RESTORE: &[(&str, Procedure)] = &[
     ("upgrade", Documented("Upgrade")),
     ("rollback", Documented("Roll back")),
     ("unsafe changes", Fault(UNSAFE_CHANGES)),
+    ("replaced StatefulSet", Fault(REPLACE_STATEFULSET)),
     ("drained host", Maintenance),
     ("lost zone", Fault(LOSE_ZONE)),
     ("backup", Documented("Back up")),

@@ -4,6 +4,11 @@
 # revision. Only this script lets the new one through: first to the pods that are down, and then to
 # one ready pod at a time.
 #
+# The manifest's `replicas` may be lower than the number of members, for example in a rollback. So
+# before it is applied, a hook removes the label `roost-attached` from the pods above that number.
+# They keep running, but the StatefulSet no longer sees them. The rollout attaches them again,
+# having raised `replicas` if they are still members.
+#
 # NAME is the StatefulSet, SELECTOR selects its pods, and ID identifies this rollout.
 set -eu
 
@@ -47,15 +52,18 @@ pods() {
   columns='{.metadata.labels.apps\.kubernetes\.io/pod-index}'
   columns=$columns',{.metadata.labels.controller-revision-hash}'
   columns=$columns',{.status.conditions[?(@.type=="Ready")].status},{.metadata.deletionTimestamp}'
-  columns=$columns',{.status.containerStatuses[?(@.name=="roost")].restartCount}{"\n"}'
+  columns=$columns',{.status.containerStatuses[?(@.name=="roost")].restartCount}'
+  columns=$columns',{.metadata.labels.roost-known}{"\n"}'
   list=$(kubectl get pods --selector="$SELECTOR" --output="jsonpath={range .items[*]}$columns{end}")
   [ -n "$list" ] || return 1
   echo "$list" | awk -F , -v revision="$revision" '
     { ordinal = $1; is_new = $2 == revision; is_ready = $3 == "True" && !$4; restarts = $5 + 0 }
+    { is_known = $6 }
     NF && ('"$1"') { print ordinal }' | sort -rn
 }
 any() { found=$(pods "$1") && [ -n "$found" ]; }
 none() { found=$(pods "$1") && [ -z "$found" ]; }
+label() { kubectl label pods --selector="$SELECTOR${2:-}" --overwrite "$1" > /dev/null; }
 
 roost() { pod=$1; shift; kubectl exec "$NAME-$pod" --container=roost -- /roost "$@"; }
 
@@ -70,7 +78,6 @@ scale_down() {
   pod=$(pods is_ready | tail -n 1)
   # shellcheck disable=SC2086
   if roost "${pod:-0}" probe scale "$NAME-peers:7600" $keep; then
-    set_field replicas "$REPLICAS"
     count=$REPLICAS
   else
     echo "warning: keeping $count pods instead of $REPLICAS"
@@ -109,11 +116,16 @@ restart_pod() {
     abort "ordinal == $1" "$NAME-$1 did not become ready, and returns to the previous revision"
 }
 
-# Helm's `--wait` fails at once if a pod is crashing, so a hook first returns such pods to the last
-# revision that was rolled out completely.
 if [ "${IS_PREPARING:-}" ]; then
   revision=
+  surplus=",apps.kubernetes.io/pod-index notin ($(seq -s , 0 $((REPLICAS - 1))))"
+  retry 10 label roost-attached- "$surplus" || fail "cannot detach the surplus pods"
+  retry 10 label roost-known=true || fail "cannot label the pods"
   ID=$(get '{.metadata.annotations.roost-rollout}') || exit 0
+  # If `kubectl scale` has set the field, applying the manifest would be a conflict.
+  set_field replicas "$REPLICAS"
+  # Helm's `--wait` fails at once if a pod is crashing, so return such pods to the last revision
+  # that was rolled out completely.
   for ordinal in $(pods "restarts && !is_ready"); do
     set_partition "$HOLD"
     kubectl delete pod "$NAME-$ordinal" --grace-period=1 --timeout=15s --ignore-not-found || true
@@ -124,14 +136,15 @@ fi
 is_current() { [ "$(get '{.metadata.annotations.roost-rollout}')" = "$ID" ] && is_observed; }
 retry 60 is_current || fail "a newer rollout has started"
 revision=$(get '{.status.updateRevision}')
-count=$(get '{.spec.replicas}')
-initial_count=$count
-if [ "$count" -lt "$REPLICAS" ]; then
-  set_field replicas "$REPLICAS"
-  count=$REPLICAS
-elif [ "$count" -gt "$REPLICAS" ]; then
+count=$REPLICAS
+retry 60 any 1 || fail "the pods have not been created; see their events"
+highest=$(pods "ordinal >= $REPLICAS" | head -n 1)
+if [ -n "$highest" ]; then
+  count=$((highest + 1))
   scale_down
 fi
+set_field replicas "$count"
+retry 10 label roost-attached=true || fail "cannot attach the pods"
 retry 60 any "ordinal == $count - 1" || fail "the pods have not been created; see their events"
 
 # Give pods that are just starting a chance, so that they do not count as down.
@@ -142,8 +155,8 @@ for ordinal in $(pods "ordinal < $count && !is_new && !is_ready"); do
   is_excused="$is_excused || ordinal == $ordinal"
 done
 # Pods that were down already, such as those of a dead host, do not fail the rollout.
-for ordinal in $(pods "is_new && !is_ready"); do
-  [ "$ordinal" -ge "$initial_count" ] || is_excused="$is_excused || ordinal == $ordinal"
+for ordinal in $(pods "is_new && !is_ready && is_known"); do
+  is_excused="$is_excused || ordinal == $ordinal"
 done
 is_required="ordinal < $count && !($is_excused)"
 for ordinal in $(pods "$is_required && !is_new"); do

@@ -1,7 +1,9 @@
 {{- $name := include "roost.name" . }}
 {{- $id := include "roost.rolloutId" . }}
 {{- $selector := printf "app.kubernetes.io/name=roost,app.kubernetes.io/instance=%s,app.kubernetes.io/component=node" .Release.Name }}
-{{- $metadata := include "roost.metadata" (list . "-rollout") -}}
+{{- /* Argo CD must create these objects before it runs the first job. */}}
+{{- $wave := "\n  annotations:\n    argocd.argoproj.io/sync-wave: '-2'" }}
+{{- $metadata := print (include "roost.metadata" (list . "-rollout")) $wave -}}
 # Validates the new revision with the real Secrets, and then rolls it out. This is not a Helm hook,
 # because `--wait` would hold a hook back for as long as a pod is down.
 apiVersion: batch/v1
@@ -52,7 +54,8 @@ spec:
       {{- include "roost.configVolume" . | nindent 6 }}
       {{- include "roost.secretVolumes" . | indent 6 }}
 ---
-# Lets `--wait` succeed although pods are crashing; see the script.
+# Protects the members of the cluster from a lower `replicas`, and lets `--wait` succeed although
+# pods are crashing; see the script.
 apiVersion: batch/v1
 kind: Job
 {{ include "roost.metadata" (list . "-prepare") }}
@@ -60,7 +63,8 @@ kind: Job
     helm.sh/hook: pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
-    argocd.argoproj.io/hook: Skip
+    argocd.argoproj.io/hook: Sync
+    argocd.argoproj.io/sync-wave: "-1"
 spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 3600
@@ -76,6 +80,7 @@ spec:
         - {name: IS_PREPARING, value: "true"}
         - {name: NAME, value: {{ $name }}}
         - {name: SELECTOR, value: {{ quote $selector }}}
+        - {name: REPLICAS, value: {{ int .Values.replicas | quote }}}
         - {name: HOLD, value: {{ include "roost.holdPartition" . | quote }}}
 ---
 # Makes Helm wait for the jobs and report their result. Argo CD does that itself.
@@ -128,7 +133,7 @@ rules:
 # `kubectl scale` can add pods, so their names are not known here.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, delete]
+  verbs: [get, list, patch, delete]
 - apiGroups: [""]
   resources: [pods/exec, pods/log]
   verbs: [get, create]

@@ -1,4 +1,5 @@
 {{- $name := include "roost.name" . }}
+{{- $selector := set (include "roost.selector" . | fromYaml) "roost-attached" "true" }}
 {{- $needsZoneLookup := include "roost.needsZoneLookup" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -7,8 +8,10 @@ kind: StatefulSet
     roost-rollout: {{ include "roost.rolloutId" . | quote }}
 spec:
   serviceName: {{ $name }}-peers
-  # No pod gets a new revision until the rollout job lowers the partition. That job also sets
-  # `replicas`, so that neither an upgrade nor a rollback can stop a member of the cluster.
+  # Without this field, a replaced StatefulSet would have one pod. A lower number does not stop a
+  # member of the cluster, because a hook first detaches the pods above it; see rollout.sh.
+  replicas: {{ int .Values.replicas }}
+  # No pod gets a new revision until the rollout job lowers the partition.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -16,10 +19,10 @@ spec:
   # Bootstrap requires all initial nodes to reach each other, so they must start in parallel.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{- include "roost.selector" . | nindent 6 }}
+    matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- merge (include "roost.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{- merge $selector .Values.podLabels | toYaml | nindent 8 }}
       annotations:
         {{- include "roost.configAnnotation" . | nindent 8 }}
         kubectl.kubernetes.io/default-container: roost
