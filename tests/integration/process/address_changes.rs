@@ -2,12 +2,13 @@
 //! attributes.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use anyhow::{Result, ensure};
 use roost_dev_cluster::free_base_port;
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
+use roost_test_harness::test_cluster::{Setup, TestCluster, binary, poll_until, with_timeout};
 use serde_json::Value;
 
 use crate::data_dir_scanner::copy_tree;
@@ -176,11 +177,11 @@ fn change_address(cluster: &mut TestCluster, client_port: u16) {
 }
 
 /// A node started from a copy of a data directory must never run alongside the original node,
-/// because both would vote. Such a node, started on different ports, exits with an error that gives
-/// the reason.
+/// because both would vote (contract C14). Whichever starts second exits with an error that gives
+/// the reason, even if it does not know the other's address.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
-async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
+async fn only_one_process_runs_as_a_node() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(4)).await?;
     cluster.kill(2).await?;
     let copy = cluster.directory().join("copy");
@@ -201,21 +202,39 @@ async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
     std::fs::write(&file, config)?;
     let stderr = expect_startup_failure(&file).await?;
     ensure!(stderr.contains("copy of this data directory"), "{stderr}");
+
+    // While the original is down, the copy takes its place with a new store.
+    cluster.kill(2).await?;
+    std::fs::remove_dir_all(copy.join("store"))?;
+    let mut running_copy = spawn_node(&file, Stdio::null())?;
+    let copy_address = format!("127.0.0.1:{}", base + 1);
+    poll_until(STEP_TIMEOUT, "the copy to be recorded", async || {
+        let nodes = cluster.admin_via(1)?.status().await?.nodes;
+        Ok(nodes.into_iter().find(|node| node.address == copy_address))
+    })
+    .await?;
+    let stderr = expect_startup_failure(&cluster.local.node(2).config_file()).await?;
+    ensure!(stderr.contains("already running as this node"), "{stderr}");
+    ensure!(running_copy.try_wait()?.is_none(), "the copy has exited");
+    running_copy.kill().await?;
+    cluster.restart(2).await?;
     cluster.finish().await
 }
 
-async fn expect_startup_failure(config: &Path) -> Result<String> {
-    use roost_test_harness::test_cluster::{binary, with_timeout};
+/// Starts a node that the cluster under test does not manage.
+fn spawn_node(config: &Path, stderr: Stdio) -> Result<tokio::process::Child> {
     let mut node = tokio::process::Command::new(binary()?);
     node.arg("node")
         .arg("--config")
         .arg(config)
         .kill_on_drop(true);
     // Keep stdin open, because a test node exits when its stdin is closed.
-    node.stdin(std::process::Stdio::piped());
-    node.stdout(std::process::Stdio::null())
-        .stderr(std::process::Stdio::piped());
-    let mut node = node.spawn()?;
+    node.stdin(Stdio::piped());
+    Ok(node.stdout(Stdio::null()).stderr(stderr).spawn()?)
+}
+
+async fn expect_startup_failure(config: &Path) -> Result<String> {
+    let mut node = spawn_node(config, Stdio::piped())?;
     let _stdin = node.stdin.take();
     let output = with_timeout(
         STEP_TIMEOUT,

@@ -47,6 +47,8 @@ pub const CLUSTER_KEY: &str = "roost-cluster";
 pub const STORE_KEY: &str = "roost-store-bin";
 /// Stream metadata key for the caller's last known sync count of the target node's store.
 pub const LAST_KNOWN_KEY: &str = "roost-remembered-bin";
+/// Response metadata key for the instance id of the target node's process.
+pub(super) const INSTANCE_KEY: &str = "roost-instance";
 /// Stream metadata key for the caller's [`versions::PEER_WIRE_VERSION`].
 pub const VERSION_KEY: &str = "roost-wire-version";
 /// Stream metadata keys for the oldest and newest feature levels that the caller supports.
@@ -149,12 +151,17 @@ impl Dialer {
             Lane::Traffic => client.traffic(request).await,
             Lane::Bulk => client.bulk(request).await,
         };
-        let frames = response.map_err(to_rejected_error(address))?.into_inner();
+        let response = response.map_err(to_rejected_error(address))?;
+        let instance = response.metadata().get(INSTANCE_KEY);
+        let instance = instance.and_then(|it| it.to_str().ok()?.parse().ok());
+        let claim = (self.sync_counts.instances).claim(node, instance.unwrap_or_default());
+        let claim = claim.map_err(|error| no_connection(address, error))?;
+        let frames = response.into_inner();
         let frames = frames.inspect_err(move |status| log_link_closed(node, lane, status));
         // The connection closes when its client is dropped, so keep the client alive inside the
         // stream.
         Ok(frames
-            .scan(client, |_, frame| std::future::ready(frame.ok()))
+            .scan((client, claim), |_, frame| std::future::ready(frame.ok()))
             .boxed())
     }
 

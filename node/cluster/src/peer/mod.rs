@@ -22,6 +22,7 @@ mod frame_queue;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 pub mod grpc;
+mod instances;
 mod links;
 mod open_call_limits;
 mod rollback_detection;
@@ -36,6 +37,7 @@ use std::time::Duration;
 
 pub use frame_queue::FrameQueue;
 use futures::future::BoxFuture;
+pub use instances::{DuplicateNode, Instances};
 pub use links::{Dial, DialError, Links};
 pub use rollback_detection::SyncCounts;
 use roost_base::ids::NodeId;

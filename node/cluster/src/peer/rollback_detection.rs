@@ -20,8 +20,12 @@ use roost_proto::storage::{Number, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Store, value};
 
+use super::Instances;
+
 /// The sync count of this node's store, and the last known counts of the other nodes.
 pub struct SyncCounts {
+    /// The processes that this node has links with.
+    pub instances: Instances,
     store: Arc<dyn Store>,
     /// This node's count after the first sync of this process.
     at_open: SyncCount,
@@ -42,6 +46,7 @@ impl SyncCounts {
             syncs: last_sync(&*store)?,
         };
         Ok(Self {
+            instances: Instances::new(instance),
             store,
             at_open: count_at_open,
             peer_counts: Mutex::default(),

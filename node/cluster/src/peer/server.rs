@@ -25,7 +25,10 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::callee::Callee;
-use super::grpc::{CLUSTER_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, STORE_KEY, VERSION_KEY, WINDOW_BYTES};
+use super::grpc::{
+    CLUSTER_KEY, INSTANCE_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, STORE_KEY, VERSION_KEY, WINDOW_BYTES,
+};
+use super::instances::{Claim, Instances};
 use super::{
     KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service,
 };
@@ -53,6 +56,9 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
         count_at_open: SyncCount,
         last_known: SyncCount,
     ) -> Result<(), String>;
+
+    /// Returns the processes that this node has links with.
+    fn instances(&self) -> &Instances;
 
     /// Handles a node's introduction and returns this node's introduction.
     fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
@@ -119,7 +125,7 @@ impl Server {
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
         let from = caller_id(&request)?;
-        self.admit(from, &request)?;
+        let claim = self.admit(from, &request)?;
         let service = self.0.service.get().ok_or_else(not_serving)?;
         let link = LinkId(self.0.next_link.fetch_add(1, Ordering::Relaxed));
         Connection::from_extensions(request.extensions()).trust();
@@ -133,14 +139,18 @@ impl Server {
             self.0.shutdown.child_token(),
         );
         let (incoming, rejection) = split_at_decode_error(from, request.into_inner());
-        tokio::spawn(callee.run(incoming));
+        tokio::spawn(callee.run(incoming).map(move |()| drop(claim)));
         let mut response = Response::new(frames.map(Ok).chain(rejection).boxed());
+        let instance = self.0.policy.instances().own();
+        response
+            .metadata_mut()
+            .insert(INSTANCE_KEY, instance.into());
         lane.pad(response.metadata_mut());
         Ok(response)
     }
 
     /// Validates the metadata of a new link.
-    fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<(), Status> {
+    fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<Claim, Status> {
         let get_text = |key| {
             let value = request
                 .metadata()
@@ -176,11 +186,11 @@ impl Server {
         policy
             .admit(get_text(CLUSTER_KEY)?, from)
             .and_then(|()| {
-                policy.check_stores(
-                    from,
-                    get_sync_count(STORE_KEY)?,
-                    get_sync_count(LAST_KNOWN_KEY)?,
-                )
+                let count_at_open = get_sync_count(STORE_KEY)?;
+                let claim = policy.instances().claim(from, count_at_open.instance);
+                let claim = claim.map_err(|error| error.to_string())?;
+                policy.check_stores(from, count_at_open, get_sync_count(LAST_KNOWN_KEY)?)?;
+                Ok(claim)
             })
             .map_err(Status::permission_denied)
     }

@@ -67,6 +67,7 @@ fn limits() -> LinkLimits {
 /// Records all requests and echoes them back, except for those that are meant to hang.
 #[derive(Default)]
 struct FakeService {
+    instances: std::sync::OnceLock<Instances>,
     received: Mutex<Vec<u64>>,
     grants: Mutex<Vec<GrantCredits>>,
     attached: Mutex<Vec<(u64, LinkPushes)>>,
@@ -147,6 +148,10 @@ impl Service for FakeService {
 }
 
 impl AdmissionPolicy for FakeService {
+    fn instances(&self) -> &Instances {
+        self.instances.get_or_init(|| Instances::new(2))
+    }
+
     fn restore(
         &self,
         _: roost_proto::peer::RestoreRequest,
@@ -216,8 +221,12 @@ fn listen(address: &str) -> Listener {
 }
 
 fn sync_counts() -> Arc<SyncCounts> {
+    sync_counts_of_instance(1)
+}
+
+fn sync_counts_of_instance(instance: u64) -> Arc<SyncCounts> {
     let store = Arc::new(MemoryStore::new());
-    Arc::new(SyncCounts::new(1, 1, store).expect("the store should be readable"))
+    Arc::new(SyncCounts::new(1, instance, store).expect("the store should be readable"))
 }
 
 /// Returns the TLS configuration of a node.
@@ -290,6 +299,35 @@ async fn retry_until_connected(links: &Links) {
     while call(links, 5).await.is_err() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+}
+
+#[tokio::test]
+async fn second_process_of_a_node_gets_links_only_once_the_first_has_none() {
+    let fake = Arc::new(FakeService::default());
+    let server = TestServer::start(&fake, "127.0.0.1:0", limits()).await;
+    let start_process = |counts, shutdown| {
+        let address = server.address.to_string();
+        let resolve = Arc::new(move |_| vec![address.clone()]);
+        let dialer = Dialer::new(CLUSTER.to_owned(), cluster_tls(1).client, resolve, counts);
+        Links::new(node(1), limits(), Arc::new(dialer), 7, shutdown)
+    };
+    let first_exits = CancellationToken::new();
+    let first = start_process(sync_counts_of_instance(1), first_exits.clone());
+    let second = start_process(sync_counts_of_instance(9), CancellationToken::new());
+    assert_eq!(call(&first, 5).await, Ok(echo_response(5)));
+    assert_eq!(call(&second, 5).await, Err(Error::Unreachable(node(2))));
+    assert_eq!(call(&first, 5).await, Ok(echo_response(5)));
+
+    // The same holds for the process that is called.
+    let counts = sync_counts_of_instance(1);
+    let claim = counts.instances.claim(node(2), 9);
+    let caller = start_process(counts, first_exits.clone());
+    assert_eq!(call(&caller, 5).await, Err(Error::Unreachable(node(2))));
+    drop(claim);
+    retry_until_connected(&caller).await;
+
+    first_exits.cancel();
+    retry_until_connected(&second).await;
 }
 
 #[tokio::test]

@@ -359,7 +359,10 @@ async fn run_peer_discovery(
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
 ) {
     if let Err(error) = bootstrap.discover_peers(unreachable).await {
-        tracing::error!(%error, "peer discovery failed; shutting down");
+        tracing::error!(
+            error = format!("{error:#}"),
+            "peer discovery failed; shutting down"
+        );
         rebuild::mark_if_corrupt(&bootstrap.context.config, &error);
         bootstrap.context.store_failed.cancel();
     }

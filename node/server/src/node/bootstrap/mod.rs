@@ -37,9 +37,9 @@ use roost_base::auth::{AdminToken, SECRET_BYTES};
 use roost_base::ids::{NodeId, ReplicaId};
 use roost_base::versions::PEER_WIRE_VERSION;
 use roost_cluster::context::{NodeContext, Placement};
-use roost_cluster::peer::grpc;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_cluster::peer::server::AdmissionPolicy;
+use roost_cluster::peer::{Instances, grpc};
 use roost_cluster::rocks::disk_step_hooks;
 use roost_cluster::tls::peer_mtls::ClusterTls;
 use roost_proto::peer::{Introduction, RestoreRequest, RestoreResponse};
@@ -496,6 +496,10 @@ impl AdmissionPolicy for Bootstrap {
         Ok(())
     }
 
+    fn instances(&self) -> &Instances {
+        &self.context.sync_counts.instances
+    }
+
     fn restore(&self, request: RestoreRequest) -> BoxFuture<'_, Result<RestoreResponse, String>> {
         Box::pin(async {
             let result = self.restore_target.run(request.step).await;
@@ -520,8 +524,11 @@ impl AdmissionPolicy for Bootstrap {
             *self.newer_peer.lock() = Some(record.peer_address.clone());
         }
         if self.is_member(node) {
-            introduction.known_sync_count = self.check_sync_count(node, &record);
-            self.record_address(node, record.peer_address);
+            introduction.is_duplicate = self.instances().is_duplicate(node, requester.instance);
+            if !introduction.is_duplicate {
+                introduction.known_sync_count = self.check_sync_count(node, &record);
+                self.record_address(node, record.peer_address);
+            }
             if let Some(token) = &*self.admin_token.lock() {
                 let rotated_token = self.context.placement().admin_token.clone();
                 let token = rotated_token.as_ref().unwrap_or(token);

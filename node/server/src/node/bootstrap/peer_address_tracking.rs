@@ -19,17 +19,25 @@
 //! addresses. A node contacted by a peer with a newer state requests that state from the peer.
 //! State obtained this way is used only for discovery: before a node deletes a replica or changes a
 //! shard's membership, it reads the state from the meta shard.
+//!
+//! # Duplicate nodes
+//!
+//! A peer also reports whether it has links with another process that has this node's id. If that
+//! outlasts the links of a process that has died, this process exits (contract C14). At startup, it
+//! does so before it opens a replica or gives up its store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
+use roost_cluster::peer::DuplicateNode;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::BootstrapPlan;
 use roost_state::storage;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::{Bootstrap, decision};
 
@@ -38,6 +46,11 @@ use super::{Bootstrap, decision};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between introductions to unresponsive nodes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which peers must report another process of this node before this one exits: 5 s, or 25
+/// election timeouts if that is longer. Both exceed the keep-alive timeout of a link.
+const DUPLICATE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// See [`DUPLICATE_TIMEOUT_MIN`].
+const DUPLICATE_ELECTION_TIMEOUTS: u32 = 25;
 /// Average number of nodes that probe a vacant bootstrap address per round. In a large cluster, the
 /// nodes take turns.
 const PROBERS_PER_ROUND: usize = 3;
@@ -63,7 +76,32 @@ impl Bootstrap {
     /// Fails if another process runs on a copy of this node's data directory, if this node's store
     /// was rolled back, or if this node has left the cluster.
     pub(crate) async fn announce(&self) -> anyhow::Result<()> {
-        self.announce_to(self.all_addresses()).await
+        let mut duplicate_since = None;
+        loop {
+            let result = self.announce_to(self.all_addresses()).await;
+            if self.is_duplicate_confirmed(&result, &mut duplicate_since)
+                || duplicate_since.is_none()
+            {
+                return result;
+            }
+            let reason = "a peer is still connected to another process with this node's id";
+            self.context.health.set_waiting(reason.to_owned());
+            tokio::time::sleep(ROUND_INTERVAL / 4).await;
+        }
+    }
+
+    /// Whether peers have been reporting another process of this node for so long that it must be
+    /// alive. `since` holds the time of the first such report in a row.
+    fn is_duplicate_confirmed(
+        &self,
+        result: &anyhow::Result<()>,
+        since: &mut Option<Instant>,
+    ) -> bool {
+        let is_reported = result.as_ref().is_err_and(|it| it.is::<DuplicateNode>());
+        *since = is_reported.then(|| since.unwrap_or_else(Instant::now));
+        let election_timeout = Duration::from_millis(self.context.config.raft.election_timeout_ms);
+        let timeout = DUPLICATE_TIMEOUT_MIN.max(election_timeout * DUPLICATE_ELECTION_TIMEOUTS);
+        since.is_some_and(|since| since.elapsed() >= timeout)
     }
 
     pub(super) async fn announce_to(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
@@ -82,6 +120,10 @@ impl Bootstrap {
             decision::check_not_cloned(&self.introduction(), address, response)?;
             decision::check_not_removed(response)?;
         }
+        if let Some((address, _)) = responses.clone().find(|(_, it)| it.is_duplicate) {
+            let error = anyhow::Error::new(DuplicateNode);
+            return Err(error.context(format!("rejected by the node at {address}")));
+        }
         for (address, response) in responses {
             self.handle_response(address, response)?;
         }
@@ -92,18 +134,22 @@ impl Bootstrap {
     /// cluster. `unreachable` holds the nodes that it cannot open a link to.
     ///
     /// # Errors
-    /// Fails if a previously unresponsive node reveals that this node's store was rolled back.
+    /// Fails if a previously unresponsive node reveals that this node's store was rolled back, or
+    /// that another process has taken this node's place.
     pub(crate) async fn discover_peers(
         &self,
         unreachable: watch::Receiver<BTreeSet<NodeId>>,
     ) -> anyhow::Result<()> {
         static REJECTION_LOG_THROTTLE: Throttle = Throttle::new();
+        let mut duplicate_since = None;
         while !self.context.placement().has_left(self.context.node_id) {
             tokio::time::sleep(ROUND_INTERVAL).await;
             self.update_foreign_warning();
             let targets = self.addresses_to_probe(&unreachable.borrow());
-            match self.announce_to(targets).await {
-                Err(error) if error.is::<storage::Error>() => return Err(error),
+            let result = self.announce_to(targets).await;
+            let is_duplicate = self.is_duplicate_confirmed(&result, &mut duplicate_since);
+            match result {
+                Err(error) if is_duplicate || error.is::<storage::Error>() => return Err(error),
                 Err(error) => {
                     if REJECTION_LOG_THROTTLE.record().is_some() {
                         tracing::warn!(%error, "rejected by a peer");
