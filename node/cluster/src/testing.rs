@@ -196,10 +196,11 @@ impl MockPeers {
         self.attachment_log.as_ref().unwrap().lock().clear();
     }
 
-    /// Returns the credits granted so far.
+    /// Returns the window credits granted so far.
     pub fn granted_credits(&self) -> Vec<Credits> {
         let grants = self.grants.lock();
-        let credits = grants.iter().map(|grant| Credits {
+        let grants = (grants.iter()).filter(|it| it.memory_bytes == 0 && !it.reclaims_memory);
+        let credits = grants.map(|grant| Credits {
             entries: grant.entries,
             bytes: grant.bytes,
             notices: grant.notifications,

@@ -3,11 +3,25 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Sms, SmsProvider, Storage, Web};
+use super::{Session, Sms, SmsProvider, Storage, Web};
 
 /// Maximum size of unflushed writes. It is half the size of the write-ahead log; with a higher
 /// limit, the log would fill up first and force an early flush.
 const WRITE_BUFFER_BYTES_MAX: u64 = 128 << 20;
+
+impl Session {
+    /// Memory for entries that clients have not acknowledged: half of `in_flight_bytes_max`.
+    #[must_use]
+    pub fn delivery_bytes_max(&self) -> u64 {
+        self.in_flight_bytes_max / 2
+    }
+
+    /// Memory for uploads and downloads: the remainder of `in_flight_bytes_max`.
+    #[must_use]
+    pub fn transfer_bytes_max(&self) -> u64 {
+        self.in_flight_bytes_max - self.delivery_bytes_max()
+    }
+}
 
 impl Storage {
     /// Size of the in-memory cache of recent log entries, shared by all replicas on the node: one

@@ -29,6 +29,11 @@ pub(super) fn storage_bytes() -> u64 {
     storage_bytes_for_memory(available_bytes())
 }
 
+/// Returns the memory for messages and files in flight: 1/8 of the memory.
+pub(super) fn in_flight_bytes() -> u64 {
+    (available_bytes() / 8).clamp(8 << 20, 64 << 30)
+}
+
 fn available_bytes() -> u64 {
     static BYTES: LazyLock<u64> = LazyLock::new(|| {
         let machine = rustix::system::sysinfo();

@@ -18,6 +18,8 @@ use super::{Error, memory_defaults};
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
+/// Upper limit of `queue.body_bytes_max`.
+pub const BODY_BYTES_MAX: u64 = MIB;
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
@@ -340,7 +342,7 @@ section! {
         /// later. With 0, they are deleted on delivery. Use the same value on all nodes.
         history_ms: u64 = 0, within 0..=3650 * DAY;
         /// Maximum size of a message body. Larger sends fail with the final error `TOO_LARGE`.
-        body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
+        body_bytes_max: u64 = 64 * KIB, within 1..=BODY_BYTES_MAX;
         /// How long a message id is retained for deduplication, counted from its acceptance and
         /// again from its expiry. Older sends are rejected with `ID_TOO_OLD`. Rounded up to whole
         /// days.
@@ -359,6 +361,10 @@ section! {
         /// to another node. The default is the number of sessions that fit in three quarters of the
         /// memory available to the process, at 56 KiB each.
         sessions_max: usize = memory_defaults::session_capacity(), within 1..=10_000_000;
+        /// Memory for data on its way to or from this node's clients. One half is for messages that
+        /// are not acknowledged yet; when it is scarce, clients take turns. The other half is for
+        /// file transfers; when it is used up, new ones get the retryable error `OVERLOADED`.
+        in_flight_bytes_max: u64 = memory_defaults::in_flight_bytes(), within 8 * MIB..=1024 * GIB;
         /// Maximum number of messages per second that one user may send across all sessions and
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable
         /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.

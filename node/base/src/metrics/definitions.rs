@@ -111,6 +111,12 @@ metrics! {
         "Unacknowledged entries sent to clients, bounded by 1024 per session."
     Gauge WINDOW_BYTES = "roost_session_window_bytes", Bytes;
         "Unacknowledged bytes sent to clients, bounded by 4 MiB per session."
+    Gauge BORROWED_BYTES = "roost_session_borrowed_bytes", Bytes;
+        "Memory that sessions have borrowed for entries in flight, bounded by half of \
+         session.in_flight_bytes_max."
+    Gauge WAITING_SESSIONS = "roost_session_waiting_sessions", Count;
+        "Sessions that are waiting for memory for their next entry, bounded by \
+         session.sessions_max."
     Gauge OUTGOING_FRAMES = "roost_session_outgoing_frames", Count;
         "Outgoing frames that clients have not read yet, bounded by 4096 per session."
     Gauge PENDING_ACKS = "roost_session_pending_acks", Count;

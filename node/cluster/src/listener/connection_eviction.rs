@@ -92,6 +92,11 @@ impl ConnectionTracker {
         }
     }
 
+    pub(super) fn task_if_pinned_once(&self, id: u64) -> Option<AbortHandle> {
+        let (_, connection) = self.pinned.get(&id).filter(|(count, _)| *count == 1)?;
+        connection.task.clone()
+    }
+
     fn take_unpinned(&mut self, id: u64) -> Option<Connection> {
         let connection = self.connections.remove(&id)?;
         self.update_network(connection.network, |ids| {

@@ -38,7 +38,8 @@ pub use proxy_headers::Proxies;
 pub use read_backpressure::Backpressure;
 use request_limits::OpenRequest;
 pub use request_limits::{
-    REQUESTS_MAX, UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_REQUESTS_MAX, request_service,
+    REQUESTS_MAX, SESSION_PATH, UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_REQUESTS_MAX,
+    request_service,
 };
 use roost_base::config::Forwarding;
 use roost_base::ids::NodeId;
@@ -538,6 +539,22 @@ impl Connection {
     fn with_tracker(&self, update: impl FnOnce(&mut ConnectionTracker, u64)) {
         if let Some(permit) = self.permit.upgrade() {
             update(&mut permit.admission.connections.lock().tracker, permit.id);
+        }
+    }
+}
+
+impl EvictionGuard {
+    /// Closes the connection after `delay`, unless it also carries other sessions or transfers.
+    pub fn close_unless_shared(&self, delay: Duration) {
+        let Some(permit) = self.0.upgrade() else {
+            return;
+        };
+        let connections = permit.admission.connections.lock();
+        if let Some(task) = connections.tracker.task_if_pinned_once(permit.id) {
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                task.abort();
+            });
         }
     }
 }

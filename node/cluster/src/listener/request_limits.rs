@@ -62,7 +62,8 @@ const RETRY_AFTER_MS: u64 = 250;
 /// client has not logged in. Uploads by authenticated users may take longer.
 pub(super) const UNAUTHENTICATED_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
+/// The HTTP path of a gRPC session.
+pub const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
 
 /// A request that counts toward its client's limits until it is released or dropped.
 #[derive(Debug)]

@@ -763,10 +763,8 @@ async fn delivers_pushes_and_grants_until_attachment_ends() {
         GrantCredits {
             attachment: attachment.0,
             entries: 9,
-            bytes: 0,
             shard: 1,
-            notifications: 0,
-            receipt_revision: 0,
+            ..GrantCredits::default()
         },
     );
     assert_eq!(events.recv().await.as_deref(), Some("grant 9"));

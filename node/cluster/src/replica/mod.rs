@@ -48,7 +48,7 @@ pub use backup_snapshot::Checkpoints;
 use clock::{PeerHealth, ShardClock, Time};
 use consistency_check::Checksums;
 use delivery::Delivery;
-pub use delivery::{DeliveryTarget, body_bytes};
+pub use delivery::{DeliveryTarget, ENTRY_OVERHEAD_BYTES, body_bytes};
 use device_last_seen::LastSeenTracker;
 pub use error::Error;
 pub use external_job_queues::{ExternalJob, JobQueues, JobReceivers, PerWorker};

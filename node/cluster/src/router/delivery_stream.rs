@@ -48,24 +48,47 @@ impl PushStream {
     /// Grants more credits for pushes.
     pub fn grant(&self, credits: Credits) {
         let grant = GrantCredits {
-            attachment: self.attachment_id.0,
             entries: credits.entries,
             bytes: credits.bytes,
-            shard: self.shard.0,
             notifications: credits.notices,
-            receipt_revision: 0,
+            ..self.empty_grant()
         };
         self.peers.grant(self.node, grant);
+    }
+
+    /// Grants memory for more entries, in bytes. See
+    /// [`AttachRequest::memory_bytes`](roost_proto::peer::AttachRequest::memory_bytes).
+    pub fn grant_memory(&self, memory_bytes: u64) {
+        let grant = GrantCredits {
+            memory_bytes,
+            ..self.empty_grant()
+        };
+        self.peers.grant(self.node, grant);
+    }
+
+    /// Asks the leader to return the memory that it has not used.
+    pub fn reclaim_memory(&self) {
+        let grant = GrantCredits {
+            reclaims_memory: true,
+            ..self.empty_grant()
+        };
+        self.peers.grant(self.node, grant);
+    }
+
+    fn empty_grant(&self) -> GrantCredits {
+        GrantCredits {
+            attachment: self.attachment_id.0,
+            shard: self.shard.0,
+            ..GrantCredits::default()
+        }
     }
 
     /// Tells the leader that the device has all receipts up to `revision`. There is no response: if
     /// this is lost, the device's next session receives them again.
     pub fn ack_receipts(&self, revision: u64) {
         let ack = GrantCredits {
-            attachment: self.attachment_id.0,
-            shard: self.shard.0,
             receipt_revision: revision,
-            ..GrantCredits::default()
+            ..self.empty_grant()
         };
         self.background.queue_receipt_ack(self.node, ack);
     }

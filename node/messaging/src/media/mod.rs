@@ -113,6 +113,7 @@ impl Media {
     pub fn new(limiter: Arc<Limiter>, bucket: Option<Bucket>) -> Arc<Self> {
         let router = Arc::clone(limiter.router());
         let rate = router.context.config.media.upload_bytes_per_second;
+        let transfers = Transfers::new(router.context.config.session.transfer_bytes_max());
         let cluster_id = router.placement().cluster_id.clone();
         let media = Arc::new(Self {
             router,
@@ -120,7 +121,7 @@ impl Media {
             bucket: bucket.map(|bucket| bucket.for_cluster(&cluster_id)),
             upload_throttle: ByteThrottle::new(rate),
             upload_permits: KeyedSemaphore::default(),
-            transfers: Transfers::default(),
+            transfers,
         });
         let context = media.context();
         let service = Arc::clone(&media);

@@ -13,7 +13,7 @@ use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadResponse};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::acks::Acks;
 use super::ephemeral::EphemeralEvents;
@@ -100,17 +100,17 @@ impl<'a> Session<'a> {
                         self.ephemeral.handle_incoming(event).map(Out::Ephemeral)
                     }
                     ReceiveEvent::Closed(error) => return self.close(error),
+                    ReceiveEvent::Evicted(error) => {
+                        self.outgoing.close_connection();
+                        return self.close(error);
+                    }
                 },
             };
             if let Some(response) = response {
                 self.outgoing.send(response);
             }
             if self.outgoing.has_failed() || self.is_slow_consumer() {
-                return self.close(client_errors::retryable(
-                    Code::SlowConsumer,
-                    "the client is not reading the frames sent to it",
-                    0,
-                ));
+                return self.close(not_reading());
             }
         }
         self.finish().await
@@ -262,10 +262,19 @@ async fn next_frame<S: Stream + Unpin>(
 /// Returns the next push once the outgoing queue has capacity for it. A send-only session does not
 /// wait for capacity, because the only push it can receive is its own termination.
 async fn next_push(receive: &mut ReceiveState, outgoing: &Outgoing) -> ReceiveEvent {
-    if receive.receives_pushes() {
-        outgoing.wait_for_capacity().await;
+    if receive.receives_pushes() && !outgoing.has_capacity() {
+        // Without a deadline, a silent client would keep its session's memory forever.
+        let capacity = timeout(SLOW_CONSUMER_TIMEOUT, outgoing.wait_for_capacity());
+        if Box::pin(capacity).await.is_err() {
+            return ReceiveEvent::Closed(not_reading());
+        }
     }
     receive.next().await
+}
+
+fn not_reading() -> roost_proto::v1::Error {
+    let reason = "the client is not reading the frames sent to it";
+    client_errors::retryable(Code::SlowConsumer, reason, 0)
 }
 
 pub(super) fn close_reason(code: Code) -> CloseReason {

@@ -2,14 +2,16 @@
 //!
 //! A session is a single task ([`event_loop`]) that counts against the node's session limit
 //! ([`session_limit`]). It handles the client's sends ([`sends`]), pushes queue entries to the
-//! client ([`receive`]) and commits the client's acks ([`acks`]). [`ephemeral`] handles best-effort
-//! presence and typing events. [`rebalance`] evens out the number of sessions across nodes.
+//! client ([`receive`]) within its [`window`] and the node's [`delivery_budget`], and commits the
+//! client's acks ([`acks`]). [`ephemeral`] handles best-effort presence and typing events.
+//! [`rebalance`] evens out the number of sessions across nodes.
 //!
 //! The edge only decodes bytes into [`ClientFrame`]s and encodes `ServerFrame`s. All durable
 //! state is in the shards. If a session dies, the client can resume on any other node, using its
 //! cursor and the ids of its pending messages.
 
 mod acks;
+mod delivery_budget;
 mod ephemeral;
 mod event_loop;
 mod handshake;
@@ -18,11 +20,13 @@ mod rebalance;
 mod receive;
 mod sends;
 mod session_limit;
+mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use delivery_budget::DeliveryBudget;
 use event_loop::{CloseReason, Session, close_reason};
 use futures::Stream;
 pub use handshake::HELLO_TIMEOUT;
@@ -96,6 +100,7 @@ struct SessionSettings {
     node: String,
     sessions_max: usize,
     queue: config::Queue,
+    delivery_budget: Arc<DeliveryBudget>,
     /// [`IN_FLIGHT_MAX`]; lower in tests.
     in_flight_max: u32,
     /// [`CONVERSATION_IN_FLIGHT_MAX`]; lower in tests.
@@ -110,6 +115,7 @@ impl SessionSettings {
             node: config.name.clone(),
             sessions_max: config.session.sessions_max,
             queue: config.queue.clone(),
+            delivery_budget: DeliveryBudget::new(config.session.delivery_bytes_max()),
             in_flight_max: IN_FLIGHT_MAX,
             conversation_in_flight_max: CONVERSATION_IN_FLIGHT_MAX,
             request_timeout,

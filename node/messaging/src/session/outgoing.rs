@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -81,6 +82,15 @@ impl Outgoing {
     /// Enqueues a goodbye frame if it fits. A client that is not reading does not receive it.
     pub(super) fn send_last(&self, frame: Frame) {
         self.try_enqueue(frame);
+    }
+
+    /// Closes the client's connection, and thereby frees the frames that it has not read. A client
+    /// that is reading gets enough time for the goodbye.
+    pub(super) fn close_connection(&self) {
+        const GOODBYE_TIME: Duration = Duration::from_secs(1);
+        if let Some((_, connection)) = self.shared.guards.get() {
+            connection.close_unless_shared(GOODBYE_TIME);
+        }
     }
 
     /// Whether a frame could not be enqueued.

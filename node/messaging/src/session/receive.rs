@@ -4,23 +4,21 @@
 //! A send-only session also attaches, so that it ends when its device is removed. Nothing else is
 //! pushed to it.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
 use roost_base::failure_detector::NO_LEADER_MAX;
-use roost_base::{failpoints, metrics};
-use roost_cluster::replica::body_bytes;
 use roost_cluster::router;
 use roost_cluster::router::{Credits, PushStream, client_errors};
 use roost_proto::peer::{AttachRequest, AttachResponse, EphemeralRequest, Push, push};
 use roost_proto::v1::server_frame::Frame;
-use roost_proto::v1::{AckResponse, Code, Cursor, Entries, Epoch, Error, Watching};
-use tokio::time::{Instant, timeout_at};
+use roost_proto::v1::{AckResponse, Code, Cursor, Epoch, Error, Watching};
 
+use super::window::Window;
 use super::{HELLO_TIMEOUT, SessionContext};
 
 /// Delay before the session retries a failed attach.
@@ -30,12 +28,6 @@ const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// credits are returned as soon as they are forwarded, so they arrive as fast as the client reads
 /// them.
 const WINDOW_NOTICES: u32 = 1024;
-
-/// Time after which a browser session is closed with `SLOW_CONSUMER` if it has outstanding entries
-/// and does not acknowledge any of them. A frozen tab still responds to pings but does not process
-/// messages, and it would not be woken because push notifications go only to devices without a
-/// session.
-const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The features that a session uses in addition to sending.
 pub(super) struct SessionMode {
@@ -56,7 +48,7 @@ pub(super) struct ReceiveOptions {
     /// Whether to attach only after the client has sent a frame. Until then, the client may already
     /// have disconnected and reconnected elsewhere.
     pub(super) attach_on_first_frame: bool,
-    /// Whether the client runs in a browser, and must acknowledge within [`BROWSER_ACK_TIMEOUT`].
+    /// Whether the client runs in a browser, and must acknowledge within a deadline.
     pub(super) is_browser: bool,
     /// Whether an entry frees its credits when it is sent, rather than when it is acknowledged.
     pub(super) frees_credits_on_send: bool,
@@ -67,6 +59,8 @@ pub(super) enum ReceiveEvent {
     Frame(Frame),
     Ephemeral(EphemeralRequest),
     Closed(Error),
+    /// Like `Closed`, but the entries that the client has not read must also leave the memory.
+    Evicted(Error),
 }
 
 pub(super) struct ReceiveState {
@@ -90,22 +84,11 @@ enum AttachState {
     Attached(PushStream),
 }
 
-/// Entries that have been sent to the client but not acknowledged.
-struct Window {
-    options: ReceiveOptions,
-    sent_seq: u64,
-    unacknowledged: VecDeque<(u64, u64)>,
-    bytes: u64,
-    /// The time when the client last acknowledged an entry. If it had acknowledged everything, the
-    /// time when the next entry was sent.
-    last_progress: Instant,
-}
-
 impl ReceiveState {
     pub(super) fn new(context: Arc<SessionContext>, mode: SessionMode) -> Self {
         let mut receive = Self {
+            window: (mode.attach).map(|it| Window::new(it, &context.settings.delivery_budget)),
             context,
-            window: mode.attach.map(Window::new),
             watch: mode.watch,
             state: AttachState::Deferred,
             receipts_after: None,
@@ -143,8 +126,9 @@ impl ReceiveState {
     /// beyond the last entry sent is rejected.
     ///
     /// The returned flag indicates a backlog, meaning that the credits just freed or the entries
-    /// still unacknowledged amount to at least a quarter of the window. A client with a backlog may
-    /// wait for the response before it acknowledges more, so the response must not be delayed.
+    /// still unacknowledged amount to at least a quarter of the window, or to all of the session's
+    /// memory. A client with a backlog may wait for the response before it acknowledges more, so
+    /// the response must not be delayed.
     pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
         let reject = |message: &str| AckResponse {
             cursor,
@@ -170,7 +154,8 @@ impl ReceiveState {
         self.pending_credits.entries += entries;
         self.pending_credits.bytes += bytes;
         let has_backlog = window.should_grant(&self.pending_credits)
-            || window.should_grant(&window.outstanding());
+            || window.should_grant(&window.outstanding())
+            || window.memory.is_exhausted();
         self.grant_credits();
         Ok((acked_cursor, has_backlog))
     }
@@ -193,8 +178,14 @@ impl ReceiveState {
         let credits = &self.pending_credits;
         let should_grant = credits.notices >= WINDOW_NOTICES / 4
             || window.is_some_and(|window| window.should_grant(credits));
-        if should_grant && let AttachState::Attached(stream) = &self.state {
+        let AttachState::Attached(stream) = &self.state else {
+            return;
+        };
+        if should_grant {
             stream.grant(std::mem::take(&mut self.pending_credits));
+        }
+        if let Some(bytes) = self.window.as_mut().and_then(|it| it.memory.next_grant()) {
+            stream.grant_memory(bytes);
         }
     }
 
@@ -221,17 +212,12 @@ impl ReceiveState {
                     }
                 }
                 AttachState::Attached(stream) => {
-                    let push = match self.window.as_ref().and_then(Window::ack_deadline) {
-                        Some(deadline) => Box::pin(timeout_at(deadline, stream.next())).await,
-                        None => Ok(stream.next().await),
-                    };
-                    let Ok(push) = push else {
-                        let reason = "the browser has not acknowledged any entry for 30 s";
-                        return ReceiveEvent::Closed(client_errors::retryable(
-                            Code::SlowConsumer,
-                            reason,
-                            0,
-                        ));
+                    let push = match &mut self.window {
+                        Some(window) => match window.next_push(stream).await {
+                            Ok(push) => push,
+                            Err(event) => return *event,
+                        },
+                        None => stream.next().await,
                     };
                     if let Some(event) = self.on_push(push) {
                         return event;
@@ -294,9 +280,9 @@ impl ReceiveState {
 
     fn on_push(&mut self, push: Option<Push>) -> Option<ReceiveEvent> {
         match push.and_then(|push| push.push) {
-            Some(push::Push::Entries(entries)) => {
+            Some(push::Push::Entries(mut entries)) => {
                 let window = self.window.as_mut()?;
-                window.record_sent(&entries);
+                window.record_sent(&mut entries);
                 if window.options.frees_credits_on_send {
                     let (count, bytes) = window.free_up_to(u64::MAX);
                     self.pending_credits.entries += count;
@@ -315,6 +301,11 @@ impl ReceiveState {
             Some(push::Push::Ephemeral(event)) => {
                 self.free_notice_credits(1);
                 Some(ReceiveEvent::Ephemeral(*event))
+            }
+            Some(push::Push::MemoryReturned(returned)) => {
+                self.window.as_mut()?.memory.record_return(returned);
+                self.grant_credits();
+                None
             }
             Some(push::Push::AttachmentEnded(ended)) => match ended.error {
                 Some(error) => Some(ReceiveEvent::Closed(error)),
@@ -341,6 +332,7 @@ impl ReceiveState {
     fn attach(&mut self, delay: Duration) {
         let (free_entries, free_bytes) = self.window.as_ref().map_or((0, 0), Window::free_capacity);
         self.pending_credits = Credits::default();
+        let memory_bytes = self.window.as_mut().map_or(0, |it| it.memory.reattach());
         let identity = &self.context.identity;
         let request = AttachRequest {
             shard: identity.shard.0,
@@ -358,6 +350,7 @@ impl ReceiveState {
                 .as_ref()
                 .map(|window| window.options.client_epoch),
             window_notifications: WINDOW_NOTICES,
+            memory_bytes,
         };
         let context = Arc::clone(&self.context);
         self.state = AttachState::Attaching(Box::pin(async move {
@@ -365,110 +358,6 @@ impl ReceiveState {
             let timeout = context.timeout().min(NO_LEADER_MAX);
             context.router.attach(request, timeout).await
         }));
-    }
-}
-
-impl Window {
-    fn new(options: ReceiveOptions) -> Self {
-        Self {
-            sent_seq: options.cursor.seq,
-            options,
-            unacknowledged: VecDeque::new(),
-            bytes: 0,
-            last_progress: Instant::now(),
-        }
-    }
-
-    /// Returns the deadline for a browser's next ack. `None` if no entries are outstanding or the
-    /// client is not a browser.
-    fn ack_deadline(&self) -> Option<Instant> {
-        let expects_ack = self.options.is_browser && !self.unacknowledged.is_empty();
-        expects_ack.then(|| self.last_progress + BROWSER_ACK_TIMEOUT)
-    }
-
-    /// Whether `credits` amount to at least a quarter of the window. Credits are granted in
-    /// quarters rather than per entry; the leader can use the rest of the window in the meantime.
-    fn should_grant(&self, credits: &Credits) -> bool {
-        let entries = self.options.window_entries / 4;
-        let bytes = self.options.window_bytes / 4;
-        credits.entries >= entries.max(1) || credits.bytes >= bytes.max(1)
-    }
-
-    fn sent_cursor(&self) -> Cursor {
-        Cursor {
-            incarnation: self.options.cursor.incarnation,
-            seq: self.sent_seq,
-        }
-    }
-
-    /// Returns the entries and bytes that the client has not acknowledged.
-    fn outstanding(&self) -> Credits {
-        Credits {
-            entries: u32::try_from(self.unacknowledged.len()).unwrap_or(u32::MAX),
-            bytes: self.bytes,
-            notices: 0,
-        }
-    }
-
-    fn free_capacity(&self) -> (u32, u64) {
-        let outstanding = self.outstanding();
-        let entries = self
-            .options
-            .window_entries
-            .saturating_sub(outstanding.entries);
-        (
-            entries,
-            self.options.window_bytes.saturating_sub(outstanding.bytes),
-        )
-    }
-
-    fn record_sent(&mut self, entries: &Entries) {
-        if self.unacknowledged.is_empty() {
-            self.last_progress = Instant::now();
-        }
-        for entry in &entries.entries {
-            let bytes = body_bytes(entry) as u64;
-            self.unacknowledged.push_back((entry.seq, bytes));
-            self.bytes += bytes;
-            self.sent_seq = self.sent_seq.max(entry.seq);
-            metrics::WINDOW_BYTES.handle().increment(bytes as f64);
-        }
-        for skipped in &entries.skipped {
-            self.sent_seq = self.sent_seq.max(skipped.last);
-        }
-        metrics::WINDOW_ENTRIES
-            .handle()
-            .increment(entries.entries.len() as f64);
-    }
-
-    fn free_up_to(&mut self, seq: u64) -> (u32, u64) {
-        let mut entries = 0;
-        let mut freed_bytes = 0;
-        while let Some((first, bytes)) = self.unacknowledged.front()
-            && *first <= seq
-        {
-            entries += 1;
-            freed_bytes += bytes;
-            self.unacknowledged.pop_front();
-        }
-        self.bytes -= freed_bytes;
-        if entries > 0 {
-            self.last_progress = Instant::now();
-        }
-        metrics::WINDOW_ENTRIES
-            .handle()
-            .decrement(f64::from(entries));
-        metrics::WINDOW_BYTES.handle().decrement(freed_bytes as f64);
-        (entries, freed_bytes)
-    }
-}
-
-impl Drop for Window {
-    fn drop(&mut self) {
-        metrics::WINDOW_ENTRIES
-            .handle()
-            .decrement(self.unacknowledged.len() as f64);
-        metrics::WINDOW_BYTES.handle().decrement(self.bytes as f64);
     }
 }
 

@@ -3,8 +3,8 @@
 use futures::FutureExt as _;
 use roost_base::config::Config;
 use roost_cluster::testing::{MockPeers, router};
-use roost_proto::peer::AttachmentEnded;
-use roost_proto::v1::{Entry, Envelope, Receipt, Receipts};
+use roost_proto::peer::{AttachmentEnded, MemoryReturned};
+use roost_proto::v1::{Entries, Entry, Envelope, Receipt, Receipts};
 
 use super::*;
 use crate::session::tests::context;
@@ -31,7 +31,12 @@ fn receive_with_window(
     window_entries: u32,
     window_bytes: u64,
 ) -> ReceiveState {
-    let mode = SessionMode {
+    let context = context(router(peers), "bob", 1, Config::default());
+    ReceiveState::new(context, mode(on_first_frame, window_entries, window_bytes))
+}
+
+fn mode(on_first_frame: bool, window_entries: u32, window_bytes: u64) -> SessionMode {
+    SessionMode {
         attach: Some(ReceiveOptions {
             cursor: cursor(0),
             window_entries,
@@ -49,8 +54,7 @@ fn receive_with_window(
             frees_credits_on_send: false,
         }),
         watch: false,
-    };
-    ReceiveState::new(context(router(peers), "bob", 1, Config::default()), mode)
+    }
 }
 
 fn entries(seqs: std::ops::RangeInclusive<u64>) -> Push {
@@ -224,7 +228,7 @@ async fn redirects_client_when_no_leader_is_found() {
     let peers = Arc::new(MockPeers::new(|_, _| None));
     let mut receive = receive(&peers);
     match receive.next().await {
-        ReceiveEvent::Closed(error) => {
+        ReceiveEvent::Closed(error) | ReceiveEvent::Evicted(error) => {
             assert_eq!((error.code(), error.retryable), (Code::Redirect, true));
         }
         ReceiveEvent::Frame(frame) => panic!("unexpected {frame:?}"),
@@ -314,6 +318,7 @@ async fn send_only_session_ends_when_device_is_removed() {
     pushes.unbounded_send(push).unwrap();
     match receive.next().await {
         ReceiveEvent::Closed(error) => assert_eq!(error, removal_error),
+        ReceiveEvent::Evicted(error) => panic!("unexpected {error:?}"),
         ReceiveEvent::Frame(frame) => panic!("unexpected {frame:?}"),
         ReceiveEvent::Ephemeral(event) => panic!("unexpected {event:?}"),
     }
@@ -360,4 +365,48 @@ async fn browser_session_closes_without_acks() {
     );
     let ended = wait_for_close(&mut receive, 2).await;
     assert_eq!(ended, Some((Code::SlowConsumer, true)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_that_does_not_ack_is_evicted_only_if_others_need_its_memory() {
+    const BODY_BYTES: usize = 60_000;
+    let peers = Arc::new(MockPeers::new(|_, _| None).with_attachments());
+    let mut config = Config::default();
+    config.session.in_flight_bytes_max = 2 * BODY_BYTES as u64;
+    let context = context(router(&peers), "bob", 1, config);
+    let needs_memory = async || {
+        let mut receive = ReceiveState::new(Arc::clone(&context), mode(false, 9, 1 << 20));
+        settle(&mut receive).await;
+        let (request, pushes) = peers.last_attachment();
+        let push = Some(push::Push::MemoryReturned(MemoryReturned {
+            bytes: request.memory_bytes,
+            needed_bytes: BODY_BYTES as u64 + 512,
+        }));
+        pushes
+            .unbounded_send(Push {
+                attachment: 0,
+                push,
+            })
+            .unwrap();
+        (receive, pushes)
+    };
+    let (mut stalled, pushes) = needs_memory().await;
+    let mut large = entries(1..=1);
+    if let Some(push::Push::Entries(page)) = &mut large.push {
+        page.entries[0].envelope.as_mut().unwrap().body = vec![0; BODY_BYTES].into();
+    }
+    pushes.unbounded_send(large).unwrap();
+    assert!(matches!(stalled.next().await, ReceiveEvent::Frame(_)));
+    for _ in 0..60 {
+        settle(&mut stalled).await;
+    }
+
+    let (mut waiting, _pushes) = needs_memory().await;
+    settle(&mut waiting).await;
+    let is_waiting = |it: &ReceiveState| it.window.as_ref().unwrap().memory.is_exhausted();
+    assert!(is_waiting(&waiting));
+    assert!(matches!(stalled.next().await, ReceiveEvent::Evicted(_)));
+    drop(stalled);
+    settle(&mut waiting).await;
+    assert!(!is_waiting(&waiting));
 }

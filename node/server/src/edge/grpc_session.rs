@@ -1,50 +1,82 @@
 //! The native client protocol: each session is one bidirectional stream.
+//!
+//! The response is framed here ("gRPC over HTTP2", Responses) rather than by tonic, whose encoder
+//! keeps a buffer of the size of its largest message for as long as the stream is open.
 
-use std::pin::Pin;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
+use bytes::{BufMut as _, Bytes};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use prost::Message as _;
 use roost_base::logging::Throttle;
-use roost_cluster::listener::Connection;
+use roost_cluster::listener::{Connection, SESSION_PATH};
 use roost_cluster::router::client_errors;
 use roost_messaging::service_handle::ServiceHandle;
-use roost_messaging::session::FrameReadError;
+use roost_messaging::session::{FrameReadError, Frames};
+use roost_proto::codec::SmallBuffers;
 use roost_proto::status::is_malformed;
-use roost_proto::v1::messaging_server::Messaging;
 use roost_proto::v1::{ClientFrame, Code, ServerFrame};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::codec::Codec as _;
+use tonic::{Status, Streaming};
 
-use super::to_status;
+use super::{to_status, websocket};
 
-/// The messaging service.
-pub struct MessagingService {
-    services: Arc<ServiceHandle>,
+/// Size at which frames that are ready together are split into several chunks, in bytes.
+const CHUNK_BYTES: usize = 32 << 10;
+
+/// Returns the messaging service. It rejects sessions until the node has joined its cluster.
+pub(crate) fn routes(services: Arc<ServiceHandle>) -> axum::Router {
+    let router = axum::Router::new().route(SESSION_PATH, axum::routing::post(serve_session));
+    router.with_state(services)
 }
 
-impl MessagingService {
-    /// Creates the service. It rejects sessions until the node has joined its cluster.
-    #[must_use]
-    pub fn new(services: Arc<ServiceHandle>) -> Self {
-        Self { services }
-    }
+async fn serve_session(State(services): State<Arc<ServiceHandle>>, request: Request) -> Response {
+    let sessions = match services.sessions() {
+        Ok(sessions) => sessions,
+        Err(error) => return to_status(&error).into_http(),
+    };
+    let connection = Connection::from_extensions(request.extensions());
+    let decoder = SmallBuffers::<ServerFrame, ClientFrame>::default().decoder();
+    let bytes_max = websocket::frame_bytes_max(&services.context.config.queue);
+    let incoming = Streaming::new_request(decoder, request.into_body(), None, Some(bytes_max));
+    let mut frames = sessions.spawn(incoming.map_err(classify_error), connection);
+    let chunks = stream::poll_fn(move |cx| poll_chunk(&mut frames, cx)).map(Frame::data);
+    let trailers = stream::once(async {
+        let status_ok = (Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        Frame::trailers(HeaderMap::from_iter([status_ok]))
+    });
+    let body = StreamBody::new(chunks.chain(trailers).map(Ok::<_, Infallible>));
+    ([(CONTENT_TYPE, "application/grpc")], Body::new(body)).into_response()
 }
 
-#[tonic::async_trait]
-impl Messaging for MessagingService {
-    type SessionStream = Pin<Box<dyn Stream<Item = Result<ServerFrame, Status>> + Send>>;
-
-    async fn session(
-        &self,
-        request: Request<Streaming<ClientFrame>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
-        let sessions = self
-            .services
-            .sessions()
-            .map_err(|error| to_status(&error))?;
-        let connection = Connection::from_extensions(request.extensions());
-        let frames = sessions.spawn(request.into_inner().map_err(classify_error), connection);
-        Ok(Response::new(Box::pin(frames.map(Ok))))
+/// Encodes the frames that are ready. Returns `None` once the session has ended.
+fn poll_chunk(frames: &mut Frames, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    const UNCOMPRESSED: u8 = 0;
+    const PREFIX_BYTES: usize = 5;
+    let mut chunk = Vec::new();
+    while chunk.len() < CHUNK_BYTES {
+        match frames.poll_next_unpin(cx) {
+            Poll::Ready(Some(frame)) => {
+                let length = frame.encoded_len();
+                chunk.reserve(PREFIX_BYTES + length);
+                chunk.put_u8(UNCOMPRESSED);
+                chunk.put_u32(length as u32);
+                frame.encode(&mut chunk).expect("a vector grows as needed");
+            }
+            nothing if chunk.is_empty() => return nothing.map(|_| None),
+            _ => break,
+        }
     }
+    Poll::Ready(Some(chunk.into()))
 }
 
 /// Classifies the error that ended a client's stream as an undecodable frame or a lost connection.

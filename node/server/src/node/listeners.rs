@@ -18,7 +18,7 @@ use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
 use roost_proto::accounts::accounts_server::AccountsServer;
 use roost_proto::admin::admin_server::AdminServer;
-use roost_proto::v1::messaging_server::MessagingServer;
+use roost_proto::v1::messaging_server;
 use roost_xmpp::{Encryption, XmppServer};
 use tokio::task::JoinSet;
 use tonic::server::NamedService as _;
@@ -33,8 +33,7 @@ use super::core::Core;
 use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::{AdminService, Auditor};
-use crate::edge::grpc_session::MessagingService;
-use crate::edge::{client_port, health_and_metrics, media, web_port, websocket};
+use crate::edge::{client_port, grpc_session, health_and_metrics, media, web_port};
 
 /// Maximum size of an admin request. These requests contain only a few names.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
@@ -246,17 +245,14 @@ impl Listeners {
 }
 
 fn client_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
-    let frame_bytes_max = websocket::frame_bytes_max(&services.context.config.queue);
-    let messaging = MessagingServer::new(MessagingService::new(Arc::clone(services)))
-        .max_decoding_message_size(frame_bytes_max);
     let accounts = AccountsServer::new(AccountsService::new(Arc::clone(services)))
         .max_decoding_message_size(ACCOUNT_BYTES_MAX);
     let names = [
-        MessagingServer::<MessagingService>::NAME,
+        messaging_server::SERVICE_NAME,
         AccountsServer::<AccountsService>::NAME,
     ];
     let files = media::routes(Arc::clone(services), "");
-    let routes = Routes::from(files).add_service(messaging);
+    let routes = Routes::from(files.merge(grpc_session::routes(Arc::clone(services))));
     with_standard_services(routes.add_service(accounts), &names, health)
 }
 
@@ -349,7 +345,7 @@ async fn report_readiness(reporter: &HealthReporter, ready: bool) {
     };
     for service in [
         "",
-        MessagingServer::<MessagingService>::NAME,
+        messaging_server::SERVICE_NAME,
         AccountsServer::<AccountsService>::NAME,
         AdminServer::<AdminService>::NAME,
     ] {

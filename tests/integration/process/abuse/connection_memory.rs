@@ -45,9 +45,8 @@ const LARGE_READS_KIB_MAX: u64 = 32 << 10;
 
 const LARGE_READS_CASE: &str = "unread avatar lists";
 
-/// Limit on the average memory per device, for a user with many devices that do not read their
-/// messages.
-const EXTRA_DEVICE_KIB_MAX: u64 = 2 << 10;
+/// The smallest `session.in_flight_bytes_max`, in KiB.
+const IN_FLIGHT_KIB_MAX: u64 = 8 << 10;
 
 /// Limit on the average memory per request. Applies to a user's sessions that each hold an
 /// incomplete frame, and to a user's unread downloads.
@@ -287,7 +286,11 @@ struct MemoryProbe {
 
 impl MemoryProbe {
     async fn start() -> Result<Self> {
-        let (cluster, _) = start(Setup::nodes(1).shards(1).tls()).await?;
+        Self::start_with("").await
+    }
+
+    async fn start_with(toml: &str) -> Result<Self> {
+        let (cluster, _) = start(Setup::nodes(1).shards(1).tls().toml(toml)).await?;
         Ok(Self {
             cluster,
             baseline_kib: 0,
@@ -378,15 +381,24 @@ async fn idle_session_stays_within_memory_assumed_by_sessions_max() -> Result<()
 }
 
 /// Each queue holds more than one window of messages, filled with the character that XML escaping
-/// expands the most. Then either several users connect one device each, or one user connects all of
-/// their devices.
+/// expands the most. Then either two users connect to a node with ample memory, or so many devices
+/// connect that they must share the budget for entries in flight (contract C7).
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
+    const DEVICES: usize = 30;
     let mut violations = Vec::new();
     for transport in TRANSPORTS {
-        for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, EXTRA_DEVICE_KIB_MAX)] {
-            let mut probe = MemoryProbe::start().await?;
+        let expansion = match transport {
+            Transport::Grpc | Transport::WebSocket => 1,
+            Transport::Xmpp | Transport::XmppWebSocket => "&quot;".len() as u64,
+        };
+        let share_kib = IN_FLIGHT_KIB_MAX * expansion / DEVICES as u64 + assumed_session_kib()?;
+        let budget = format!("session.in_flight_bytes_max = {}", IN_FLIGHT_KIB_MAX << 10);
+        for (toml, accounts, devices, kib_max) in
+            [("", 2, 1, USER_KIB_MAX), (&budget, 1, DEVICES, share_kib)]
+        {
+            let mut probe = MemoryProbe::start_with(toml).await?;
             let cluster = &probe.cluster;
             let mut users = Vec::new();
             for pair in add_users(cluster, 0..2 * accounts).await?.chunks(2) {

@@ -4,7 +4,7 @@
 use roost_base::ids::{DeviceId, NodeId, UserId};
 use roost_base::metrics;
 use roost_proto::peer::{
-    AttachRequest, AttachmentEnded, EphemeralRequest, GrantCredits, Push, push,
+    AttachRequest, AttachmentEnded, EphemeralRequest, GrantCredits, MemoryReturned, Push, push,
 };
 use roost_proto::storage::Entry;
 use roost_proto::v1::{self, Code, Epoch};
@@ -17,8 +17,12 @@ use crate::replica::clock::ShardClock;
 
 /// Maximum number of entries per push.
 const ENTRIES_PER_PAGE: usize = 128;
-/// Maximum bytes of bodies or receipts per push, unless a single entry or receipt is larger.
-const BYTES_PER_PAGE: u64 = 256 * 1024;
+/// Maximum bytes of bodies or receipts per push, unless a single entry or receipt is larger. A
+/// WebSocket keeps a buffer of the size of its largest frame, so this counts against the memory of
+/// an idle session.
+const BYTES_PER_PAGE: u64 = 32 * 1024;
+/// Memory that an entry in flight needs in addition to its body, in bytes.
+pub const ENTRY_OVERHEAD_BYTES: u64 = 512;
 /// Maximum number of receipts per push.
 const RECEIPTS_PER_PAGE: usize = 256;
 
@@ -49,6 +53,10 @@ struct QueueState {
     is_catching_up: bool,
     entry_credits: i64,
     byte_credits: i64,
+    /// See [`AttachRequest::memory_bytes`].
+    memory_credits: u64,
+    /// Whether the next entry did not fit, and the session has not granted memory since.
+    needs_memory: bool,
 }
 
 /// Orders a device's attachments by age: first by when the client started, then by when the session
@@ -88,6 +96,8 @@ impl Attachment {
             is_catching_up: true,
             entry_credits: i64::from(request.window_entries),
             byte_credits: i64::try_from(request.window_bytes).unwrap_or(i64::MAX),
+            memory_credits: request.memory_bytes,
+            needs_memory: false,
         });
         Self {
             link: target.link,
@@ -128,6 +138,23 @@ impl Attachment {
         if let Some(queue) = &mut self.queue {
             queue.entry_credits += i64::from(grant.entries);
             queue.byte_credits += i64::try_from(grant.bytes).unwrap_or(i64::MAX);
+            queue.memory_credits = queue.memory_credits.saturating_add(grant.memory_bytes);
+            queue.needs_memory &= grant.memory_bytes == 0;
+        }
+        if grant.reclaims_memory {
+            self.return_memory(0);
+        }
+    }
+
+    /// Returns all memory credits to the session, and asks for `needed_bytes` unless that is 0.
+    fn return_memory(&mut self, needed_bytes: u64) {
+        if let Some(queue) = &mut self.queue {
+            queue.needs_memory |= needed_bytes > 0;
+            let bytes = std::mem::take(&mut queue.memory_credits);
+            self.push(push::Push::MemoryReturned(MemoryReturned {
+                bytes,
+                needed_bytes,
+            }));
         }
     }
 
@@ -150,15 +177,27 @@ impl Attachment {
         let Some(queue) = &mut self.queue else {
             return Ok(false);
         };
-        if queue.entry_credits <= 0 || queue.byte_credits <= 0 {
+        if queue.entry_credits <= 0 || queue.byte_credits <= 0 || queue.needs_memory {
             return Ok(false);
         }
-        let max_entries =
+        let mut max_entries =
             ENTRIES_PER_PAGE.min(usize::try_from(queue.entry_credits).unwrap_or(ENTRIES_PER_PAGE));
         let max_bytes = BYTES_PER_PAGE.min(queue.byte_credits.unsigned_abs());
-        let mut page = reader.entries(user.to_ref(), queue.next_seq, max_entries, max_bytes)?;
-        let mut own_ranges = queue.own_ranges.clone();
-        page.remove_own_copies(self.device, &mut own_ranges);
+        let max_bytes = max_bytes.min(queue.memory_credits);
+        // Each repetition reads fewer entries.
+        let (page, own_ranges) = loop {
+            let mut page = reader.entries(user.to_ref(), queue.next_seq, max_entries, max_bytes)?;
+            let mut own_ranges = queue.own_ranges.clone();
+            page.remove_own_copies(self.device, &mut own_ranges);
+            match count_fitting(&page.entries, queue.memory_credits) {
+                all if all == page.entries.len() => break (page, own_ranges),
+                0 => {
+                    self.return_memory(memory_bytes(&page.entries[0].1));
+                    return Ok(false);
+                }
+                count => max_entries = count,
+            }
+        };
         let should_report_own = queue.is_catching_up && !page.hit_limit && !own_ranges.is_empty();
         if page.entries.is_empty() && page.skipped.is_empty() && !should_report_own {
             (queue.next_seq, queue.own_ranges) = (page.next_seq, own_ranges);
@@ -179,6 +218,7 @@ impl Attachment {
         queue.is_catching_up &= page.hit_limit;
         queue.entry_credits -= entries.len() as i64;
         queue.byte_credits -= bytes as i64;
+        queue.memory_credits -= bytes as u64 + entries.len() as u64 * ENTRY_OVERHEAD_BYTES;
         let mut skipped = [&own_ranges[..], &page.skipped].concat();
         skipped.sort_unstable_by_key(|range| range.first);
         let entries = v1::Entries {
@@ -258,6 +298,21 @@ pub fn body_bytes(entry: &v1::Entry) -> usize {
         .envelope
         .as_ref()
         .map_or(0, |envelope| envelope.body.len())
+}
+
+/// Returns the memory credits that an entry consumes.
+fn memory_bytes(entry: &Entry) -> u64 {
+    let body_bytes = entry.envelope.as_ref().map_or(0, |it| it.body.len());
+    body_bytes as u64 + ENTRY_OVERHEAD_BYTES
+}
+
+/// Returns how many of the first entries fit into `memory_credits`.
+fn count_fitting(entries: &[(u64, Entry)], memory_credits: u64) -> usize {
+    let remainders = entries.iter().scan(memory_credits, |left, (_, entry)| {
+        *left = left.checked_sub(memory_bytes(entry))?;
+        Some(())
+    });
+    remainders.count()
 }
 
 /// Returns the notice credits that a push of receipts consumes.

@@ -12,8 +12,8 @@ mod attachment_table;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use attachment::body_bytes;
 use attachment::{Attachment, rejection};
+pub use attachment::{ENTRY_OVERHEAD_BYTES, body_bytes};
 use attachment_table::Attachments;
 use parking_lot::Mutex;
 use roost_base::ids::{DeviceId, NodeId, ReplicaId, ShardId, UserId, user_hash};

@@ -123,6 +123,7 @@ fn queue_request(entries: u32, bytes: u64) -> AttachRequest {
         window_entries: entries,
         window_bytes: bytes,
         window_notifications: 9,
+        memory_bytes: u64::MAX,
         ..AttachRequest::default()
     }
 }
