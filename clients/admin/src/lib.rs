@@ -25,8 +25,8 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum response size. Large enough for a status response, which lists every shard and replica.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Timeout for a backup snapshot, and for its next chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the next message of a streamed response.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error from an admin call.
 #[derive(Debug, thiserror::Error)]
@@ -276,11 +276,7 @@ impl Admin {
                 client.export_account(request).await
             })
             .await?;
-        while let Some(row) = rows
-            .message()
-            .await
-            .map_err(|status| convert_status("the server", &status))?
-        {
+        while let Some(row) = next_message(&mut rows).await? {
             on_row(row);
         }
         Ok(())
@@ -300,11 +296,7 @@ impl Admin {
                 client.list_accounts(request).await
             })
             .await?;
-        while let Some(account) = accounts
-            .message()
-            .await
-            .map_err(|status| convert_status("the server", &status))?
-        {
+        while let Some(account) = next_message(&mut accounts).await? {
             on_account(account);
         }
         Ok(())
@@ -539,7 +531,7 @@ impl BackupChunks {
 
 async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, AdminError> {
     let timed_out = |_| ServerError::new(Code::Unavailable, "timed out waiting for the server");
-    let message = tokio::time::timeout(CHUNK_TIMEOUT, stream.message()).await;
+    let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
     message
         .map_err(timed_out)?
         .map_err(|status| convert_status("the server", &status))

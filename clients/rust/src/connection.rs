@@ -155,7 +155,8 @@ impl Connection {
         hello: v1::Hello,
         connect_timeout: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
-        match timeout(connect_timeout, Self::handshake(&server, &transport, hello)).await {
+        let handshake = Self::handshake(&server, &transport, hello, connect_timeout);
+        match timeout(connect_timeout, handshake).await {
             Ok(result) => result,
             Err(_) => Err(Failure::Lost(format!(
                 "{server} did not respond within {connect_timeout:?}"
@@ -167,6 +168,7 @@ impl Connection {
         server: &str,
         transport: &Transport,
         hello: v1::Hello,
+        connect_timeout: Duration,
     ) -> Result<(Self, v1::Welcome), Failure> {
         let lost = |error: &dyn std::error::Error| {
             Failure::Lost(format!("{server}: {}", root_cause(error)))
@@ -174,13 +176,12 @@ impl Connection {
         let endpoint = transport
             .endpoint(server)
             .map_err(|_| Failure::Fatal(Error::Invalid(format!("{server} is not a valid URL"))))?
-            .tcp_nodelay(true)
             // A session is a single gRPC call, so the server does not need to keep an HPACK header
             // table for later calls.
             .http2_header_table_size(0)
             .initial_stream_window_size(STREAM_WINDOW_BYTES);
         let channel = transport
-            .connect(endpoint)
+            .connect(endpoint, connect_timeout)
             .await
             .map_err(|error| lost(&error))?;
         let (outbound, frames) = mpsc::channel(OUTBOUND_CHANNEL_CAPACITY);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use roost_api::status::decode_error;
 use roost_api::v1::Code;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -15,8 +15,10 @@ use crate::server_list::{ServerList, ServerListError};
 use crate::tls::Trust;
 use crate::transport::Proxy;
 
-/// Timeout for one call to one server.
+/// Timeout for connecting to one server, and then for the start of its response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a whole response, which may be large and the link slow.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of passes over all servers before the call fails, unless `TOTAL_TIMEOUT` elapses first.
 const ROUNDS: usize = 3;
 /// Overall deadline for starting new attempts. An attempt that is already in progress keeps its own
@@ -139,9 +141,7 @@ impl RpcClient {
         let endpoint = transport
             .endpoint(&server)
             .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
-        let connect_result = transport
-            .connect(endpoint.connect_timeout(CALL_TIMEOUT))
-            .await;
+        let connect_result = transport.connect(endpoint, CALL_TIMEOUT).await;
         connect_result.map_err(|error| {
             RpcError::unavailable(format!(
                 "failed to connect to {server}: {}",
@@ -198,9 +198,8 @@ impl RpcClient {
             let endpoint = transport
                 .endpoint(&server)
                 .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?
-                .connect_timeout(CALL_TIMEOUT)
                 .timeout(CALL_TIMEOUT);
-            let channel = match transport.connect(endpoint).await {
+            let channel = match transport.connect(endpoint, CALL_TIMEOUT).await {
                 Ok(channel) => channel,
                 Err(error) => {
                     let reason = format!("failed to connect to {server}: {}", root_cause(&error));
@@ -208,7 +207,12 @@ impl RpcClient {
                     continue;
                 }
             };
-            match call(new_client(channel), self.request(message.clone())).await {
+            let response = call(new_client(channel), self.request(message.clone()));
+            let Ok(response) = timeout(RESPONSE_TIMEOUT, response).await else {
+                last_error = RpcError::unavailable(format!("the response from {server} stalled"));
+                continue;
+            };
+            match response {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => match RpcError::Rejected(status_to_error(&server, &status)) {
                     error if error.should_fail_over() => last_error = error,
@@ -257,6 +261,28 @@ mod tests {
             assert!(error.should_fail_over(), "{error:?}");
             assert!(error.to_string().contains("http://a:1"));
         }
+    }
+
+    #[tokio::test]
+    async fn stalled_response_is_retried() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        let listener = listener.expect("a port should be free");
+        let address = listener.local_addr().expect("the listener should be bound");
+        let client = RpcClient::new(&[address.to_string()]).expect("the address should be valid");
+        let is_first = std::cell::Cell::new(true);
+        let call = client.call(drop, (), async |(), _| {
+            if is_first.replace(false) {
+                tokio::spawn(async {
+                    tokio::time::pause();
+                    tokio::time::advance(RESPONSE_TIMEOUT).await;
+                    tokio::time::resume();
+                });
+                std::future::pending::<()>().await;
+            }
+            Ok(Response::new(()))
+        });
+        let result = timeout(3 * RESPONSE_TIMEOUT, call).await;
+        assert!(matches!(result, Ok(Ok(()))), "{result:?}");
     }
 
     /// Failing over would not help: the request would only count against the rate limit again.

@@ -1,10 +1,11 @@
 //! Opens HTTP/2 connections, with TLS and through an HTTP proxy if configured.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use roost_connector::{Connector, LOOKUP_TIMEOUT};
 use tonic::transport::{self, Channel, Endpoint, Uri};
 
 use crate::error::Error;
@@ -45,16 +46,22 @@ impl Transport {
         tls::endpoint(server, self.verifier.as_ref())
     }
 
-    pub(crate) async fn connect(&self, endpoint: Endpoint) -> Result<Channel, transport::Error> {
+    /// Connects to a server. `timeout` starts once its addresses are known.
+    pub(crate) async fn connect(
+        &self,
+        endpoint: Endpoint,
+        timeout: Duration,
+    ) -> Result<Channel, transport::Error> {
+        let connector = Connector::new(timeout);
         let Some(Proxy(proxy)) = &self.proxy else {
-            return endpoint.connect().await;
+            return endpoint.connect_with_connector(connector).await;
         };
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
         let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
+        // The proxy may never respond.
+        let endpoint = endpoint.connect_timeout(LOOKUP_TIMEOUT + timeout);
         // Boxed, so that connections without a proxy do not reserve its memory.
         Box::pin(endpoint.connect_with_connector(tunnel)).await
     }

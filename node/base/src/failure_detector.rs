@@ -37,7 +37,7 @@ pub const SYNC_STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 pub const CLOCK_OFFSET_MAX_MS: u64 = 30_000;
 
 /// Maximum time without contact with a quorum before a leader must assume that it may have been
-/// replaced.
+/// replaced. A longer election timeout takes its place.
 pub const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Time without a response after which a shard counts as silent. Longer than an election, so a

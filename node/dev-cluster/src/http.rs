@@ -1,5 +1,10 @@
 //! HTTP requests to a node's endpoints, such as `/readyz` and `/metrics`.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "one request to an IP address, with a deadline"
+)]
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::LazyLock;

@@ -16,6 +16,7 @@ mod validate;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use ipnet::IpNet;
@@ -252,6 +253,15 @@ impl Config {
     pub fn xmpps(&self) -> Option<SocketAddr> {
         let has_certificate = !self.tls.certificate.as_os_str().is_empty();
         (has_certificate || self.proxy.xmpps != Forwarding::Off).then_some(self.listen.xmpps)
+    }
+}
+
+impl Raft {
+    /// Adapts a timeout between nodes to the network. `timeout` must suit round trips of up to
+    /// 100 ms, which corresponds to an election timeout of 1 s. Above that, it grows in proportion.
+    #[must_use]
+    pub fn scale(&self, timeout: Duration) -> Duration {
+        timeout.mul_f64((self.election_timeout_ms as f64 / 1000.0).max(1.0))
     }
 }
 

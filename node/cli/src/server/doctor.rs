@@ -13,9 +13,8 @@ use std::time::{Duration, Instant, SystemTime};
 use roost_base::config::Config;
 use roost_cluster::rocks::disk_space;
 use roost_cluster::tls::public_certificate::ExpiryWarning;
+use roost_connector::{Connector, lookup};
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
 
 use crate::exit_code::{Exit, Failure};
 use crate::server::node::Settings;
@@ -293,28 +292,20 @@ async fn check_peers(config: &Config) -> Vec<Finding> {
         .filter(|node| **node != own_address);
     let probes = peers.map(async |node| {
         let subject = "cluster.initial_nodes";
-        match timeout(PROBE_TIMEOUT, lookup_host(node)).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => return finding(Verdict::Fault, subject, format!("{node}: {error}")),
-            Err(_) => {
-                return finding(
-                    Verdict::Fault,
-                    subject,
-                    format!("{node}: DNS lookup timed out"),
-                );
-            }
+        if let Err(error) = lookup(node).await {
+            return finding(Verdict::Fault, subject, format!("{node}: {error}"));
         }
-        match timeout(PROBE_TIMEOUT, TcpStream::connect(node)).await {
-            Ok(Ok(_)) => finding(Verdict::Ok, subject, format!("{node} is listening")),
-            Ok(Err(error)) => finding(
-                Verdict::Warning,
-                subject,
-                format!("{node}: {error}; has the node been started?"),
-            ),
-            Err(_) => finding(
+        match Connector::new(PROBE_TIMEOUT).connect(node).await {
+            Ok(_) => finding(Verdict::Ok, subject, format!("{node} is listening")),
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => finding(
                 Verdict::Warning,
                 subject,
                 format!("{node} is not responding; check for a firewall"),
+            ),
+            Err(error) => finding(
+                Verdict::Warning,
+                subject,
+                format!("{node}: {error}; has the node been started?"),
             ),
         }
     });

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::net::lookup_host;
+use roost_connector::{Connector, lookup};
 use tokio::time::{Instant, sleep};
 
 use crate::exit_code::{Exit, Failure};
@@ -75,7 +75,7 @@ pub(crate) async fn run(check: Check) -> Result<Exit, Failure> {
 /// the connection.
 async fn get(node: &str, path: &str) -> Result<String, Failure> {
     let failure = |reason: &str| Failure::new(Exit::Unavailable, format!("{node}: {reason}"));
-    let addresses = lookup_host(node).await;
+    let addresses = Connector::new(REQUEST_TIMEOUT).resolve(node).await;
     let mut last_error = String::new();
     for address in addresses.map_err(|error| failure(&error.to_string()))? {
         match roost_dev_cluster::get(address, path, REQUEST_TIMEOUT).await {
@@ -128,8 +128,8 @@ fn metric_sum(metrics: &str, name: &str) -> f64 {
 async fn running_nodes(service: &str) -> Result<Vec<SocketAddr>, Failure> {
     // The standard library exposes EAI_NONAME and EAI_NODATA only as text.
     let is_unknown_name = |error: &str| error.contains("not known") || error.contains("No address");
-    match lookup_host(service).await {
-        Ok(addresses) => Ok(addresses.collect()),
+    match lookup(service).await {
+        Ok(addresses) => Ok(addresses),
         Err(error) if is_unknown_name(&error.to_string()) => Ok(Vec::new()),
         Err(error) => Err(Failure::new(
             Exit::Unavailable,

@@ -139,7 +139,8 @@ async fn split(router: &Router, parent: &Replica, child: ShardId) -> Result<(), 
         let mut followers = members.iter().filter(|(id, _)| *id != parent.id());
         followers.all(|(id, _)| state.matched.get(id).copied().flatten() >= last_log)
     });
-    if !matches!(timeout(CATCH_UP_TIMEOUT, caught_up).await, Ok(Ok(_))) {
+    let wait_max = router.context.config.raft.scale(CATCH_UP_TIMEOUT);
+    if !matches!(timeout(wait_max, caught_up).await, Ok(Ok(_))) {
         return Err("one of its replicas is lagging".to_owned());
     }
     if parent.is_outbox_trim_paused() {

@@ -21,6 +21,10 @@ mod read_backpressure;
 mod request_limits;
 mod socket;
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "connects to the server under test"
+)]
 mod tests;
 
 use std::collections::BTreeMap;

@@ -57,6 +57,10 @@ fn listen_with(
 }
 
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "connects to the server under test"
+)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 

@@ -1,9 +1,8 @@
 //! Peer links over gRPC and TLS. There is a separate connection for each node and lane, to avoid
 //! head-of-line blocking between lanes.
 //!
-//! HTTP/2 pings detect a dead node within `KEEP_ALIVE_INTERVAL` plus `KEEP_ALIVE_TIMEOUT`; calls
-//! have their own, shorter deadlines. [`introduce`] works without a link, because nodes use it to
-//! discover their cluster.
+//! HTTP/2 pings detect a dead node or a silent connection (see [`Timeouts`]); calls have their own
+//! deadlines. [`introduce`] works without a link, because nodes use it to discover their cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,6 +20,7 @@ use prost::Message as _;
 use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
 use roost_base::versions;
+use roost_connector::Connector;
 use roost_proto::peer::peer_client::PeerClient;
 use roost_proto::peer::{Frame, Introduction, RestoreRequest, RestoreResponse};
 use roost_proto::status::is_malformed;
@@ -35,10 +35,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use super::{
-    CONNECT_TIMEOUT, Dial, DialError, FrameQueue, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane,
-    MESSAGE_BYTES_MAX, OPEN_TIMEOUT, SyncCounts,
-};
+use super::{Dial, DialError, FrameQueue, Lane, MESSAGE_BYTES_MAX, SyncCounts, Timeouts};
 use crate::tls::peer_mtls;
 
 /// Stream metadata key for the cluster id.
@@ -56,6 +53,10 @@ pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-lev
 /// time does not throttle a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
+/// Timeout for the connection and the pings of a restore. The command does not know the nodes'
+/// election timeout, so this suits the longest.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Returns a node's known peer addresses (`host:port`), most likely first.
 pub type Resolve = Arc<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
 
@@ -65,6 +66,7 @@ pub struct Dialer {
     tls: Arc<ClientConfig>,
     resolve: Resolve,
     sync_counts: Arc<SyncCounts>,
+    timeouts: Timeouts,
     /// Index of the address to try next, per node and lane. A failed attempt advances it.
     next_address: Mutex<BTreeMap<(NodeId, Lane), usize>>,
 }
@@ -78,12 +80,14 @@ impl Dialer {
         tls: Arc<ClientConfig>,
         resolve: Resolve,
         sync_counts: Arc<SyncCounts>,
+        timeouts: Timeouts,
     ) -> Self {
         Self {
             cluster_id,
             tls,
             resolve,
             sync_counts,
+            timeouts,
             next_address: Mutex::default(),
         }
     }
@@ -115,7 +119,7 @@ impl Dialer {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         let open_future = self.open_at(address, node, lane, frames);
-        match tokio::time::timeout(OPEN_TIMEOUT, open_future).await {
+        match tokio::time::timeout(self.timeouts.open, open_future).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(ConnectError::Rejected { address, reason })) => {
                 Err(DialError::Rejected { address, reason })
@@ -129,7 +133,7 @@ impl Dialer {
             }),
             Err(_) => Err(DialError::NoConnection {
                 address: address.to_owned(),
-                reason: format!("timed out after {} ms", OPEN_TIMEOUT.as_millis()),
+                reason: format!("timed out after {} ms", self.timeouts.open.as_millis()),
             }),
         }
     }
@@ -164,10 +168,11 @@ impl Dialer {
         node: NodeId,
     ) -> Result<PeerClient<Channel>, ConnectError> {
         let endpoint = endpoint(address)?
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .http2_keep_alive_interval(self.timeouts.keep_alive_interval)
+            .keep_alive_timeout(self.timeouts.keep_alive_timeout)
             .keep_alive_while_idle(true);
-        connect(&endpoint, &self.tls, address, Some(node)).await
+        let tcp = Connector::new(self.timeouts.connect);
+        connect(&endpoint, tcp, &self.tls, address, Some(node)).await
     }
 
     /// Builds the request that opens a stream to `target`.
@@ -238,16 +243,16 @@ pub enum ConnectError {
 /// Introduces this node to the node at `address`, and returns that node's introduction.
 ///
 /// # Errors
-/// Fails if there is no response within `timeout`, or if the address does not belong to a Roost
-/// node.
+/// Fails if there is no response in time, or if the address does not belong to a Roost node.
 pub async fn introduce(
     tls: &Arc<ClientConfig>,
     address: &str,
-    timeout: Duration,
+    timeouts: Timeouts,
     introduction: Introduction,
 ) -> Result<Introduction, ConnectError> {
-    with_timeout(address, timeout, async {
-        let mut client = connect(&endpoint(address)?, tls, address, None).await?;
+    with_timeout(address, timeouts.open, async {
+        let tcp = Connector::new(timeouts.connect);
+        let mut client = connect(&endpoint(address)?, tcp, tls, address, None).await?;
         let response = client.introduce(introduction).await;
         Ok(response.map_err(to_rejected_error(address))?.into_inner())
     })
@@ -264,9 +269,17 @@ pub async fn restore(
     address: &str,
     request: RestoreRequest,
 ) -> Result<RestoreResponse, ConnectError> {
-    let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE_INTERVAL);
-    let connection = connect(&endpoint, tls, address, None);
-    let mut client = with_timeout(address, OPEN_TIMEOUT, connection).await?;
+    let endpoint = endpoint(address)?
+        .http2_keep_alive_interval(Timeouts::LOCAL.keep_alive_interval)
+        .keep_alive_timeout(RESTORE_TIMEOUT);
+    let connection = connect(
+        &endpoint,
+        Connector::new(RESTORE_TIMEOUT),
+        tls,
+        address,
+        None,
+    );
+    let mut client = with_timeout(address, RESTORE_TIMEOUT, connection).await?;
     match client.restore(request).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::FailedPrecondition => {
@@ -298,11 +311,13 @@ fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
 /// Connects to `target`, or to any node in the cluster if `target` is `None`.
 async fn connect(
     endpoint: &Endpoint,
+    tcp: Connector,
     tls: &Arc<ClientConfig>,
     address: &str,
     target: Option<NodeId>,
 ) -> Result<PeerClient<Channel>, ConnectError> {
-    let connector = Connector {
+    let connector = PeerConnector {
+        tcp,
         tls: Arc::clone(tls).into(),
         name: peer_mtls::server_name(target),
         address: address.into(),
@@ -324,13 +339,14 @@ async fn connect(
 
 /// Opens TLS connections to one address.
 #[derive(Clone)]
-struct Connector {
+struct PeerConnector {
+    tcp: Connector,
     tls: TlsConnector,
     name: ServerName<'static>,
     address: Arc<str>,
 }
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for PeerConnector {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
@@ -342,11 +358,7 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
         Box::pin(async move {
-            let connect_future = TcpStream::connect(&*connector.address);
-            let result = tokio::time::timeout(CONNECT_TIMEOUT, connect_future).await;
-            let stream = result
-                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
-            stream.set_nodelay(true)?;
+            let stream = connector.tcp.connect(&connector.address).await?;
             let mut stream = connector.tls.connect(connector.name, stream).await?;
             // The client's handshake completes before the server verifies the client certificate.
             // Wait for the server's first bytes, or an error, to learn whether the certificate was

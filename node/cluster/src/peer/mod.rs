@@ -38,6 +38,7 @@ pub use frame_queue::FrameQueue;
 use futures::future::BoxFuture;
 pub use links::{Dial, DialError, Links};
 pub use rollback_detection::SyncCounts;
+use roost_base::config;
 use roost_base::ids::NodeId;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Push, Request, Response,
@@ -86,19 +87,42 @@ impl Default for LinkLimits {
     }
 }
 
-/// Timeout for establishing a TCP connection to another node. If a host is down, the attempt to
-/// connect to the node's next address is delayed by this long.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeouts for connections between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    /// Timeout for establishing a TCP connection. If a host is down, the attempt to connect to the
+    /// node's next known address is delayed by this long.
+    connect: Duration,
+    /// Timeout for opening a link or for an introduction, which take four round trips (TCP, TLS and
+    /// the first call). A name lookup that takes longer serves a later attempt.
+    open: Duration,
+    /// Interval between pings on a link.
+    keep_alive_interval: Duration,
+    /// Time without a ping response after which a link is closed. A single lost ping does not close
+    /// it.
+    keep_alive_timeout: Duration,
+}
 
-/// Timeout for opening a link. It covers four round trips (TCP, TLS and the first call), even
-/// between continents.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+impl Timeouts {
+    /// Timeouts for round trips of up to 100 ms.
+    pub const LOCAL: Self = Self {
+        connect: Duration::from_secs(1),
+        open: Duration::from_secs(2),
+        keep_alive_interval: Duration::from_millis(500),
+        keep_alive_timeout: Duration::from_millis(1500),
+    };
 
-/// Interval between pings on a link.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Time without a ping response after which a link is closed. A single lost ping does not close it.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+    /// Returns the timeouts for the round-trip time that the election timeout implies.
+    #[must_use]
+    pub fn new(raft: &config::Raft) -> Self {
+        Self {
+            connect: raft.scale(Self::LOCAL.connect),
+            open: raft.scale(Self::LOCAL.open),
+            keep_alive_interval: raft.scale(Self::LOCAL.keep_alive_interval),
+            keep_alive_timeout: raft.scale(Self::LOCAL.keep_alive_timeout),
+        }
+    }
+}
 
 /// The stream that carries a call. Each lane has its own stream, so that log entries do not block
 /// heartbeats and snapshots do not block log entries.

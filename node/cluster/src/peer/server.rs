@@ -26,9 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::callee::Callee;
 use super::grpc::{CLUSTER_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, STORE_KEY, VERSION_KEY, WINDOW_BYTES};
-use super::{
-    KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service,
-};
+use super::{Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service, Timeouts};
 use crate::listener::http2::Http2Server;
 use crate::listener::{Connection, Listener};
 
@@ -97,12 +95,12 @@ impl Server {
     }
 
     /// Serves with this TLS configuration until shutdown, then waits for all links to close.
-    pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>) {
+    pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>, timeouts: Timeouts) {
         let mut http2 = Builder::new(TokioExecutor::new());
         http2
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_interval(timeouts.keep_alive_interval)
+            .keep_alive_timeout(timeouts.keep_alive_timeout)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
         let peers = PeerServer::new(self.clone())

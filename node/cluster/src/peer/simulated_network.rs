@@ -25,9 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::callee::Callee;
-use super::{
-    CONNECT_TIMEOUT, Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service,
-};
+use super::{Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service, Timeouts};
 
 /// The simulated network. Cheap to clone.
 #[derive(Clone)]
@@ -266,7 +264,7 @@ impl MemoryDialer {
         // Simulate one round trip for the handshake.
         tokio::time::sleep(network.random_delay() + network.random_delay()).await;
         if network.is_blocked(self.local_node, node) || network.is_blocked(node, self.local_node) {
-            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            tokio::time::sleep(Timeouts::LOCAL.connect).await;
             return Err(no_connection(node, "network partitioned"));
         }
         let closed = CancellationToken::new();

@@ -47,6 +47,10 @@ fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>)
 const CLUSTER: &str = "5a4f2c6e-0000-4000-8000-000000000000";
 /// A timeout that is longer than any test should take.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
+const LONG_TIMEOUTS: Timeouts = Timeouts {
+    open: LONG_TIMEOUT,
+    ..Timeouts::LOCAL
+};
 
 /// The fake service never responds to a request for this replica, nor to an attach request for an
 /// odd-numbered shard.
@@ -192,7 +196,7 @@ impl TestServer {
         let shutdown = CancellationToken::new();
         let server = Server::new(fake.clone(), limits, shutdown.clone());
         server.serve(fake.clone());
-        let task = tokio::spawn(server.run(listener, cluster_tls(2).server));
+        let task = tokio::spawn(server.run(listener, cluster_tls(2).server, Timeouts::LOCAL));
         Self {
             address,
             shutdown,
@@ -236,7 +240,7 @@ fn dial(address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
 fn dial_with(tls: ClusterTls, address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
     let resolve = Arc::new(move |_| vec![address.to_string()]);
     let cluster = cluster.to_owned();
-    let dialer = Dialer::new(cluster, tls.client, resolve, sync_counts());
+    let dialer = Dialer::new(cluster, tls.client, resolve, sync_counts(), Timeouts::LOCAL);
     Links::new(
         node(1),
         limits,
@@ -448,7 +452,7 @@ async fn rejects_caller_without_accepted_token() {
         let response = introduce(
             &caller_tls.client,
             &address,
-            LONG_TIMEOUT,
+            LONG_TIMEOUTS,
             Introduction::default(),
         )
         .await;
@@ -490,7 +494,13 @@ async fn link_reaches_only_target_node_after_address_change() {
     let links = |addresses: Vec<String>| {
         let resolve = Arc::new(move |_| addresses.clone());
         let cluster = CLUSTER.to_owned();
-        let dialer = Dialer::new(cluster, cluster_tls(1).client, resolve, sync_counts());
+        let dialer = Dialer::new(
+            cluster,
+            cluster_tls(1).client,
+            resolve,
+            sync_counts(),
+            Timeouts::LOCAL,
+        );
         let stop = CancellationToken::new();
         Links::new(node(1), limits(), Arc::new(dialer), 7, stop)
     };
@@ -521,6 +531,7 @@ async fn undecodable_frame_closes_link_with_error() {
         cluster_tls(1).client,
         resolve,
         sync_counts(),
+        Timeouts::LOCAL,
     );
     let push = Push {
         push: Some(push::Push::AttachmentEnded(AttachmentEnded {
@@ -556,7 +567,11 @@ async fn handles_introductions_before_serving() {
     let address = listener.address().expect("the listener should be bound");
     let shutdown = CancellationToken::new();
     let server = Server::new(fake, limits(), shutdown.clone());
-    let task = tokio::spawn(server.clone().run(listener, cluster_tls(2).server));
+    let task = tokio::spawn(
+        server
+            .clone()
+            .run(listener, cluster_tls(2).server, Timeouts::LOCAL),
+    );
 
     let address_text = address.to_string();
     let tls = cluster_tls(1).client;
@@ -565,7 +580,7 @@ async fn handles_introductions_before_serving() {
         shards: 32,
         ..introduction
     };
-    let response = introduce(&tls, &address_text, LONG_TIMEOUT, introduction).await;
+    let response = introduce(&tls, &address_text, LONG_TIMEOUTS, introduction).await;
     let response = response.expect("the introduction should succeed");
     assert_eq!(
         (response.shards, response.wire_version),
@@ -586,7 +601,7 @@ async fn handles_introductions_before_serving() {
     shutdown.cancel();
     task.await.expect("the server should not panic");
     let after_shutdown =
-        introduce(&tls, &address_text, LONG_TIMEOUT, Introduction::default()).await;
+        introduce(&tls, &address_text, LONG_TIMEOUTS, Introduction::default()).await;
     assert!(
         matches!(after_shutdown, Err(grpc::ConnectError::NoConnection { .. })),
         "{after_shutdown:?}"
@@ -960,4 +975,17 @@ async fn frames_respect_limits_and_skip_abandoned_calls() {
     assert!(pending.is_pending());
     closed.cancel();
     assert!(frames.next().await.is_none());
+}
+
+#[test]
+fn timeouts_fit_the_round_trips_that_the_election_timeout_allows() {
+    let mut raft = roost_base::config::Raft::default();
+    assert_eq!(Timeouts::new(&raft), Timeouts::LOCAL);
+    for election_timeout_ms in [30, 1_000, 6_000, 10_000] {
+        raft.election_timeout_ms = election_timeout_ms;
+        let timeouts = Timeouts::new(&raft);
+        let round_trips = Duration::from_millis(election_timeout_ms);
+        assert!(timeouts.connect.min(timeouts.keep_alive_timeout) >= round_trips);
+        assert!(timeouts.open >= timeouts.connect + round_trips);
+    }
 }

@@ -3,7 +3,6 @@
 
 use roost_base::failpoints;
 use roost_base::failpoints::Failpoint;
-use roost_base::failure_detector::QUORUM_SILENCE_MAX;
 use roost_base::ids::NodeId;
 use tokio::sync::watch;
 
@@ -28,9 +27,9 @@ impl Replica {
         if self.group.leader_info().borrow().role != Role::Leader {
             return false;
         }
-        // Call `time_since_contact` before `borrow`: both borrow the same watch, and nested borrows
+        // Call `has_recent_contact` before `borrow`: both borrow the same watch, and nested borrows
         // can deadlock.
-        let has_quorum = self.group.time_since_contact() <= QUORUM_SILENCE_MAX;
+        let has_quorum = self.group.has_recent_contact();
         let leader_info = self.group.leader_info();
         let leader_info = leader_info.borrow();
         leader_info.role == Role::Leader

@@ -269,7 +269,8 @@ impl Replicas {
         let request = Request {
             request: Some(request::Request::Status(StatusRequest {})),
         };
-        let status = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
+        let timeout = self.context.config.raft.scale(PROBE_TIMEOUT);
+        let status = self.peers.call(node, Lane::Control, timeout, request);
         // A status request may need the disk, so its failure alone does not prove that the node is
         // down.
         let (status, is_reachable) = tokio::join!(status, self.is_reachable(node));
@@ -303,7 +304,8 @@ impl Replicas {
         let request = Request {
             request: Some(request::Request::HealthProbe(HealthProbe {})),
         };
-        let response = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
+        let timeout = self.context.config.raft.scale(PROBE_TIMEOUT);
+        let response = self.peers.call(node, Lane::Control, timeout, request);
         response.await.is_ok()
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use roost_base::failure_detector::QUORUM_SILENCE_MAX;
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::metrics::Gauge;
@@ -258,9 +257,7 @@ fn status(replica: &Replica, files: Option<FileReport>) -> ReplicaStatus {
 /// so it is reported as a candidate.
 fn reported_role(replica: &Replica, state: &State) -> Role {
     match state.role {
-        Role::Leader if replica.group().time_since_contact() > QUORUM_SILENCE_MAX => {
-            Role::Candidate
-        }
+        Role::Leader if !replica.group().has_recent_contact() => Role::Candidate,
         role => role,
     }
 }

@@ -63,7 +63,8 @@ impl Router {
             shard: shard.0,
             replicas: replicas.collect(),
         });
-        let proposal = self.propose(ShardId::META, command, RECORD_TIMEOUT);
+        let timeout = self.context.config.raft.scale(RECORD_TIMEOUT);
+        let proposal = self.propose(ShardId::META, command, timeout);
         proposal.await.map(drop)
     }
 }

@@ -94,10 +94,8 @@ impl JwksCache {
 
     async fn fetch(&self) -> anyhow::Result<PublicKeys> {
         let json = if self.source.contains("://") {
-            let response = http_client::client(&self.source)?
-                .get(&self.source)
-                .send()
-                .await;
+            let client = http_client::client(&self.source)?;
+            let response = client.send(client.get(&self.source)).await;
             let response = response.and_then(reqwest::Response::error_for_status);
             let response = response.map_err(reqwest::Error::without_url)?;
             let json = http_client::read_body(response, KEY_SET_BYTES_MAX).await?;

@@ -6,6 +6,7 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use reqwest::{ClientBuilder, NoProxy, Proxy};
 
 /// Proxy settings. Does not implement `Debug`, because the URLs may contain a password.
+#[derive(Clone)]
 pub(crate) struct EgressProxy {
     https: Option<String>,
     http: Option<String>,
@@ -69,8 +70,10 @@ mod tests {
 
     /// Requests `url` and returns the request line that `listener` receives.
     async fn request_line(egress: &EgressProxy, url: &str, listener: &TcpListener) -> String {
-        let client = egress.configure(http_client::builder().tls_certs_only([]));
-        let request = client.unwrap().build().unwrap().get(url).send();
+        let egress = egress.clone();
+        let configure = move |builder: ClientBuilder| egress.configure(builder.tls_certs_only([]));
+        let client = http_client::Client::new(configure).unwrap();
+        let request = client.send(client.get(url));
         let received_line = async {
             let (stream, _) = listener.accept().await.unwrap();
             BufReader::new(stream)

@@ -13,9 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
-use object_store::{
-    Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _, parse_url_opts,
-};
+use object_store::{Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _};
 use reqwest::Url;
 use roost_base::config;
 use roost_base::ids::ShardId;
@@ -120,7 +118,7 @@ pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
     let (name, default) = REQUEST_TIMEOUT_OPTION;
     let options = std::iter::once((name.to_owned(), default.to_owned()))
         .chain(std::env::vars_os().filter_map(aws_variable));
-    let (store, prefix) = parse_url_opts(&Url::parse(url)?, options)?;
+    let (store, prefix) = super::bucket_client::open(&Url::parse(url)?, options)?;
     Ok((store.into(), prefix))
 }
 

@@ -8,6 +8,7 @@
 
 mod access;
 mod bucket;
+mod bucket_client;
 mod cleaner;
 mod signed_urls;
 mod tiering;

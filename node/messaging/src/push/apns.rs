@@ -5,14 +5,14 @@
 //! have no collapse id, because each would then replace the previous one on the screen.
 
 use parking_lot::Mutex;
-use reqwest::{Client, StatusCode, header};
+use reqwest::{ClientBuilder, StatusCode, header};
 use roost_base::config::Push;
 use roost_proto::storage::PushKind;
 use serde_json::{Value, json};
 
 use super::jwt::SigningKey;
 use super::{Error, Notification};
-use crate::jobs::http_client::{SetupError, builder};
+use crate::jobs::http_client::{Client, SetupError, client_with};
 
 /// Interval at which the provider token is refreshed. Apple rejects tokens that are older than one
 /// hour or are refreshed more often than every 20 minutes.
@@ -35,12 +35,7 @@ impl Apns {
             return Ok(None);
         }
         let url = settings.apns_url.trim_end_matches('/').to_owned();
-        let client = if url.starts_with("https:") {
-            builder()
-        } else {
-            builder().tls_certs_only([])
-        };
-        let client = client.http2_prior_knowledge().build();
+        let client = client_with(&url, ClientBuilder::http2_prior_knowledge);
         Ok(Some(Self {
             http: client.map_err(|source| SetupError::Tls {
                 setting: "push.apns_url",
@@ -85,8 +80,8 @@ impl Apns {
             .header("apns-priority", priority)
             .header("apns-expiration", expires_at)
             .body(json!({ "aps": aps }).to_string());
-        let response = request.send().await;
-        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
+        let response = self.http.send(request).await;
+        let response = response.map_err(Error::NoResponse)?;
         match response.status() {
             status if status.is_success() => Ok(()),
             StatusCode::GONE => Err(Error::InvalidToken),

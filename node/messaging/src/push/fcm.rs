@@ -1,7 +1,7 @@
 //! Firebase Cloud Messaging, HTTP v1 API. The node authenticates by exchanging a signed JWT for an
 //! access token (RFC 7523, section 2.1).
 
-use reqwest::{Client, StatusCode, header};
+use reqwest::{StatusCode, header};
 use roost_base::config::Push;
 use roost_proto::storage::PushKind;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 
 use super::jwt::SigningKey;
 use super::{Error, Notification, send_request};
-use crate::jobs::http_client::{SetupError, client, read_secret};
+use crate::jobs::http_client::{Client, SetupError, client, read_secret};
 
 const SCOPE: &str = "https://www.googleapis.com/auth/firebase.messaging";
 /// Lifetime of the signed JWT. At most one hour.
@@ -77,8 +77,8 @@ impl Fcm {
         }});
         let request = self.http.post(&self.url).bearer_auth(token);
         let request = request.header(header::CONTENT_TYPE, "application/json");
-        let response = request.body(body.to_string()).send().await;
-        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
+        let response = self.http.send(request.body(body.to_string())).await;
+        let response = response.map_err(Error::NoResponse)?;
         match response.status() {
             status if status.is_success() => Ok(()),
             status => {
@@ -118,7 +118,7 @@ impl Fcm {
             ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
             ("assertion", &self.key.sign("", &claims)),
         ];
-        let response = send_request(self.http.post(&self.token_url).form(&form)).await;
+        let response = send_request(&self.http, self.http.post(&self.token_url).form(&form)).await;
         let response = response.map_err(|error| match error {
             Error::NoResponse(_) => error,
             Error::Rejected { status }
@@ -129,7 +129,7 @@ impl Fcm {
             _ => Error::Authentication("the service account key was rejected"),
         })?;
         let text = response.text().await;
-        let text = text.map_err(|error| Error::NoResponse(error.without_url()))?;
+        let text = text.map_err(Error::NoResponse)?;
         let text: Value = serde_json::from_str(&text).unwrap_or_default();
         let token = text["access_token"].as_str();
         let token = token.ok_or(Error::Authentication(

@@ -23,7 +23,7 @@ use roost_cluster::router::Router;
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{PushKind, PushTarget, SendPush, job};
 
-use crate::jobs::http_client::SetupError;
+use crate::jobs::http_client::{Client, SetupError};
 use crate::jobs::{AttemptOutcome, JobHandler};
 
 /// Delay before a job is retried after its first failure. The job waits in the shard's timers
@@ -257,9 +257,9 @@ impl JobHandler for PushHandler {
 }
 
 /// Sends a request to a push service and maps the response status to a result.
-async fn send_request(request: RequestBuilder) -> Result<Response, Error> {
-    let response = request.send().await;
-    let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
+async fn send_request(http: &Client, request: RequestBuilder) -> Result<Response, Error> {
+    let response = http.send(request).await;
+    let response = response.map_err(Error::NoResponse)?;
     match response.status() {
         status if status.is_success() => Ok(response),
         StatusCode::GONE => Err(Error::InvalidToken),

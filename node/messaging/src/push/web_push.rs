@@ -3,14 +3,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use reqwest::{Client, StatusCode, Url, header};
+use reqwest::{StatusCode, Url, header};
 use roost_base::config::{Push, is_loopback};
 use roost_proto::storage::PushKind;
 use serde_json::json;
 
 use super::jwt::SigningKey;
 use super::{Error, Notification, send_request};
-use crate::jobs::http_client::{SetupError, client};
+use crate::jobs::http_client::{Client, SetupError, client};
 
 /// Lifetime of a signed token. At most 24 hours (RFC 8292, section 2).
 const TOKEN_TTL_SECONDS: u64 = 12 * 60 * 60;
@@ -58,7 +58,7 @@ impl WebPush {
             .header("Urgency", urgency)
             // A newer notification replaces one that has not been delivered yet.
             .header("Topic", "messages");
-        match send_request(request).await {
+        match send_request(&self.http, request).await {
             Err(Error::Rejected { status }) if status == StatusCode::NOT_FOUND => {
                 Err(Error::InvalidToken)
             }

@@ -1,12 +1,11 @@
 //! Push notifications through a webhook, which can be any HTTP server.
 
-use reqwest::Client;
 use roost_base::config::Push;
 use roost_proto::storage::PushKind;
 use serde_json::json;
 
 use super::{Error, Notification, send_request};
-use crate::jobs::http_client::{SetupError, client, read_secret, sign_request};
+use crate::jobs::http_client::{Client, SetupError, client, read_secret, sign_request};
 
 pub(super) struct Webhook {
     http: Client,
@@ -40,6 +39,6 @@ impl Webhook {
         });
         let request = self.http.post(&self.url);
         let request = sign_request(request, &self.secret, notification.now_ms / 1000, &body);
-        send_request(request).await.map(drop)
+        send_request(&self.http, request).await.map(drop)
     }
 }

@@ -3,11 +3,11 @@
 //!
 //! Errors never contain a URL, phone number or message text.
 
-use reqwest::{Client, Response, StatusCode};
+use reqwest::{Response, StatusCode};
 use roost_base::config::{Sms, SmsProvider};
 use serde_json::{Value, json};
 
-use crate::jobs::http_client::{SetupError, client, read_secret, sign_request};
+use crate::jobs::http_client::{Client, SetupError, client, read_secret, sign_request};
 
 const TWILIO_URL: &str = "https://api.twilio.com";
 
@@ -111,8 +111,8 @@ impl Provider {
                 sign_request(request, &self.secret, now_ms / 1000, &body)
             }
         };
-        let response = request.send().await;
-        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
+        let response = self.http.send(request).await;
+        let response = response.map_err(Error::NoResponse)?;
         match response.status() {
             status if status.is_success() => Ok(()),
             status => Err(Error::Rejected {

@@ -8,14 +8,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use hyper::client::conn::http1;
 use hyper::header;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use reqwest::{Body, Request, Response};
+use roost_connector::Connector;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -63,7 +63,13 @@ pub(super) async fn send(
 }
 
 async fn open_tunnel(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
+    let is_plaintext = proxy.uri().scheme_str() == Some("http");
+    ensure!(
+        is_plaintext,
+        "webhooks require an http:// URL in HTTPS_PROXY"
+    );
+    let connector = Connector::new(http_client::CONNECT_TIMEOUT);
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), connector);
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
     }
@@ -142,7 +148,7 @@ mod tests {
                 .https(proxy)
                 .build()
                 .intercept(&url.parse().unwrap());
-            let client = http_client::builder().tls_certs_only([]).build().unwrap();
+            let client = http_client::client("http:").unwrap();
             let request = client.post(url).body("ping").build().unwrap();
             let addresses =
                 ["[2001:db8::1]:8443", "192.0.2.1:8443"].map(|address| address.parse().unwrap());

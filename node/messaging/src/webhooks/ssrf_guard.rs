@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::{Client, Request, Response, Url};
+use reqwest::{Request, Response, Url};
 use roost_base::config::App;
 use rustls::RootCertStore;
 use tokio::sync::OnceCell;
@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::proxy_tunnel;
 use crate::jobs::egress_proxy_config::EgressProxy;
-use crate::jobs::http_client;
+use crate::jobs::http_client::{self, Client};
 use crate::limiter::is_public;
 
 /// Maximum length of a webhook URL, in bytes.
@@ -89,8 +89,7 @@ impl WebhookClients {
             HostScope::Private { .. } => None,
         };
         let Some(proxy) = proxy else {
-            let response = self.client_for(scope)?.execute(request).await;
-            return Ok(response.map_err(reqwest::Error::without_url)?);
+            return Ok(self.client_for(scope)?.execute(request).await?);
         };
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let addresses = resolve_public(host, url.port().unwrap_or(443)).await?;
@@ -107,9 +106,9 @@ impl WebhookClients {
             return Ok(client.clone());
         }
         let client = match scope {
-            HostScope::Public => http_client::builder()
-                .dns_resolver(Arc::new(PublicOnlyResolver))
-                .build(),
+            HostScope::Public => {
+                Client::new(|builder| Ok(builder.dns_resolver(Arc::new(PublicOnlyResolver))))
+            }
             HostScope::Private { is_encrypted: true } => http_client::client("https:"),
             HostScope::Private { .. } => http_client::client("http:"),
         }?;
@@ -132,8 +131,9 @@ impl Resolve for PublicOnlyResolver {
 
 /// Returns the public addresses of `host`. Fails if it has none.
 async fn resolve_public(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let addresses = tokio::net::lookup_host((host, port)).await?;
+    let addresses = http_client::resolve(host, port).await?;
     let public_addresses: Vec<SocketAddr> = addresses
+        .into_iter()
         .filter(|address| is_public(address.ip()))
         .collect();
     if public_addresses.is_empty() {

@@ -73,6 +73,10 @@ pub(crate) async fn serve(
 }
 
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "connects to the server under test"
+)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 

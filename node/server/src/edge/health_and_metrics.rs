@@ -200,6 +200,10 @@ fn probe_response(probe: Result<(), String>) -> (StatusCode, String) {
 }
 
 #[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "connects to the server under test"
+)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 

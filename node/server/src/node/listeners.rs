@@ -10,8 +10,8 @@ use roost_base::config::{Config, Forwarding};
 use roost_cluster::listener::{
     Connection, Listener, ListenerLimits, Proxies, local_connect_address,
 };
-use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
+use roost_cluster::peer::{LinkLimits, Timeouts};
 use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::media::{Bucket, Media};
 use roost_messaging::service_handle::ServiceHandle;
@@ -162,7 +162,8 @@ impl Listeners {
             shutdown.clone(),
         );
         let tls = Arc::clone(&bootstrap.trust.server);
-        tasks.spawn(peers.clone().run(ports.peer, tls));
+        let timeouts = Timeouts::new(&context.config.raft);
+        tasks.spawn(peers.clone().run(ports.peer, tls, timeouts));
 
         let (reporter, health_service) = tonic_health::server::health_reporter();
         report_readiness(&reporter, false).await;

@@ -38,7 +38,7 @@ use roost_cluster::context::{
     Health, JoinRequests, NodeContext, REQUEST_TIMEOUT, system_wall_clock,
 };
 use roost_cluster::peer::grpc::Dialer;
-use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts};
+use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts, Timeouts};
 use roost_cluster::replica::JobReceivers;
 use roost_cluster::syncer::Syncer;
 use roost_messaging::jobs::Worker;
@@ -373,6 +373,7 @@ fn open_links(bootstrap: &Arc<Bootstrap>, cluster_id: String) -> Links {
         Arc::clone(&bootstrap.trust.client),
         Arc::new(move |node| addresses.addresses_of(node)),
         Arc::clone(&context.sync_counts),
+        Timeouts::new(&context.config.raft),
     );
     Links::new(
         context.node_id,

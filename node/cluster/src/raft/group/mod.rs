@@ -463,6 +463,13 @@ impl RaftGroup {
         }
     }
 
+    /// Whether [`RaftGroup::time_since_contact`] is short enough for a leader to keep serving.
+    #[must_use]
+    pub fn has_recent_contact(&self) -> bool {
+        let silence_max = roost_base::failure_detector::QUORUM_SILENCE_MAX;
+        self.time_since_contact() <= silence_max.max(self.timing.election_min)
+    }
+
     /// Returns the time since the given replica last responded or, if it never has, since this
     /// replica was opened.
     #[must_use]

@@ -168,7 +168,11 @@ impl<'r> Scanner<'r> {
             .map(|file| (file.id.to_string(), file.owner.clone()))
             .unzip();
         let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia { ids, owners });
-        match self.router.request(shard, request, LEADER_TIMEOUT).await {
+        match self
+            .router
+            .request(shard, request, self.leader_timeout())
+            .await
+        {
             Ok(shard_response::Response::MediaLookupResponse(response)) => {
                 let required_ids = BTreeSet::from_iter(response.ids);
                 files.retain(|file| required_ids.contains(&file.id.to_string()));
@@ -216,9 +220,13 @@ impl<'r> Scanner<'r> {
         }
     }
 
+    fn leader_timeout(&self) -> Duration {
+        self.router.context.config.raft.scale(LEADER_TIMEOUT)
+    }
+
     /// Whether the meta shard confirms that the cluster has no nodes beyond those in `placement`.
     async fn has_all_nodes(&self, placement: &Placement) -> bool {
-        let latest = self.router.refresh_placement(LEADER_TIMEOUT).await;
+        let latest = self.router.refresh_placement(self.leader_timeout()).await;
         latest.is_ok_and(|it| {
             it.nodes()
                 .keys()
@@ -238,7 +246,7 @@ impl<'r> Scanner<'r> {
                     id: file.id.to_string(),
                     step: Some(change_media::Step::SetLost(is_lost)),
                 });
-                self.router.propose(shard, command, LEADER_TIMEOUT)
+                self.router.propose(shard, command, self.leader_timeout())
             });
         // The next scan repeats any proposal that fails.
         let count = join_all(proposals).await.len();

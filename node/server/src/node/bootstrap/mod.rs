@@ -37,9 +37,9 @@ use roost_base::auth::{AdminToken, SECRET_BYTES};
 use roost_base::ids::{NodeId, ReplicaId};
 use roost_base::versions::PEER_WIRE_VERSION;
 use roost_cluster::context::{NodeContext, Placement};
-use roost_cluster::peer::grpc;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_cluster::peer::server::AdmissionPolicy;
+use roost_cluster::peer::{Timeouts, grpc};
 use roost_cluster::rocks::disk_step_hooks;
 use roost_cluster::tls::peer_mtls::ClusterTls;
 use roost_proto::peer::{Introduction, RestoreRequest, RestoreResponse};
@@ -55,8 +55,6 @@ use super::{admin_secret_files, identity, replica_records};
 
 /// Interval between rounds of introductions.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for the response from one address.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that empty bootstrap nodes listen for an existing cluster before creating one. The nodes of
 /// an existing cluster make contact within a few seconds; see [`peer_address_tracking`]. Skipped on
 /// loopback, where `roost dev` runs all nodes.
@@ -239,9 +237,7 @@ impl Bootstrap {
             let newer_peer = self.newer_peer.lock().clone();
             let peer_addresses: BTreeSet<String> =
                 self.initial_nodes().into_iter().chain(newer_peer).collect();
-            let responses = self
-                .send_introductions(peer_addresses, RESPONSE_TIMEOUT)
-                .await;
+            let responses = self.send_introductions(peer_addresses).await;
             let local = self.introduction();
             let decision = match decision::decide(&local, responses)? {
                 Decision::Join(info)
@@ -313,7 +309,9 @@ impl Bootstrap {
             ));
         }
         let is_local = self.context.config.listen.peer.ip().is_loopback();
-        (!is_local && elapsed < DISCOVERY_WINDOW)
+        // Introductions take longer on a slow network.
+        let window = DISCOVERY_WINDOW.max(self.context.config.raft.scale(DISCOVERY_WINDOW / 2));
+        (!is_local && elapsed < window)
             .then(|| "listening for an existing cluster before creating a new one".to_owned())
     }
 
@@ -342,15 +340,16 @@ impl Bootstrap {
         addresses
     }
 
-    /// Introduces this node at each address, waiting up to `timeout` for each response.
+    /// Introduces this node at each address. One that does not respond delays the result until
+    /// its timeout.
     async fn send_introductions(
         &self,
         addresses: impl IntoIterator<Item = String>,
-        timeout: Duration,
     ) -> Vec<(String, Result<Introduction, ConnectError>)> {
+        let timeouts = Timeouts::new(&self.context.config.raft);
         let requests = addresses.into_iter().map(|address| async move {
             let tls = &self.trust.client;
-            let response = grpc::introduce(tls, &address, timeout, self.introduction()).await;
+            let response = grpc::introduce(tls, &address, timeouts, self.introduction()).await;
             (address, response)
         });
         futures::future::join_all(requests).await

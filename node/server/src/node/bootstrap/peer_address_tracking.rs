@@ -33,9 +33,6 @@ use tokio::sync::watch;
 
 use super::{Bootstrap, decision};
 
-/// Timeout for a response, which takes four round trips with TLS. A node that accepts connections
-/// but does not respond delays startup by the full timeout; a dead host causes a shorter delay.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between introductions to unresponsive nodes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Average number of nodes that probe a vacant bootstrap address per round. In a large cluster, the
@@ -67,7 +64,7 @@ impl Bootstrap {
     }
 
     pub(super) async fn announce_to(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
-        let responses = self.send_introductions(addresses, RESPONSE_TIMEOUT).await;
+        let responses = self.send_introductions(addresses).await;
         for (address, response) in &responses {
             match response {
                 Ok(response) => self.warn_if_foreign(address, Some(&response.cluster_id)),

@@ -2,8 +2,8 @@
 
 use roost_base::config::Config;
 use roost_cluster::listener::{Listener, ListenerLimits};
-use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
+use roost_cluster::peer::{LinkLimits, Timeouts};
 use roost_proto::storage::Member;
 use tempfile::TempDir;
 
@@ -39,7 +39,11 @@ impl Node {
             LinkLimits::default(),
             bootstrap.context.shutdown.clone(),
         );
-        tokio::spawn(server.run(listener, Arc::clone(&bootstrap.trust.server)));
+        tokio::spawn(server.run(
+            listener,
+            Arc::clone(&bootstrap.trust.server),
+            Timeouts::LOCAL,
+        ));
         Self {
             bootstrap,
             address: config.listen.peer.to_string(),
