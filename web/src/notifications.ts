@@ -135,12 +135,13 @@ export async function closeNotifications(chat?: string): Promise<void> {
   for (const notification of await list(registration, chat)) notification.close()
 }
 
+const CONFIG_TIMEOUT_MS = 15_000
+
 /** Subscribes to Web Push, if the server supports it. */
 async function subscribe(roost: Roost): Promise<void> {
   const registration = await getPushRegistration()
-  const { push_key: applicationServerKey } = (await (await fetch('chat.json')).json()) as {
-    push_key?: string
-  }
+  const response = await fetch('chat.json', { signal: AbortSignal.timeout(CONFIG_TIMEOUT_MS) })
+  const { push_key: applicationServerKey } = (await response.json()) as { push_key?: string }
   if (!registration || !applicationServerKey) return
   const subscription = await registration.pushManager.subscribe({
     userVisibleOnly: true,

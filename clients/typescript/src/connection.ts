@@ -34,14 +34,15 @@ import {
 } from './gen/roost/v1/messaging_pb.js'
 import { LeadershipLostError, type TabMessage } from './tab_leader.js'
 
-/** Maximum time to wait for the server's welcome frame. */
-const HANDSHAKE_TIMEOUT_MS = 10_000
 const PROFILE_TOPIC = 'roost:profile'
 
 export interface ConnectionOptions {
   /** The local store. Writes fail if another tab has become the leader. */
   store: Pick<Store, 'read' | 'write'>
   login: SessionParams & Account
+  /** Maximum time to wait for the server's welcome frame, including the name lookup. */
+  handshakeTimeoutMs: number
+  onHandshakeTimeout: () => void
   /** Delivers a message to this tab and all others. */
   broadcast: (message: TabMessage) => void
   onOpened: (welcome: Welcome) => void
@@ -81,7 +82,10 @@ export class Connection {
     this.#socket = socket
     this.#session = new Session(options.login, randomProducerId, Date.now())
     this.closed = new Promise((resolve) => (this.#resolveClosed = resolve))
-    this.#timer = setTimeout(() => this.close(), HANDSHAKE_TIMEOUT_MS)
+    this.#timer = setTimeout(() => {
+      options.onHandshakeTimeout()
+      this.close()
+    }, options.handshakeTimeoutMs)
     socket.binaryType = 'arraybuffer'
     socket.onopen = () => this.#runEffects([this.#session.hello()])
     socket.onclose = socket.onerror = () => this.close()

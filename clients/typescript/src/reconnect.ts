@@ -37,7 +37,11 @@ const BACKOFF_MS = { first: 500, max: 30_000 }
  * opened.
  */
 const PROBE_AFTER_FAILURES = 4
-const PROBE_TIMEOUT_MS = 5_000
+/**
+ * Timeout for a probe or a handshake. It doubles each time that a handshake times out, because the
+ * runtime may repeat a slow name lookup for every attempt.
+ */
+const CONNECT_TIMEOUT_MS = { first: 10_000, max: 30_000 }
 /** Time between checks for stalled history transfers. */
 const STALL_CHECK_INTERVAL_MS = 60_000
 
@@ -45,12 +49,12 @@ const STALL_CHECK_INTERVAL_MS = 60_000
  * Probes a node over HTTP. After repeated WebSocket failures, Firefox delays new WebSockets to the
  * host by up to a minute (RFC 6455, section 7.2.3), but does not delay HTTP requests.
  */
-async function isReachable(node: string): Promise<boolean> {
+async function isReachable(node: string, timeoutMs: number): Promise<boolean> {
   const request = {
     method: 'HEAD',
     mode: 'no-cors',
     cache: 'no-store',
-    signal: AbortSignal.timeout(PROBE_TIMEOUT_MS),
+    signal: AbortSignal.timeout(timeoutMs),
   } as const
   return fetch(`${node}/.well-known/host-meta`, request).then(
     ({ status }) => status < 500,
@@ -100,6 +104,7 @@ export class Reconnector {
   /** Epoch of this client's first session. The server uses it to determine the newer client. */
   #epoch?: Epoch
   #failures = 0
+  #connectTimeoutMs = CONNECT_TIMEOUT_MS.first
   #endBackoff?: () => void
   #isPresent = false
 
@@ -213,8 +218,9 @@ export class Reconnector {
   async #connect(): Promise<Goodbye | undefined> {
     const { account, store, broadcast, stopSignal, connect } = this.#options
     if (!this.#hasClaimedLeadership) await this.#claimLeadership()
+    const timeoutMs = this.#connectTimeoutMs
     const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
-    if (mustProbe && !(await isReachable(this.#nodes[0] ?? ''))) return undefined
+    if (mustProbe && !(await isReachable(this.#nodes[0] ?? '', timeoutMs))) return undefined
     const cursor = await store.read((tx) => getMetadata(tx, 'cursor'))
     const seqsBeforeGaps = await store.read((tx) => getMetadata(tx, 'seqsBeforeGaps'))
     if (stopSignal.aborted) return undefined
@@ -224,7 +230,14 @@ export class Reconnector {
         store: this.#fencedStore,
         login: { ...account, cursor, seqsBeforeGaps, epoch: this.#epoch },
         broadcast,
-        onOpened: (welcome) => this.#handleOpened(welcome),
+        handshakeTimeoutMs: timeoutMs,
+        onHandshakeTimeout: () => {
+          this.#connectTimeoutMs = Math.min(2 * timeoutMs, CONNECT_TIMEOUT_MS.max)
+        },
+        onOpened: (welcome) => {
+          this.#connectTimeoutMs = CONNECT_TIMEOUT_MS.first
+          this.#handleOpened(welcome)
+        },
         onTransfersChanged: () => {
           void this.#transfers.schedule()
           this.scheduleHistory()

@@ -588,3 +588,20 @@ test('sending keeps the draft unless the caller clears it', async (test, server)
   await roost.send(BOB, 'half a sentence', { clearDraft: true })
   assert.equal((await roost.getChat(BOB)).draft, undefined)
 })
+
+test('a handshake that timed out gets more time on the next attempt', async (test, server) => {
+  const store = await signedUpStore()
+  test.mock.timers.enable({ apis: ['setTimeout'] })
+  await server.open(test, store)
+  await server.sockets.next()
+  test.mock.timers.tick(10_000)
+  while (server.sockets.items.length === 0) {
+    test.mock.timers.tick(10)
+    await new Promise(setImmediate)
+  }
+  const close = test.mock.method(await server.sockets.next(), 'close')
+  test.mock.timers.tick(15_000)
+  assert.equal(close.mock.callCount(), 0)
+  test.mock.timers.tick(5_000)
+  assert.equal(close.mock.callCount(), 1)
+})
