@@ -28,6 +28,7 @@ macro_rules! scenarios {
 
 scenarios! {
     accounts = "accounts",
+    connections = "connections",
     corruption = "corruption",
     five_nodes = "kill-minority",
     floods = "connection-flood+group-flood",

@@ -8,6 +8,7 @@
 //! as a whole. Connections are reset with `ss -K`, which sends a TCP reset to the peer.
 
 pub mod link_quality_probe;
+mod name_server;
 mod namespace;
 mod nfqueue;
 mod packet_corruption;
@@ -22,8 +23,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 pub use link_quality_probe::{PACKET_BYTES_MIN, ProbeResult};
+pub use name_server::{DnsFault, NameServer};
 use namespace::{address, command, command_prefix, run_with_input};
 use nfqueue::{CopyMode, Worker};
 pub use packet_delay::Delay;
@@ -46,6 +48,7 @@ pub struct Hosts {
     workers: BTreeMap<u16, Worker>,
     throttled_hosts: BTreeSet<u16>,
     sockets: Vec<UdpSocket>,
+    name_server: Option<NameServer>,
 }
 
 /// Faults applied to a host's incoming packets.
@@ -53,6 +56,8 @@ pub struct Hosts {
 struct IngressFaults {
     /// Hosts whose packets are dropped.
     blocked_from: BTreeSet<u16>,
+    /// Source and destination of the TCP connections whose packets are dropped.
+    silenced: BTreeSet<(SocketAddr, SocketAddr)>,
     /// Packet loss, in percent.
     loss_percent: u8,
 }
@@ -73,7 +78,23 @@ impl Hosts {
             workers: BTreeMap::new(),
             throttled_hosts: BTreeSet::new(),
             sockets,
+            name_server: None,
         })
+    }
+
+    /// Starts a name server, and makes all hosts use it.
+    ///
+    /// # Errors
+    /// Fails if `/etc/resolv.conf` cannot be replaced inside the sandbox.
+    pub async fn start_name_server(&mut self) -> Result<()> {
+        self.name_server = Some(NameServer::start().await?);
+        Ok(())
+    }
+
+    /// Returns the name server, if it has been started.
+    #[must_use]
+    pub fn name_server(&self) -> Option<&NameServer> {
+        self.name_server.as_ref()
     }
 
     /// Configures a cluster to run its nodes on these hosts.
@@ -260,6 +281,35 @@ impl Hosts {
         Ok(output.lines().filter(|line| line.contains("ESTAB")).count())
     }
 
+    /// Returns the local and remote address of each established connection from or to `host`.
+    ///
+    /// # Errors
+    /// Fails if `ss` fails.
+    pub async fn connections(&self, host: u16) -> Result<Vec<(SocketAddr, SocketAddr)>> {
+        let list = format!("ss -H -t -n state established dst {}", namespace::NETWORK);
+        let parse = |line: &str| {
+            let mut addresses = line.split_whitespace().filter_map(|it| it.parse().ok());
+            let addresses = addresses.next().zip(addresses.next());
+            addresses.with_context(|| format!("unexpected output from ss: {line}"))
+        };
+        run(host, &list).await?.lines().map(parse).collect()
+    }
+
+    /// Drops all packets of the established connections of `host`, in both directions.
+    ///
+    /// # Errors
+    /// Fails if `ss` or `nft` fails.
+    pub async fn silence_connections(&mut self, host: u16) -> Result<()> {
+        let connections = self.connections(host).await?;
+        let both_directions = connections.iter().flat_map(|&(a, b)| [(a, b), (b, a)]);
+        for host in 0..=self.nodes {
+            let faults = self.ingress_faults.entry(host).or_default();
+            faults.silenced.extend(both_directions.clone());
+            self.apply_rules(host).await?;
+        }
+        Ok(())
+    }
+
     /// Sends probe packets of `bytes` bytes each from one host to another. Returns the packets that
     /// arrive within `timeout` of the last one being sent.
     ///
@@ -291,6 +341,15 @@ fn format_rules(faults: &IngressFaults) -> String {
     for from in &faults.blocked_from {
         let _ = writeln!(text, "ip saddr {} counter drop", address(*from));
     }
+    for (from, to) in &faults.silenced {
+        let source = format!("ip saddr {} tcp sport {}", from.ip(), from.port());
+        let _ = writeln!(
+            text,
+            "{source} ip daddr {} tcp dport {} drop",
+            to.ip(),
+            to.port()
+        );
+    }
     if faults.loss_percent > 0 {
         let _ = writeln!(
             text,
@@ -311,6 +370,7 @@ mod tests {
         let text = format_rules(&IngressFaults {
             blocked_from,
             loss_percent: 7,
+            ..IngressFaults::default()
         });
         assert!(text.contains("ip saddr 10.77.0.2 counter drop"), "{text}");
         assert!(text.contains("ip saddr 10.77.0.254 counter drop"), "{text}");

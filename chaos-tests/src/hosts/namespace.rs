@@ -120,7 +120,7 @@ pub(super) fn command(host: u16, args: &[&str]) -> Command {
     command
 }
 
-async fn sh(script: &str) -> Result<String> {
+pub(super) async fn sh(script: &str) -> Result<String> {
     run_with_input(Command::new("sh").args(["-c", script]), "").await
 }
 

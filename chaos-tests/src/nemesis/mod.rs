@@ -9,6 +9,7 @@ pub mod bootstrap_kills;
 pub mod clock_skew;
 pub mod combined;
 pub mod connection_flood;
+pub mod connections;
 pub mod disk;
 pub mod disk_corruption;
 pub mod disk_stall;

@@ -5,15 +5,16 @@ use std::time::Duration;
 use super::combinable_faults::COMBINABLE_FAULTS;
 use super::fault_requirements::{
     BASIC, CLOCKS, COMBINED, DISKS, FAST_COMPACTION, FIVE_NODES, FOUR_NODES_WITH_CLOCKS,
-    LOW_FILE_LIMIT, MEMBERSHIP, ROOT, Requirements, SLOW_SYNCS, WAN,
+    LOW_FILE_LIMIT, MEMBERSHIP, NAMES, ROOT, Requirements, SLOW_SYNCS, WAN,
 };
-use crate::hosts::{CorruptionKind, Delay};
+use crate::hosts::{CorruptionKind, Delay, DnsFault};
 use crate::nemesis::Fault;
 use crate::nemesis::backup::BackupRestore;
 use crate::nemesis::bootstrap_kills::BootstrapRace;
 use crate::nemesis::clock_skew::{ClockDrift, ClockJump};
 use crate::nemesis::combined::ConcurrentFaults;
 use crate::nemesis::connection_flood::ConnectionFlood;
+use crate::nemesis::connections::{BrokenDns, SilentConnections};
 use crate::nemesis::disk::{DiskFull, PowerLoss, ReadOnlyDisk};
 use crate::nemesis::disk_corruption::{DiskCorruption, FileFault, TargetFiles};
 use crate::nemesis::disk_stall::{DiskStall, StallMode};
@@ -53,6 +54,9 @@ impl FaultSpec {
             "bootstrap-race" => return "no second cluster is created",
             "backup-restore" => {
                 return "C8, and every message queued at the backup snapshot is restored";
+            }
+            "dns-slow" | "dns-failing" | "silent-connections" => {
+                return "C11, C8: connections are replaced, clients are served";
             }
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
@@ -164,6 +168,24 @@ pub const FAULTS: &[FaultSpec] = &[
         description: "all connections of a node are reset repeatedly",
         requirements: BASIC,
         constructor: || Box::<ConnectionResets>::default(),
+    },
+    FaultSpec {
+        name: "dns-slow",
+        description: "every name lookup takes 4 s, and all connections are reset",
+        requirements: NAMES,
+        constructor: || Box::new(BrokenDns(DnsFault::Slow)),
+    },
+    FaultSpec {
+        name: "dns-failing",
+        description: "every name lookup fails, and all connections are reset",
+        requirements: NAMES,
+        constructor: || Box::new(BrokenDns(DnsFault::Failing)),
+    },
+    FaultSpec {
+        name: "silent-connections",
+        description: "a leader's established connections lose all packets; new connections work",
+        requirements: BASIC,
+        constructor: || Box::<SilentConnections>::default(),
     },
     FaultSpec {
         name: "connection-flood",

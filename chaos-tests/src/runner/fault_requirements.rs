@@ -17,6 +17,8 @@ pub struct Requirements {
     pub fast_compaction: bool,
     /// A separate wall clock for each node.
     pub clocks: bool,
+    /// A name server, through which the nodes find each other.
+    pub names: bool,
     /// A low open file limit for the nodes.
     pub low_file_limit: bool,
     /// Syncs that can be delayed.
@@ -37,6 +39,7 @@ impl Requirements {
             disks: self.disks || other.disks,
             fast_compaction: self.fast_compaction || other.fast_compaction,
             clocks: self.clocks || other.clocks,
+            names: self.names || other.names,
             low_file_limit: self.low_file_limit || other.low_file_limit,
             slow_syncs: self.slow_syncs || other.slow_syncs,
             membership: self.membership || other.membership,
@@ -52,6 +55,7 @@ pub(super) const BASIC: Requirements = Requirements {
     disks: false,
     fast_compaction: false,
     clocks: false,
+    names: false,
     low_file_limit: false,
     slow_syncs: false,
     membership: false,
@@ -81,6 +85,10 @@ pub(super) const DISKS: Requirements = Requirements {
 };
 pub(super) const CLOCKS: Requirements = Requirements {
     clocks: true,
+    ..BASIC
+};
+pub(super) const NAMES: Requirements = Requirements {
+    names: true,
     ..BASIC
 };
 pub(super) const LOW_FILE_LIMIT: Requirements = Requirements {

@@ -107,7 +107,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         requirements.nodes
     );
     let panics = record_panics();
-    let hosts = Hosts::create(nodes).await?;
+    let mut hosts = Hosts::create(nodes).await?;
     let setup = Setup::nodes(nodes).shards(SHARDS).tls();
     let setup = setup.toml(settings(&options.scenario));
     let replicas = if nodes < 5 || requirements.membership {
@@ -141,6 +141,10 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     }
     if requirements.clocks {
         (1..=nodes).try_for_each(|node| nemesis::clock_skew::prepare(&mut cluster, node))?;
+    }
+    if requirements.names {
+        hosts.start_name_server().await?;
+        nemesis::connections::use_names(&mut cluster, bootstrap_nodes);
     }
     if requirements.low_file_limit {
         (1..=nodes).for_each(|node| nemesis::connection_flood::prepare(&mut cluster, node));

@@ -59,6 +59,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
         &[
             "processes",
             "partitions",
+            "connections",
             "connection-flood",
             "group-flood",
             "links",
@@ -125,6 +126,11 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "flapping",
             "resets",
         ],
+    ),
+    (
+        "connections",
+        "slow and failing name lookups, and connections that fall silent",
+        &["dns-failing", "dns-slow", "silent-connections"],
     ),
     (
         "links",
@@ -274,7 +280,7 @@ mod tests {
                 rootless.faults_requiring_root().len(),
             )
         });
-        assert_eq!(rootless, Some((35, 0)));
+        assert_eq!(rootless, Some((38, 0)));
         assert!(parse("no-such-thing").is_none());
         let combined_scenario = parse("links+kill-one*2");
         assert_eq!(
