@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use roost_base::failure_detector::{Probation, QUORUM_SILENCE_MAX};
+use roost_base::failure_detector::Probation;
 use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics;
 use roost_proto::peer::{CheckExchange, Request, request, response};
@@ -223,7 +223,7 @@ fn pending_entry(leader: &Replica) -> Option<PendingEntry> {
 
 async fn resign(leader: &Replica, reason: &'static str) {
     // A leader that has no majority, or has already resigned, is silent anyway.
-    if leader.group().time_since_contact() <= QUORUM_SILENCE_MAX {
+    if leader.group().has_recent_contact() {
         tracing::warn!(shard = %leader.shard(), reason, "resigning as the leader");
         metrics::RESIGNATIONS.of(reason).increment(1);
     }

@@ -26,9 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::callee::Callee;
-use super::{
-    CONNECT_TIMEOUT, Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service,
-};
+use super::{Dial, DialError, FrameQueue, Lane, LinkId, LinkLimits, Links, Service, Timeouts};
 
 /// Size of the largest frame that passes [`Degradation::DropsLargePackets`].
 const SMALL_FRAME_BYTES_MAX: usize = 1_400;
@@ -316,7 +314,7 @@ impl MemoryDialer {
         // Simulate one round trip for the handshake.
         tokio::time::sleep(network.random_delay() + network.random_delay()).await;
         if network.is_blocked(self.local_node, node) || network.is_blocked(node, self.local_node) {
-            tokio::time::sleep(CONNECT_TIMEOUT).await;
+            tokio::time::sleep(Timeouts::LOCAL.connect).await;
             return Err(no_connection(node, "network partitioned"));
         }
         let paths = [(self.local_node, node), (node, self.local_node)];

@@ -41,9 +41,6 @@ use tokio::time::Instant;
 
 use super::{Bootstrap, decision};
 
-/// Timeout for a response, which takes four round trips with TLS. A node that accepts connections
-/// but does not respond delays startup by the full timeout; a dead host causes a shorter delay.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between introductions to unresponsive nodes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which peers must report another process of this node before this one exits: 5 s, or 25
@@ -105,7 +102,7 @@ impl Bootstrap {
     }
 
     pub(super) async fn announce_to(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
-        let responses = self.send_introductions(addresses, RESPONSE_TIMEOUT).await;
+        let responses = self.send_introductions(addresses).await;
         for (address, response) in &responses {
             match response {
                 Ok(response) => self.warn_if_foreign(address, Some(&response.cluster_id)),
