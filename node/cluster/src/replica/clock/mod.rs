@@ -8,7 +8,7 @@
 //! and have been corrected.
 //!
 //! Shard time equals agreed time, except that it never goes backward. While shard time is ahead, it
-//! runs at half speed until the two agree.
+//! runs slightly slower until the two agree, so that expiry is never much later than promised.
 
 mod peer_health;
 
@@ -27,6 +27,10 @@ use crate::context::WallClock;
 /// Largest difference between agreed time and the leader's wall clock that is accepted without
 /// confirmation, in milliseconds.
 pub const UNCONFIRMED_STEP_MS: u64 = 5_000;
+
+/// Milliseconds of agreed time in which shard time loses one millisecond of its lead. A time to
+/// live then lasts at most a sixteenth longer, however far ahead the clocks were.
+const SLEW_MS: u64 = 17;
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -54,9 +58,9 @@ impl Time {
 struct ClockState {
     agreed_ms: u64,
     read_at: Instant,
-    /// Amount by which shard time was ahead of agreed time, in half milliseconds. Decreases by one
-    /// for each millisecond that agreed time advances.
-    ahead_half_ms: u64,
+    /// Amount by which shard time was ahead of agreed time, times [`SLEW_MS`]. Decreases by one for
+    /// each millisecond that agreed time advances.
+    slew_left_ms: u64,
 }
 
 impl ClockState {
@@ -76,13 +80,15 @@ impl ClockState {
             } else {
                 now
             },
-            ahead_half_ms: (self.ahead_half_ms + 2 * backward_ms)
-                .saturating_sub(elapsed_ms + jumped_ms),
+            slew_left_ms: (self.slew_left_ms)
+                .saturating_add(backward_ms.saturating_mul(SLEW_MS))
+                .saturating_sub(elapsed_ms)
+                .saturating_sub(jumped_ms.saturating_mul(SLEW_MS - 1)),
         }
     }
 
     fn time(self) -> Time {
-        let ahead_ms = self.ahead_half_ms.div_ceil(2);
+        let ahead_ms = self.slew_left_ms.div_ceil(SLEW_MS);
         Time {
             shard_ms: self.agreed_ms + ahead_ms,
             ahead_ms,
@@ -120,7 +126,7 @@ impl ShardClock {
         *self.last_reading.lock() = Some(ClockState {
             agreed_ms: stored_time.shard_ms.saturating_sub(stored_time.ahead_ms),
             read_at: Instant::now(),
-            ahead_half_ms: 2 * stored_time.ahead_ms,
+            slew_left_ms: stored_time.ahead_ms.saturating_mul(SLEW_MS),
         });
         self.settled.store(false, Ordering::Relaxed);
     }
@@ -150,7 +156,7 @@ impl ShardClock {
         let previous = last.unwrap_or(ClockState {
             agreed_ms: 0,
             read_at,
-            ahead_half_ms: 0,
+            slew_left_ms: 0,
         });
         let monotonic_ms = previous.agreed_ms + millis(read_at.duration_since(previous.read_at));
         let follows_wall_clock = wall_ms.abs_diff(monotonic_ms) <= UNCONFIRMED_STEP_MS
@@ -239,7 +245,7 @@ mod tests {
 
     /// Regression: after all clocks were briefly an hour ahead, every later message had a timestamp
     /// an hour in the future. The test moves the clocks forward an hour and back, then reads the
-    /// time repeatedly for two hours.
+    /// time repeatedly until shard time has lost its lead.
     #[tokio::test(start_paused = true)]
     async fn client_time_recovers_immediately_after_clocks_were_ahead() {
         const HOUR_MS: u64 = 3_600_000;
@@ -280,7 +286,26 @@ mod tests {
             assert_eq!(now.shard_ms - now.ahead_ms, NOW_MS + elapsed_ms);
             previous = now;
         }
-        assert!((2 * HOUR_MS).abs_diff(elapsed_ms) < 120_000, "{elapsed_ms}");
+        assert!(
+            (SLEW_MS * HOUR_MS).abs_diff(elapsed_ms) < 120_000,
+            "{elapsed_ms}"
+        );
+    }
+
+    /// Regression: after the clocks had been years ahead, messages and files were kept for twice
+    /// their time to live.
+    #[tokio::test(start_paused = true)]
+    async fn expiry_stays_on_time_after_clocks_were_far_ahead() {
+        const TTL_MS: u64 = 30 * 24 * 3_600_000;
+        let wall = Arc::new(AtomicU64::new(NOW_MS));
+        let clock = clock(&wall, &Arc::new(AtomicBool::new(true)));
+        clock.begin_term(time_at(NOW_MS + 100 * TTL_MS));
+        let expires_ms = clock.now_ms() + TTL_MS;
+        for (step_ms, is_expired) in [(TTL_MS, false), (TTL_MS / 16, true)] {
+            tokio::time::advance(Duration::from_millis(step_ms)).await;
+            wall.fetch_add(step_ms, Ordering::Relaxed);
+            assert_eq!(clock.now_ms() >= expires_ms, is_expired);
+        }
     }
 
     /// A host without a hardware clock starts with its clock in the past until it reaches a time
