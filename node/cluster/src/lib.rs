@@ -4,7 +4,8 @@
 //! From the bottom up: [`rocks`] and [`syncer`] store rows, [`blobs`] stores files, and [`peer`]
 //! connects the nodes using [`listener`] and [`tls`]. [`raft`] replicates a shard's log,
 //! [`replica`] serves the shard on this node, and [`router`] finds the leader of any shard.
-//! [`controller`] runs the cluster's background work. All of them share a [`context`].
+//! [`controller`] runs the cluster's background work. All of them share a [`context`], and
+//! reserve [`space`] for their copies.
 
 pub mod blobs;
 pub mod context;
@@ -15,6 +16,7 @@ pub mod raft;
 pub mod replica;
 pub mod rocks;
 pub mod router;
+pub mod space;
 pub mod syncer;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

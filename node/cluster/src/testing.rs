@@ -361,6 +361,7 @@ fn context(shards: u32) -> Arc<NodeContext> {
         sync_counts: Arc::new(SyncCounts::new(1, 1, Arc::clone(&store)).unwrap()),
         blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
         store,
+        space: Arc::default(),
         wall_clock: Arc::new(|| NOON_MS),
         health: Health::default(),
         join_requests: JoinRequests::default(),

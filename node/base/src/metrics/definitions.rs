@@ -281,13 +281,18 @@ metrics! {
     Counter CORRUPT_FILES = "roost_media_corrupt_files_total", Count;
         "Copies of user files that were found to be corrupt. The node fetches them again."
     Counter TIERING_FAILURES = "roost_media_tiering_failures_total", Count;
-        "Failed attempts to move files to media.bucket. The files stay on the nodes' disks until \
-         an attempt succeeds."
+        "Failed attempts to move files to media.bucket, or to delete them there. The files stay \
+         where they are until an attempt succeeds."
     Gauge DISK_FREE_BYTES = "roost_storage_disk_free_bytes", Bytes;
         "Free bytes on the file system of the data directory."
     Gauge DISK_FREE_RATIO = "roost_storage_disk_free_ratio", Count;
         "Free fraction of the file system's bytes or inodes, whichever is smaller. Sends are \
          rejected below storage.disk_reserve_percent."
+    Gauge RESERVED_BYTES = "roost_storage_reserved_bytes", Bytes;
+        "Disk space that running splits, snapshots, recoveries and file repairs have reserved."
+    Gauge WAITING_COPIES = "roost_storage_waiting_copies", Count;
+        "Splits, snapshots, recoveries and file repairs that wait for disk space. The node's log \
+         and roost status give the reason."
     Gauge BLOCK_CACHE_BYTES = "roost_storage_block_cache_bytes", Bytes;
         "Size of the block cache for table files, bounded by the part of storage.memory_bytes \
          that the log cache and the write buffer do not use."

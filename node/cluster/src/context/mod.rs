@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blobs::Blobs;
 use crate::peer::SyncCounts;
+use crate::space::Budget;
 use crate::syncer::Syncer;
 
 /// A function that returns this node's wall-clock time in milliseconds since the Unix epoch. Tests
@@ -69,6 +70,8 @@ pub struct NodeContext {
     pub syncer: Arc<Syncer>,
     /// Storage for user files.
     pub blobs: Arc<Blobs>,
+    /// The disk space for the node's own work.
+    pub space: Arc<Budget>,
     /// The sync counts of all nodes' stores.
     pub sync_counts: Arc<SyncCounts>,
     /// The wall clock.
@@ -191,8 +194,14 @@ impl NodeContext {
         let plaintext_warning = plaintext_warning.map(|address| {
             format!("listen.client ({address}) is not encrypted; set tls.certificate")
         });
-        let warnings = plaintext_warning.into_iter().chain(self.health.warnings());
+        let waiting = self.space.waiting();
+        let space_warning = waiting.first().map(|first| match waiting.len() {
+            1 => first.to_string(),
+            count => format!("{first} ({count} copies are waiting)"),
+        });
+        let warnings = plaintext_warning.into_iter().chain(space_warning);
         warnings
+            .chain(self.health.warnings())
             .map(|warning| format!("{}: {warning}", self.config.name))
             .collect()
     }

@@ -29,7 +29,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards that a node copies for splits that have not happened yet. Each needs
-/// the space for a second copy of the shard.
+/// the space for a second copy of the shard, so a node with little [space](crate::space) has fewer.
 const COPIES_PER_NODE_MAX: usize = 4;
 
 /// Prepares and runs the splits of the shards that this node leads. Never returns.

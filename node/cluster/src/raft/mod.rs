@@ -44,7 +44,7 @@ mod types;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{EffectSink, View, discard_interrupted_splits};
+pub use apply::{EffectSink, SplitStep, View, discard_interrupted_splits};
 pub use election::CampaignLimit;
 pub use error::{ProposeError, ReadError, Stopped};
 pub use group::{

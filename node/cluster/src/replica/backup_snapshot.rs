@@ -145,7 +145,7 @@ impl Replicas {
         self: &Arc<Self>,
         request: TakeCheckpoint,
     ) -> Result<peer::Checkpoint, Error> {
-        if self.context.health.disk_low() {
+        if self.lacks_space_for_checkpoints() {
             return Err(Error::DiskLow);
         }
         // Each view keeps its generation on disk until the checkpoint has it.
@@ -179,12 +179,18 @@ impl Replicas {
         Ok(peer::Checkpoint { shards })
     }
 
+    /// A checkpoint takes no space at first, and more with each file that the store replaces. It
+    /// cannot reserve that, so it gives up its space before messages are rejected.
+    fn lacks_space_for_checkpoints(&self) -> bool {
+        self.context.health.disk_low() || self.context.space.is_exhausted()
+    }
+
     /// Deletes a checkpoint once it is removed, idle or too old, or the disk is nearly full.
     async fn expire(&self, id: u64, checkpoint: Arc<Checkpoint>) {
         let created_at = Instant::now();
         while created_at.elapsed() < LIFETIME_MAX
             && checkpoint.used_at.lock().elapsed() < IDLE_TIMEOUT
-            && !self.context.health.disk_low()
+            && !self.lacks_space_for_checkpoints()
         {
             tokio::select! {
                 () = checkpoint.removed.notified() => break,
@@ -203,6 +209,12 @@ impl Checkpoints {
             throttle: ByteThrottle::new(bytes_per_second),
             uploader: OnceLock::new(),
         }
+    }
+
+    /// Whether there is no checkpoint, so that files that the store deletes free their space.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.by_id.lock().is_empty()
     }
 
     /// Extends a checkpoint's idle timeout, or deletes the checkpoint.

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::{Error, Replica, Replicas};
 use crate::peer::Lane;
 use crate::raft::Export;
+use crate::space::{Budget, Pressure};
 
 /// Interval between polls for snapshots to check, and between queries to the other replicas.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,13 +87,13 @@ impl Replicas {
     /// of all shards that it hosts. Never returns.
     pub async fn run_consistency_checks(self: Arc<Self>) {
         let throttle = Arc::new(ByteThrottle::new(1));
-        let mut last_turn = None;
+        let mut last_ms = None;
         loop {
             sleep(POLL_INTERVAL).await;
             let settings = self.context.settings();
             throttle.set_rate(settings.raft.snapshot_bytes_per_second / RATE_DIVISOR);
             let due_shards =
-                self.due_shards(settings.raft.consistency_check_interval_ms, &mut last_turn);
+                self.due_shards(settings.raft.consistency_check_interval_ms, &mut last_ms);
             let due_replicas = due_shards.into_iter().filter_map(|shard| self.get(shard));
             for replica in due_replicas.filter(|replica| replica.is_serving()) {
                 self.context.spawn(async move {
@@ -123,11 +124,14 @@ impl Replicas {
 
     /// Returns the shards whose turn has started since the last call. Turns are derived from the
     /// wall clock, so a leader change or restart does not cause a shard to be skipped.
-    fn due_shards(&self, cycle_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
+    fn due_shards(&self, cycle_ms: u64, last_ms: &mut Option<u64>) -> Vec<ShardId> {
         let shards = u64::from(self.context.placements.borrow().shards);
         let turns = shards + 1;
-        let turn = (self.context.wall_clock)().checked_div(cycle_ms.div_ceil(turns));
-        let (Some(last), Some(turn)) = (std::mem::replace(last_turn, turn), turn) else {
+        // A split changes the length of a turn, so both times are converted with the current one.
+        let turn_at = |time_ms: u64| time_ms.checked_div(cycle_ms.div_ceil(turns));
+        let now_ms = (self.context.wall_clock)();
+        let last = last_ms.replace(now_ms).and_then(turn_at);
+        let (Some(last), Some(turn)) = (last, turn_at(now_ms)) else {
             return Vec::new();
         };
         let started_turns = (last + 1..=turn).take(turns as usize);
@@ -150,7 +154,10 @@ impl Replicas {
     async fn run_check(&self, replica: &Replica, export: Export, throttle: &ByteThrottle) {
         let deadline = export.expires_at();
         let prefix = export.prefix();
-        let verdict = match replica.compute_checksum(export, throttle).await {
+        let verdict = match replica
+            .compute_checksum(export, throttle, &self.context.space)
+            .await
+        {
             Some(local_checksum) => {
                 self.compare_with_peers(replica, local_checksum, deadline)
                     .await
@@ -248,17 +255,21 @@ impl Replica {
         &self,
         mut export: Export,
         throttle: &ByteThrottle,
+        space: &Budget,
     ) -> Option<Checksum> {
         let _guard = self.checksums.scan_lock.try_lock().ok()?;
         let started_at = Instant::now();
         let expires_at = export.expires_at();
         // If the state is too large to scan at the limited rate, scan it at full speed during the
-        // second half of the snapshot's lifetime.
+        // second half of the snapshot's lifetime. Likewise if the node needs disk space, because
+        // the snapshot pins all rows that are deleted in the meantime.
         let unthrottled_from = started_at + expires_at.saturating_duration_since(started_at) / 2;
         let on_error = |error| self.handle_read_error(error);
         while let Some(bytes) = export.skip_chunk().map_err(on_error).ok()? {
             match Instant::now() {
-                now if now < unthrottled_from => throttle.wait(bytes as usize).await,
+                now if now < unthrottled_from && space.pressure() == Pressure::None => {
+                    throttle.wait(bytes as usize).await
+                }
                 now if now < expires_at => tokio::task::yield_now().await,
                 _ => return None,
             }
@@ -297,6 +308,23 @@ mod tests {
             ))
         };
         (0..all.len()).filter_map(verdict).collect()
+    }
+
+    /// Regression: each split started checks of all shards, whose snapshots kept the old copies on
+    /// disk.
+    #[tokio::test(start_paused = true)]
+    async fn split_does_not_start_a_turn() {
+        const DAY_MS: u64 = 86_400_000;
+        let peers = Arc::new(crate::testing::MockPeers::new(|_, _| None));
+        let replicas = crate::testing::replicas(&peers);
+        let mut last_ms = None;
+        for shards in [1, 2] {
+            let placement = Arc::new(crate::testing::placement(3, shards));
+            replicas.context.placements.send_replace(placement);
+            assert_eq!(replicas.due_shards(DAY_MS, &mut last_ms), []);
+        }
+        let mut yesterday_ms = last_ms.map(|now_ms| now_ms - DAY_MS);
+        assert_eq!(replicas.due_shards(DAY_MS, &mut yesterday_ms).len(), 3);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use roost_state::shard::Leap;
 use super::{Error, Replicas};
 use crate::peer::Lane;
 use crate::raft::{self, State, Survivor};
+use crate::space;
 
 /// Timeout for probing another node. If the node responds, its vote still counts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,6 +23,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that a caller waits for a recovery before it has to poll again. A recovery can take
 /// longer, because it copies the shard.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time for which a recovery waits for disk space before it fails with the reason.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A recovery in progress.
 pub(super) type RecoveryFuture = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
@@ -134,12 +138,14 @@ impl Replicas {
             return Ok(id);
         }
         self.check_majority_is_lost(&state, id, lost_nodes).await?;
-        if self.context.health.disk_low() {
-            return Err(
-                "the disk is nearly full, and recovery needs space for a copy of the shard"
-                    .to_owned(),
-            );
-        }
+        let bytes = self.get(shard).map_or(0, |replica| replica.view().size());
+        let request = space::Request {
+            work: space::Work::Recovery(shard),
+            bytes,
+            replaced_bytes: bytes,
+        };
+        let reservation = self.context.space.reserve(request, SPACE_TIMEOUT).await;
+        let _reservation = reservation.map_err(|shortage| shortage.to_string())?;
         tracing::warn!(%shard, replica = %id,
             "the shard has lost its majority; recovering it from this replica alone, so messages \
              may be lost");

@@ -107,7 +107,8 @@ impl Replicas {
     pub fn new(context: Arc<NodeContext>, peers: Arc<dyn Peers>) -> Self {
         let config = &context.config;
         let snapshot_limits =
-            SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
+            SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX)
+                .with_space(Arc::clone(&context.space));
         let base_timing =
             Timing::from_election_timeout(Duration::from_millis(config.raft.election_timeout_ms));
         let (jobs, receivers) = JobQueues::new();

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Error, Replicas};
+use crate::raft::SplitStep;
 
 /// Time for which one request advances the copy.
 const COPY_TIME: Duration = Duration::from_millis(500);
@@ -59,7 +60,7 @@ impl Replicas {
     ///
     /// # Errors
     /// [`Error::NoReplica`] if the replica is not running, [`Error::DiskLow`] if the disk is nearly
-    /// full, or [`Error::Internal`] if the state cannot be read.
+    /// full, or [`Error::Internal`] if the copy does not fit or the state cannot be read.
     pub async fn prepare_split(
         &self,
         request: PrepareSplit,
@@ -76,15 +77,19 @@ impl Replicas {
             if self.context.health.disk_low() {
                 return Err(Error::DiskLow);
             }
-            let step = replica.group().prepare_split(child);
-            let Some(bytes) = step.map_err(|error| replica.handle_read_error(error))? else {
-                self.copy_order.release(child);
-                let (synced, wait) = oneshot::channel();
-                self.context
-                    .syncer
-                    .request(Box::new(|| _ = synced.send(())));
-                wait.await.map_err(|_| Error::Stopping)?;
-                return Ok(PrepareSplitResponse { is_complete: true });
+            let step = replica.group().prepare_split(child, &self.context.space);
+            let bytes = match step.map_err(|error| replica.handle_read_error(error))? {
+                SplitStep::Copied(bytes) => bytes,
+                SplitStep::Waiting(shortage) => return Err(Error::Internal(shortage.to_string())),
+                SplitStep::Complete => {
+                    self.copy_order.release(child);
+                    let (synced, wait) = oneshot::channel();
+                    self.context
+                        .syncer
+                        .request(Box::new(|| _ = synced.send(())));
+                    wait.await.map_err(|_| Error::Stopping)?;
+                    return Ok(PrepareSplitResponse { is_complete: true });
+                }
             };
             self.snapshot_throttle().wait(bytes).await;
             tokio::task::yield_now().await;

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use roost_base::failpoints::{self, Failpoint};
@@ -17,7 +18,9 @@ use roost_state::testing::shard_fixture::add;
 
 use super::{Error, Replica, Replicas, reader};
 use crate::blobs::BlobId;
-use crate::raft::{self, Survivor};
+use crate::raft::{self, SplitStep, Survivor};
+use crate::rocks::DiskSpace;
+use crate::space::Budget;
 use crate::testing::{MockPeers, SHARD, node, replicas};
 
 const PARENT: ReplicaId = ReplicaId(1);
@@ -212,4 +215,27 @@ fn recovery_that_ignores_splits_is_detected() {
         stdout.contains("the parent kept a user of the child"),
         "{stdout}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_exists_only_while_there_is_space_for_it() {
+    const DISK_BYTES: u64 = 1 << 20;
+    let fixture = Fixture::new().await;
+    let free_bytes = Arc::new(AtomicU64::default());
+    let measured = Arc::clone(&free_bytes);
+    let space = Arc::new(Budget::new(move || {
+        Some(DiskSpace {
+            available_bytes: measured.load(Ordering::Relaxed),
+            total_bytes: DISK_BYTES,
+            available_inodes: 0,
+            total_inodes: 0,
+        })
+    }));
+    for has_space in [false, true, false, true] {
+        free_bytes.store(if has_space { DISK_BYTES } else { 0 }, Ordering::Relaxed);
+        let step = fixture.parent.group().prepare_split(fixture.child, &space);
+        assert_eq!(step.unwrap() == SplitStep::Complete, has_space);
+        assert_eq!(fixture.has_child_state(), has_space);
+        assert_eq!(space.reserved_bytes(), 0);
+    }
 }

@@ -24,10 +24,16 @@ use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 /// the entire section.
 pub(super) const RANGES_MAX: usize = 32_768;
 
+/// Maximum number of tracked deleted states. Further ones wait for the next purge.
+const STATES_MAX: usize = 4_096;
+
 /// The deleted ranges that await the next purge; see the module docs.
 #[derive(Default)]
 pub(super) struct DeletedRanges {
     pending: Mutex<RangeSet>,
+    /// Deleted generations and replicas, each with the next snapshot number at the time. They are
+    /// also in `pending`, but their space is [freed sooner](super::footprint).
+    states: Mutex<Vec<(Range<Bytes>, u64)>>,
     /// Held in shared mode from when a deletion is recorded until it is written. Held exclusively
     /// to ensure that no deletion is in progress.
     writes: RwLock<()>,
@@ -100,6 +106,11 @@ impl DeletedRanges {
                     if range.start < range.end =>
                 {
                     pending.add(*column, range.clone(), None, &mut rows);
+                    if *column == Column::State && keys::spans_generations(range) {
+                        let mut states = self.states.lock();
+                        states.push((range.clone(), pending.next_snapshot));
+                        states.truncate(STATES_MAX);
+                    }
                     if *column == Column::State && keys::is_user_key(&range.start) {
                         for range in keys::time_ordered_rows(&range.start) {
                             pending.add(Column::State, range, None, &mut rows);
@@ -116,6 +127,23 @@ impl DeletedRanges {
     /// Returns the number of tracked ranges, excluding those being purged.
     pub(super) fn ranges(&self) -> usize {
         self.pending.lock().len()
+    }
+
+    /// Returns the tracked ranges of a column family, excluding those being purged.
+    pub(super) fn of_column(&self, column: Column) -> Vec<Range<Bytes>> {
+        let ranges = self.pending.lock().of_column(column);
+        ranges.into_iter().map(|range| range.keys).collect()
+    }
+
+    /// Takes the states that were deleted before the snapshot with this number was created.
+    pub(super) fn take_states(&self, oldest_snapshot: u64) -> Vec<Range<Bytes>> {
+        if self.states.lock().is_empty() {
+            return Vec::new();
+        }
+        let _pause = self.pause();
+        let mut states = self.states.lock();
+        let unread = states.extract_if(.., |(_, next)| *next <= oldest_snapshot);
+        unread.map(|(range, _)| range).collect()
     }
 
     /// Blocks new deletions. While the returned guard is held, every recorded deletion has also

@@ -26,6 +26,7 @@ mod disk_health;
 pub mod disk_step_hooks;
 #[cfg(test)]
 mod erasure_tests;
+mod footprint;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fuzzing;
 mod options;
@@ -55,6 +56,7 @@ use roost_state::storage::{
 use self::checkpoint::Checkpoint;
 use self::deleted_ranges::DeletedRanges;
 pub use self::disk_health::{DiskSpace, disk_space};
+use self::footprint::Footprint;
 pub use self::options::Options;
 use self::purge::Purger;
 use self::read_snapshot::{LiveSnapshots, OwnedSnapshot};
@@ -115,6 +117,7 @@ pub struct RocksStore {
     engine: Arc<Engine>,
     sync: Mutex<SyncState>,
     purger: Mutex<Purger>,
+    footprint: Mutex<Footprint>,
     dir: PathBuf,
 }
 
@@ -148,6 +151,7 @@ impl RocksStore {
         disk_step_hooks::reached("the store is locked");
         disk_health::check_after_failure(dir)?;
         quarantine::check(dir)?;
+        let options = &options.with_wal_for_disk(disk_space(dir)?.total_bytes);
         let db_dir = dir.join("db");
         let database_exists = db_dir.join("CURRENT").exists();
         let mut marker = SyncMarker::open(dir, database_exists)?;
@@ -169,6 +173,7 @@ impl RocksStore {
                 first_error: None,
             }),
             purger: Mutex::new(Purger::new(db_dir, database, options)),
+            footprint: Mutex::new(Footprint::new(options)),
             dir: dir.to_owned(),
         };
         disk_step_hooks::reached("the database is opened");
@@ -176,6 +181,7 @@ impl RocksStore {
         disk_step_hooks::reached("the first sync is done");
         let deletions = store.scan(Column::Node, keys::deleted_ranges());
         store.engine.deleted_ranges.load(deletions)?;
+        store.reclaim()?;
         Ok(store)
     }
 
@@ -265,6 +271,10 @@ impl Read for RocksStore {
                 .iterator_cf_opt(family, options, IteratorMode::Start),
         )
     }
+
+    fn size(&self, column: Column, range: Range<Bytes>) -> u64 {
+        footprint::size(&self.engine, column, &[range])
+    }
 }
 
 impl Store for RocksStore {
@@ -299,6 +309,18 @@ impl Store for RocksStore {
 
     fn purge(&self) -> Result<PurgeStats, Error> {
         self.purger.lock().purge(&self.engine)
+    }
+
+    fn reclaim(&self) -> Result<(), Error> {
+        let mut footprint = self.footprint.lock();
+        let fitted = footprint.fit(&self.engine, &self.dir);
+        footprint.reclaim(&self.engine).and(fitted)
+    }
+
+    fn purgeable_bytes(&self) -> u64 {
+        let ranges = |column| self.engine.deleted_ranges.of_column(column);
+        let size = |column| footprint::size(&self.engine, column, &ranges(column));
+        size(Column::Log) + size(Column::State)
     }
 
     fn usage(&self) -> Result<StoreUsage, Error> {

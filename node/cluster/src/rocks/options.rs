@@ -57,7 +57,46 @@ const LOG_COMPACTION_TRIGGER: i32 = 16;
 /// Fraction of a write buffer used for its key filter: about ten bits per 100-byte row.
 const MEMTABLE_FILTER_RATIO: f64 = 0.015;
 
+/// Size of the smallest disk on which the store's buffers and files have their full size.
+pub(super) const FULL_SIZE_DISK_BYTES: u64 = 16 << 30;
+
 impl Options {
+    /// Returns these options with a write-ahead log that fits a disk of this size. Unlike the
+    /// [other sizes](Options::sizes_for_disk), it cannot change while the store is open.
+    pub(super) fn with_wal_for_disk(&self, disk_bytes: u64) -> Self {
+        let wal_bytes_max = (disk_bytes / 64).max(4 * MIB as u64);
+        Self {
+            wal_bytes_max: self.wal_bytes_max.min(wal_bytes_max),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the RocksDB options that keep a compaction within about 4% of a disk of this size.
+    /// The largest one merges four flushed buffers into the first level.
+    pub(super) fn sizes_for_disk(&self, column: Column, disk_bytes: u64) -> [(&str, u64); 4] {
+        /// RocksDB's default size of a compaction, in table files.
+        const COMPACTION_FILES: u64 = 25;
+        let unit = (disk_bytes / 128).max(2 * MIB as u64);
+        let buffer = unit.min(self.buffer_bytes(column) as u64);
+        let compaction = COMPACTION_FILES * self.table_file_bytes;
+        [
+            ("write_buffer_size", buffer),
+            ("max_bytes_for_level_base", self.first_level_bytes.min(unit)),
+            ("target_file_size_base", self.table_file_bytes.min(unit / 4)),
+            ("max_compaction_bytes", compaction.min(2 * unit)),
+        ]
+    }
+
+    /// Returns the size of one of a column family's write buffers.
+    fn buffer_bytes(&self, column: Column) -> usize {
+        match column {
+            // The sync marker is overwritten hundreds of times per second. This buffer is large
+            // enough that the marker alone does not cause flushes.
+            Column::Node => 8 * MIB,
+            Column::Log | Column::State => (self.write_buffer_bytes / 2).max(24 * MIB),
+        }
+    }
+
     pub(super) fn database(&self) -> rocksdb::Options {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
@@ -100,29 +139,22 @@ impl Options {
 
     pub(super) fn column_families(&self) -> Vec<ColumnFamilyDescriptor> {
         let cache = Cache::new_lru_cache(self.block_cache_bytes);
-        let large_buffer_bytes = (self.write_buffer_bytes / 2).max(24 * MIB);
-        [
-            // The sync marker is overwritten hundreds of times per second. This buffer is large
-            // enough that the marker alone does not cause flushes.
-            (Column::Node, 8 * MIB),
-            (Column::Log, large_buffer_bytes),
-            (Column::State, large_buffer_bytes),
-        ]
-        .map(|(column, write_buffer_bytes)| {
-            let mut options = column_options(&cache, write_buffer_bytes);
-            options.set_target_file_size_base(self.table_file_bytes);
-            options.set_target_file_size_multiplier(2);
-            options.set_max_bytes_for_level_base(self.first_level_bytes);
-            if column == Column::Log {
-                // Logs are purged from the front and rarely read. Compacting late means that most
-                // rows are already deleted by then.
-                options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
-                options.set_level_zero_slowdown_writes_trigger(LOG_COMPACTION_TRIGGER * 2);
-                options.set_level_zero_stop_writes_trigger(LOG_COMPACTION_TRIGGER * 3);
-            }
-            ColumnFamilyDescriptor::new(column_name(column), options)
-        })
-        .into()
+        [Column::Node, Column::Log, Column::State]
+            .map(|column| {
+                let mut options = column_options(&cache, self.buffer_bytes(column));
+                options.set_target_file_size_base(self.table_file_bytes);
+                options.set_target_file_size_multiplier(2);
+                options.set_max_bytes_for_level_base(self.first_level_bytes);
+                if column == Column::Log {
+                    // Logs are purged from the front and rarely read. Compacting late means that
+                    // most rows are already deleted by then.
+                    options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
+                    options.set_level_zero_slowdown_writes_trigger(LOG_COMPACTION_TRIGGER * 2);
+                    options.set_level_zero_stop_writes_trigger(LOG_COMPACTION_TRIGGER * 3);
+                }
+                ColumnFamilyDescriptor::new(column_name(column), options)
+            })
+            .into()
     }
 }
 

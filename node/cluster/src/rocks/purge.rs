@@ -116,23 +116,15 @@ impl Purger {
     /// Flushes and compacts, and returns the files that have become obsolete.
     fn rewrite_files(&self, engine: &Engine) -> Result<Vec<PathBuf>, Error> {
         let mut obsolete_files = flush_wal_to_tables(engine, &self.db_dir)?;
-        let errors_before = background_errors(engine)?;
         // The logs go first, because their retention has already used up part of the deadline.
         for column in [Column::Log, Column::State] {
             let tables = table_files(engine, column)?;
             for range in self.plan_compactions(engine, column, &tables) {
-                compact(engine, column, &range);
+                compact(engine, column, &range)?;
             }
             let path = |table: &LiveFile| self.db_dir.join(table.name.trim_start_matches('/'));
             let live: BTreeSet<_> = table_files(engine, column)?.iter().map(path).collect();
             obsolete_files.extend(tables.iter().map(path).filter(|it| !live.contains(it)));
-        }
-        // The RocksDB binding does not report whether a compaction succeeded.
-        if background_errors(engine)? > errors_before {
-            return Err(Error::Io {
-                action: "purging deleted rows",
-                message: "a compaction failed; see RocksDB's log".to_owned(),
-            });
         }
         Ok(obsolete_files)
     }
@@ -162,7 +154,7 @@ impl Purger {
 
 /// Makes RocksDB delete its obsolete files now. If a point read is the last to release a file,
 /// RocksDB would otherwise keep it until the next flush or compaction.
-fn delete_unused_files(engine: &Engine) -> Result<(), Error> {
+pub(super) fn delete_unused_files(engine: &Engine) -> Result<(), Error> {
     let result = engine.db.disable_file_deletions();
     let result = result.and_then(|()| engine.db.enable_file_deletions());
     result.map_err(|error| engine_error("deleting obsolete files", error))
@@ -238,7 +230,8 @@ fn flush(engine: &Engine, column: Column) -> Result<(), Error> {
     result.map_err(|error| write_error("flushing", error))
 }
 
-fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
+pub(super) fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) -> Result<(), Error> {
+    let errors_before = background_errors(engine)?;
     let mut options = CompactOptions::default();
     // Unless forced, RocksDB skips the bottommost level, which holds the old rows.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
@@ -249,6 +242,14 @@ fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
     engine
         .db
         .compact_range_cf_opt(family, Some(start), Some(last), &options);
+    // The RocksDB binding does not report whether a compaction succeeded.
+    if background_errors(engine)? > errors_before {
+        return Err(Error::Io {
+            action: "purging deleted rows",
+            message: "a compaction failed; see RocksDB's log".to_owned(),
+        });
+    }
+    Ok(())
 }
 
 /// Returns the last possible key before `end`. RocksDB's compaction ranges are inclusive, and the

@@ -109,4 +109,8 @@ impl Read for OwnedSnapshot {
         let snapshot = self.cell.borrow_dependent();
         rows(snapshot.iterator_cf_opt(family, options, IteratorMode::Start))
     }
+
+    fn size(&self, column: Column, range: Range<Bytes>) -> u64 {
+        super::footprint::size(self.cell.borrow_owner(), column, &[range])
+    }
 }

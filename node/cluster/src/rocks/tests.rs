@@ -929,3 +929,32 @@ fn rows_pinned_by_snapshot_are_purged_after_drop() {
     assert_eq!(store.purge().unwrap().ranges, 1);
     assert_eq!(bodies.count_in_files(dir.path()), 8);
 }
+
+/// Returns the total size of the state's table files.
+fn state_bytes(store: &RocksStore) -> u64 {
+    state_files(store).values().sum()
+}
+
+/// A deleted generation's space returns without a purge, once no snapshot reads it. Rows that were
+/// written to the same generation afterward survive.
+#[test]
+fn deleted_generation_is_reclaimed_without_a_purge() {
+    const BYTES: u64 = 2_000_000;
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).unwrap();
+    let generation = keys::generation_range(STATE_PREFIX);
+    Bodies::random(200, 10_000).put(&store, Column::State, entry);
+    compact_all(&store);
+    let snapshot = store.snapshot();
+    assert!(snapshot.size(Column::State, generation.clone()) > BYTES * 9 / 10);
+    let deletion = Op::DeleteRange(Column::State, generation.clone());
+    store.write(Batch(vec![deletion])).unwrap();
+    assert!(store.purgeable_bytes() > BYTES * 9 / 10);
+    Bodies::random(3, 100).put(&store, Column::State, entry);
+    store.reclaim().unwrap();
+    assert!(state_bytes(&store) > BYTES);
+    drop(snapshot);
+    store.reclaim().unwrap();
+    assert!(state_bytes(&store) < BYTES / 10);
+    assert_eq!(store.scan(Column::State, generation).count(), 3);
+}

@@ -17,6 +17,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
 const LOG_PURGES_PER_RETENTION: u32 = 8;
+/// Maximum interval between log purges, which limits how far the logs can exceed their size limit.
+const LOG_PURGE_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Spawns all tasks. They run until shutdown.
 pub(crate) fn start(replicas: &Arc<Replicas>) {
@@ -25,7 +27,8 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     context.spawn(monitor_disk(Arc::clone(replicas)));
     context.spawn(record_store_metrics(Arc::clone(&context.store)));
     context.spawn(purge_logs(Arc::clone(replicas)));
-    context.spawn(super::purges::run(Arc::clone(context)));
+    context.spawn(super::purges::run(Arc::clone(replicas)));
+    context.spawn(super::purges::reclaim(Arc::clone(context)));
 }
 
 /// Periodically runs the metrics recorder's upkeep to limit its memory use, and records that the
@@ -71,7 +74,9 @@ async fn monitor_disk(replicas: Arc<Replicas>) {
 }
 
 fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
-    let reserve_ratio = f64::from(context.settings().storage.disk_reserve_percent) / 100.0;
+    let reserve_percent = context.settings().storage.disk_reserve_percent;
+    context.space.set_reserve_percent(reserve_percent);
+    let reserve_ratio = f64::from(reserve_percent) / 100.0;
     let low = space.free_ratio() < reserve_ratio;
     context
         .health
@@ -88,6 +93,9 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
         .handle()
         .set(space.available_bytes as f64);
     metrics::DISK_FREE_RATIO.handle().set(space.free_ratio());
+    let (reserved_bytes, waiting) = (context.space.reserved_bytes(), context.space.waiting());
+    metrics::RESERVED_BYTES.handle().set(reserved_bytes as f64);
+    metrics::WAITING_COPIES.handle().set(waiting.len() as f64);
 }
 
 /// Periodically records the store's metrics. Runs in its own task and thread, because it blocks for
@@ -121,7 +129,7 @@ async fn record_store_metrics(store: Arc<dyn Store>) {
 
 async fn purge_logs(replicas: Arc<Replicas>) {
     let retention = replicas.context.config.storage.log_retention();
-    let mut interval = ticker(retention / LOG_PURGES_PER_RETENTION);
+    let mut interval = ticker((retention / LOG_PURGES_PER_RETENTION).min(LOG_PURGE_INTERVAL_MAX));
     loop {
         interval.tick().await;
         let all_replicas = replicas.all();
@@ -129,6 +137,7 @@ async fn purge_logs(replicas: Arc<Replicas>) {
             .iter()
             .map(|replica| replica.group().log_bytes());
         let bytes_max = replicas.context.settings().raft.log_bytes_max;
+        let bytes_max = bytes_max.min(replicas.context.space.log_bytes_max());
         let bytes = per_log_limit(lengths.collect(), bytes_max);
         for replica in all_replicas {
             if let Err(error) = replica

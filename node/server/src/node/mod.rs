@@ -40,6 +40,7 @@ use roost_cluster::context::{
 use roost_cluster::peer::grpc::Dialer;
 use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts};
 use roost_cluster::replica::JobReceivers;
+use roost_cluster::space::Budget;
 use roost_cluster::syncer::Syncer;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
@@ -296,6 +297,7 @@ fn open(
         syncer: start_syncer(Arc::clone(&store), store_failed.clone())?,
         sync_counts: Arc::new(sync_counts),
         blobs: Arc::new(blobs),
+        space: Arc::new(Budget::of_data_dir(config)),
         store,
         wall_clock: system_wall_clock(),
         health: Health::default(),

@@ -1,10 +1,15 @@
-//! Purges deleted rows from all files within the deadline stated in contract C5.
+//! Purges deleted rows from all files within the deadline stated in contract C5, and sooner when
+//! their disk space is needed (C12).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use roost_base::metrics;
 use roost_cluster::context::NodeContext;
+use roost_cluster::replica::Replicas;
+use roost_cluster::rocks::disk_space;
+use roost_cluster::space::Pressure;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 /// Number of purges within `storage.purge_deadline_ms`. A deleted row waits up to a third of the
@@ -13,9 +18,28 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 const PURGES_PER_DEADLINE: u32 = 3;
 /// Interval between attempts to continue a deferred purge, and between updates of its age.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between purges on a node that is short of space, however little they free.
+const SHORTAGE_INTERVAL: Duration = Duration::from_secs(10);
+/// Share of the disk that deleted rows must take for an early purge to be worth its cost.
+const EARLY_PURGE_DISK_FRACTION: u64 = 200;
+
+/// Frees the space of old copies as soon as they are deleted. It does not wait for a purge, which
+/// can take minutes. Runs until the node stops.
+pub(super) async fn reclaim(context: Arc<NodeContext>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let store = Arc::clone(&context.store);
+        let reclaim = async { anyhow::Ok(spawn_blocking(move || store.reclaim()).await??) };
+        if let Err(error) = reclaim.await {
+            report_failure(&context, &error);
+            sleep(SHORTAGE_INTERVAL).await;
+        }
+    }
+}
 
 /// Runs until the node stops.
-pub(super) async fn run(context: Arc<NodeContext>) {
+pub(super) async fn run(replicas: Arc<Replicas>) {
+    let context = &replicas.context;
     let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
     let period = deadline / PURGES_PER_DEADLINE;
     // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
@@ -26,14 +50,14 @@ pub(super) async fn run(context: Arc<NodeContext>) {
     let mut purged_up_to = Instant::now();
     loop {
         let next_purge = async {
-            interval.tick().await;
+            tokio::select! {
+                _ = interval.tick() => {}
+                () = wait_until_space_is_needed(&replicas) => {}
+            }
             let started_at = Instant::now();
-            while let Err(error) = purge(&context).await {
-                tracing::error!(%error, "failed to purge deleted rows from the store's files");
-                // Once a compaction has found corruption, RocksDB rejects all writes. This sync
-                // makes even an idle node detect that and exit.
-                context.syncer.request(Box::new(|| ()));
-                sleep(period / 2).await;
+            while let Err(error) = purge(context).await {
+                report_failure(context, &error);
+                sleep(SHORTAGE_INTERVAL.min(period / 2)).await;
             }
             metrics::PURGE_LATENCY.handle().record(started_at.elapsed());
             started_at
@@ -45,11 +69,43 @@ pub(super) async fn run(context: Arc<NodeContext>) {
     }
 }
 
+/// Waits until a purge should start ahead of its schedule.
+async fn wait_until_space_is_needed(replicas: &Replicas) {
+    let context = &replicas.context;
+    let started_at = Instant::now();
+    loop {
+        sleep(2 * POLL_INTERVAL).await;
+        let pressure = context.space.pressure();
+        // A checkpoint keeps the old files, so a purge would take space instead of freeing it.
+        if pressure == Pressure::None || !replicas.checkpoints.is_empty() {
+            continue;
+        }
+        if pressure == Pressure::Short && started_at.elapsed() >= SHORTAGE_INTERVAL {
+            return;
+        }
+        let (store, path) = (Arc::clone(&context.store), context.config.data_dir.clone());
+        let is_worthwhile = spawn_blocking(move || {
+            let bytes_min = disk_space(&path).map(|it| it.total_bytes / EARLY_PURGE_DISK_FRACTION);
+            bytes_min.is_ok_and(|bytes_min| store.purgeable_bytes() >= bytes_min)
+        });
+        if matches!(is_worthwhile.await, Ok(true)) {
+            return;
+        }
+    }
+}
+
+fn report_failure(context: &NodeContext, error: &anyhow::Error) {
+    tracing::error!(%error, "failed to purge deleted rows from the store's files");
+    // Once a compaction has found corruption, RocksDB rejects all writes. This sync makes even an
+    // idle node detect that and exit.
+    context.syncer.request(Box::new(|| ()));
+}
+
 /// Runs one purge to its end.
 async fn purge(context: &NodeContext) -> anyhow::Result<()> {
     loop {
         let store = Arc::clone(&context.store);
-        let stats = tokio::task::spawn_blocking(move || store.purge()).await??;
+        let stats = spawn_blocking(move || store.purge()).await??;
         metrics::PURGED_RANGES
             .handle()
             .increment(stats.ranges as u64);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
@@ -19,6 +20,9 @@ use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::raft::{self, GroupFailure};
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
+use roost_cluster::space::Shortage;
+use roost_proto::peer::shard_response::Response;
+use roost_proto::peer::{CheckQuorum, shard_request};
 use roost_proto::storage::{BootstrapPlan, LocalReplica, ReplicaState};
 use roost_state::{placement, storage};
 use tokio::time::MissedTickBehavior;
@@ -103,6 +107,7 @@ fn is_skipped_child(missing: &LocalReplica, replica_rows: &[LocalReplica]) -> bo
 pub(crate) struct Supervisor {
     context: Arc<NodeContext>,
     replicas: Arc<Replicas>,
+    router: Arc<Router>,
     moves: Moves,
 }
 
@@ -112,7 +117,8 @@ impl Supervisor {
         Self {
             context: Arc::clone(&router.context),
             replicas: Arc::clone(&router.replicas),
-            moves: Moves::new(router),
+            moves: Moves::new(Arc::clone(&router)),
+            router,
         }
     }
 
@@ -168,10 +174,32 @@ impl Supervisor {
         }
         // Every replica that the meta shard places on this node is present, so the previous store
         // is no longer needed.
-        if placement.epoch > 0 && !replica_rows.iter().any(replica_records::needs_replacement) {
+        if placement.epoch > 0
+            && (!replica_rows.iter().any(replica_records::needs_replacement)
+                || self.can_reuse_quarantined_space(&replica_rows).await)
+        {
             self.delete_quarantined_stores().await;
         }
         Ok(())
+    }
+
+    /// Whether the rebuild waits for the space of a quarantined store that holds nothing unique,
+    /// because each shard that awaits a replacement confirms a majority without it.
+    async fn can_reuse_quarantined_space(&self, replica_rows: &[LocalReplica]) -> bool {
+        if self.context.space.waiting().iter().all(Shortage::is_queued)
+            || !rebuild::has_quarantined_store(&self.context.config.data_dir)
+        {
+            return false;
+        }
+        let rows = replica_rows.iter();
+        let rows = rows.filter(|row| replica_records::needs_replacement(row));
+        let checks = rows.map(async |row| {
+            let excluded_node = self.context.node_id.to_string();
+            let request = shard_request::Request::CheckQuorum(CheckQuorum { excluded_node });
+            let response = (self.router).request(ShardId(row.shard), request, ROUND_INTERVAL);
+            matches!(response.await, Ok(Response::CheckQuorumResponse(it)) if it.has_quorum)
+        });
+        !join_all(checks).await.contains(&false)
     }
 
     /// Starts this node's part of new moves without waiting for the next round.
@@ -333,7 +361,7 @@ impl Supervisor {
         match result {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
-                tracing::info!("rebuild complete; deleted the quarantined store")
+                tracing::info!("deleted the quarantined store, which is no longer needed")
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, "failed to delete the quarantined store")

@@ -147,6 +147,14 @@ pub trait Read: Send + Sync {
 
     /// Iterates over a half-open range in ascending order. Keys outside the range are not read.
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_>;
+
+    /// Estimates the disk space that a range takes, in bytes. The estimate may include deleted
+    /// rows, and omit those in the write buffer.
+    fn size(&self, column: Column, range: Range<Bytes>) -> u64 {
+        let rows = self.scan(column, range).map_while(Result::ok);
+        rows.map(|(key, value)| (key.len() + value.len()) as u64)
+            .sum()
+    }
 }
 
 /// Statistics of one [`Store::purge`] call.
@@ -211,6 +219,21 @@ pub trait Store: Read + 'static {
     /// # Errors
     /// [`Error::Io`] if the disk or the engine fails.
     fn purge(&self) -> Result<PurgeStats, Error>;
+
+    /// Frees the disk space of deleted generations and replicas that no snapshot reads, and sizes
+    /// future files for the space that is left (contract C12). Much cheaper than [`Store::purge`],
+    /// but it also blocks.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the disk or the engine fails.
+    fn reclaim(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Estimates the disk space that the next [`Store::purge`] frees, in bytes. This blocks.
+    fn purgeable_bytes(&self) -> u64 {
+        0
+    }
 
     /// Returns the store's resource usage, for metrics. Reads file metadata, so it may block while
     /// the disk is stalled.

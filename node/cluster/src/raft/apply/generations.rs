@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::super::types::codec::{self, read_row};
 use super::super::types::{Progress, StateSnapshot};
+use crate::space::Reservation;
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view
 /// exists, so hold a view only for the duration of one request.
@@ -60,6 +61,13 @@ impl View {
         self.generation.prefix
     }
 
+    /// Estimates the state's size on disk, in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        let range = generation_range(self.prefix());
+        self.store.size(Column::State, range)
+    }
+
     /// Returns a shard count that includes all of this shard's own splits, because each of them
     /// starts a generation. It is 0 if the state was empty when it was opened.
     #[must_use]
@@ -85,6 +93,7 @@ impl View {
 pub(super) struct PendingSplit {
     pub(super) copy: SplitCopy,
     pub(super) requested_at: Instant,
+    pub(super) reservation: Reservation,
 }
 
 /// The state generations of one replica.
@@ -174,6 +183,10 @@ impl StateGenerations {
             store: self.store.clone(),
             generation: self.current.read().clone(),
         }
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.shard
     }
 
     pub(crate) fn prefix(&self) -> StatePrefix {

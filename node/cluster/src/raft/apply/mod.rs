@@ -10,5 +10,5 @@ pub(super) use self::applier::Applier;
 pub use self::applier::EffectSink;
 pub use self::generations::View;
 pub(super) use self::generations::{StateGenerations, read_progress};
-pub use self::split::discard_interrupted_splits;
 pub(super) use self::split::{ChildGroup, initial_log_id, put_initial_state};
+pub use self::split::{SplitStep, discard_interrupted_splits};

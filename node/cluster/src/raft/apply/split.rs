@@ -6,6 +6,7 @@
 //! parent's, so the child's group starts as if all of its replicas had installed the same snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::CommittedLeaderId;
@@ -20,12 +21,24 @@ use super::super::log;
 use super::super::types::{LogId, Membership, Progress, StoredMembership};
 use super::blocking::block_in_place;
 use super::generations::{PendingSplit, StateGenerations, delete_if_unrecorded, progress_row};
+use crate::space::{Budget, Request, Shortage, Work};
 
 /// Number of bytes copied per step. The applier waits while a step runs.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Time after which a copy is discarded if the leader has stopped asking for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of advancing the copy for a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SplitStep {
+    /// This many bytes were copied, and more remain.
+    Copied(usize),
+    /// The copy is complete, or the split has been applied.
+    Complete,
+    /// There is no space for the copy. It starts over once there is.
+    Waiting(Shortage),
+}
 
 /// The initial Raft state of a child shard.
 pub(crate) struct ChildGroup {
@@ -114,29 +127,48 @@ impl ChildGroup {
 }
 
 impl StateGenerations {
-    /// Copies the next rows for the split that creates `child`. Returns their size in bytes, or
-    /// `None` once the copy is complete or the split has been applied.
-    pub(crate) fn prepare_split(&self, child: ShardId) -> Result<Option<usize>, Error> {
+    /// Copies the next rows for the split that creates `child`, if there is space for the copy.
+    pub(crate) fn prepare_split(
+        &self,
+        child: ShardId,
+        space: &Arc<Budget>,
+    ) -> Result<SplitStep, Error> {
         // The applier holds the lock for a long time if it has to copy the state itself.
         let Some(mut pending) = self.split.try_lock() else {
-            return Ok(Some(STEP_BYTES));
+            return Ok(SplitStep::Copied(STEP_BYTES));
         };
         if self.view().has_split(child) {
-            return Ok(None);
+            return Ok(SplitStep::Complete);
         }
-        let mut copy = match pending.take() {
-            Some(split) if split.copy.child() == child => split.copy,
-            other => {
+        let (mut copy, mut reservation) = match pending.take_if(|it| it.copy.child() == child) {
+            Some(split) => (split.copy, split.reservation),
+            None => {
+                self.discard_pending(&mut pending)?;
+                let request = Request::new(Work::Split(child), self.view().size());
+                let reservation = match space.try_reserve(request) {
+                    Ok(reservation) => reservation,
+                    Err(shortage) => return Ok(SplitStep::Waiting(shortage)),
+                };
                 let group = ChildGroup::of_split(child, self.prefix().replica, &self.progress()?);
-                self.reuse_or_start(other, &group)?
+                (self.reuse_or_start(None, &group)?, reservation)
             }
         };
+        if let Err(shortage) = reservation.check() {
+            return self.discard(&copy).map(|()| SplitStep::Waiting(shortage));
+        }
         let step = self.while_open(|store| copy.step(store, STEP_BYTES));
-        let bytes = step.or_else(|error| self.discard(&copy).and(Err(error)))?;
-        let is_complete = copy.is_complete();
-        let requested_at = Instant::now();
-        *pending = Some(PendingSplit { copy, requested_at });
-        Ok((!is_complete).then_some(bytes))
+        let mut step =
+            SplitStep::Copied(step.or_else(|error| self.discard(&copy).and(Err(error)))?);
+        if copy.is_complete() {
+            reservation.mark_written();
+            step = SplitStep::Complete;
+        }
+        *pending = Some(PendingSplit {
+            copy,
+            requested_at: Instant::now(),
+            reservation,
+        });
+        Ok(step)
     }
 
     /// Whether a split is being prepared.
@@ -166,6 +198,11 @@ impl StateGenerations {
         let mut pending = self.split.lock();
         let mut copy = self.reuse_or_start(pending.take(), &child)?;
         let copied = block_in_place(|| {
+            if !copy.is_complete() {
+                // A committed split cannot wait. It takes the space of the copy that was prepared
+                // for it, which a restart has discarded.
+                self.view().store().reclaim()?;
+            }
             while !copy.is_complete() {
                 self.while_open(|store| copy.step(store, STEP_BYTES))?;
             }

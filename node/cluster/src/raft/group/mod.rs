@@ -40,7 +40,7 @@ pub use self::heartbeat::Heartbeater;
 pub use self::membership::{ChangeError, DesiredReplicas, Members, MembershipStep};
 pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
 use super::adapter::{self, LinkFactory, StateMachine};
-use super::apply::{Applier, EffectSink, StateGenerations, View};
+use super::apply::{Applier, EffectSink, SplitStep, StateGenerations, View};
 use super::election::{CampaignLimit, Candidate, Voter};
 use super::error::{ProposeError, ReadError, failure};
 use super::log::{LogCacheLimit, LogStore, PurgeTracker};
@@ -49,6 +49,7 @@ use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver,
 use super::timing::Timing;
 use super::types::{BatchBytes, Payload, Raft};
 use crate::peer::Peers;
+use crate::space::Budget;
 use crate::syncer::Syncer;
 
 /// Dependencies and settings of a group.
@@ -154,6 +155,7 @@ impl RaftGroup {
             timing,
             contact: contact.clone(),
         };
+        let space = Arc::clone(&config.snapshot_limits.space);
         let links = LinkFactory {
             remotes: remotes.clone(),
             log: log.clone(),
@@ -188,7 +190,7 @@ impl RaftGroup {
             replica,
             follower: Follower::new(local.clone()),
             voter: Voter(local.clone()),
-            snapshots: SnapshotReceiver::new(local.clone(), generations.clone()),
+            snapshots: SnapshotReceiver::new(local.clone(), generations.clone(), space),
             split_hold: config.split_hold,
             purge_tracker: Mutex::new(PurgeTracker::new(local.log.extent())),
             leader_watch_task: tokio::spawn(watch_leader),
@@ -325,13 +327,17 @@ impl RaftGroup {
         self.generations.view()
     }
 
-    /// Copies the next rows for the split that creates `child`. Returns their size in bytes, or
-    /// `None` once the copy is complete. The copy is discarded if these calls stop.
+    /// Copies the next rows for the split that creates `child`, with a reservation from `space`.
+    /// The copy is discarded if these calls stop.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written, or the state is corrupt.
-    pub fn prepare_split(&self, child: ShardId) -> Result<Option<usize>, storage::Error> {
-        self.generations.prepare_split(child)
+    pub fn prepare_split(
+        &self,
+        child: ShardId,
+        space: &Arc<Budget>,
+    ) -> Result<SplitStep, storage::Error> {
+        self.generations.prepare_split(child, space)
     }
 
     /// Whether the shard has split, and the child has not elected a leader yet. See [`SplitHold`].

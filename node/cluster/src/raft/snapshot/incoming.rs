@@ -14,12 +14,14 @@ use super::super::error::{decode_failure, stopped_failure};
 use super::super::replication::Local;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{ReceivedState, Snapshot, SnapshotData, Vote};
-use super::transfer::{self, Chunk, ChunkResponse, ChunkWriter};
+use super::transfer::{self, Chunk, ChunkResponse, ChunkWriter, SentChunk};
+use crate::space::{Budget, Request, Reservation, Work};
 
 /// Receives and installs the snapshots for one replica.
 pub(crate) struct SnapshotReceiver {
     local: Local,
     generations: Arc<StateGenerations>,
+    space: Arc<Budget>,
     /// The current incoming transfer. There is at most one: a newer transfer replaces an older one.
     incoming: Mutex<Incoming>,
     /// The progress of `incoming`, readable while a chunk is being written.
@@ -37,16 +39,21 @@ pub struct ReceiveProgress {
 
 #[derive(Default)]
 struct Incoming {
-    writer: Option<ChunkWriter>,
+    writer: Option<(ChunkWriter, Reservation)>,
     /// Stream id and final response of the last completed transfer.
     completed: Option<(u64, ChunkResponse)>,
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(local: Local, generations: Arc<StateGenerations>) -> Self {
+    pub(crate) fn new(
+        local: Local,
+        generations: Arc<StateGenerations>,
+        space: Arc<Budget>,
+    ) -> Self {
         Self {
             local,
             generations,
+            space,
             incoming: Mutex::default(),
             progress: parking_lot::Mutex::default(),
         }
@@ -78,7 +85,7 @@ impl SnapshotReceiver {
         // If the chunk is corrupt, the sender gets this failure and restarts the snapshot.
         let chunk_bytes = bytes.len() as u64;
         let chunk = decode_message("snapshot chunk", bytes).inspect_err(report_corruption);
-        let chunk: Chunk = chunk.map_err(decode_failure)?;
+        let SentChunk { state_bytes, chunk } = chunk.map_err(decode_failure)?;
         let local_vote = self.local.raft.metrics().borrow().vote;
         // Votes are only partially ordered, so reject any vote that is not greater than or equal to
         // the local one.
@@ -100,7 +107,7 @@ impl SnapshotReceiver {
         metrics::RECEIVED_SNAPSHOT_BYTES
             .handle()
             .increment(chunk_bytes);
-        let received = self.receive(&mut incoming, chunk).await;
+        let received = self.receive(&mut incoming, chunk, state_bytes).await;
         if incoming.writer.is_some() {
             self.record_progress(chunk_bytes)
         } else {
@@ -117,25 +124,41 @@ impl SnapshotReceiver {
         &self,
         incoming: &mut Incoming,
         chunk: Chunk,
+        state_bytes: u64,
     ) -> Result<ChunkResponse, Failure> {
         let current = incoming.writer.as_ref();
-        if current.is_some_and(|writer| writer.is_duplicate(&chunk)) {
+        if current.is_some_and(|(writer, _)| writer.is_duplicate(&chunk)) {
             return Ok(ChunkResponse::Next);
         }
         if chunk.number == 0 {
             self.abort_transfer(incoming).map_err(stopped_failure)?;
-            incoming.writer = Some(ChunkWriter::new(self.generations.reserve(), &chunk));
+            let reservation = match self.space.try_reserve(Request {
+                work: Work::Snapshot(self.generations.shard()),
+                bytes: state_bytes,
+                replaced_bytes: self.generations.view().size(),
+            }) {
+                Ok(reservation) => reservation,
+                Err(shortage) => return Ok(ChunkResponse::Rejected(shortage.to_string())),
+            };
+            let writer = ChunkWriter::new(self.generations.reserve(), &chunk);
+            incoming.writer = Some((writer, reservation));
         }
-        let Some(writer) = &mut incoming.writer else {
+        let Some((writer, reservation)) = &mut incoming.writer else {
             return Ok(ChunkResponse::Rejected(
                 "the first chunk is missing".to_owned(),
             ));
         };
+        if let Err(shortage) = reservation.check() {
+            tracing::warn!(reason = %shortage, "aborting a snapshot transfer");
+            self.abort_transfer(incoming).map_err(stopped_failure)?;
+            return Ok(ChunkResponse::Rejected(shortage.to_string()));
+        }
         let vote = chunk.vote;
         match writer.accept(&self.generations, chunk) {
             Ok(None) => Ok(ChunkResponse::Next),
             Ok(Some(received)) => {
-                incoming.writer = None;
+                // The reservation lasts until the old state is deleted.
+                let _transfer = incoming.writer.take();
                 self.install(vote, received).await
             }
             Err(error @ storage::Error::Corrupt { .. }) => {
@@ -175,7 +198,7 @@ impl SnapshotReceiver {
     fn abort_transfer(&self, incoming: &mut Incoming) -> Result<(), storage::Error> {
         *self.progress.lock() = None;
         match incoming.writer.take() {
-            Some(writer) => self.generations.abandon(writer.prefix()),
+            Some((writer, _)) => self.generations.abandon(writer.prefix()),
             None => Ok(()),
         }
     }

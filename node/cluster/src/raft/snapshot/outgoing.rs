@@ -7,7 +7,8 @@ use roost_base::metrics;
 use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::raft_request;
 use roost_state::shard::read::Reader;
-use roost_state::storage;
+use roost_state::storage::keys::generation_range;
+use roost_state::storage::{self, Column};
 use tokio::time::Instant;
 
 use super::super::replication::{CallError, Remote, empty_append};
@@ -16,8 +17,9 @@ use super::super::types::codec::encode_message;
 use super::super::types::{AppendResponse, LogId, StateSnapshot, Vote};
 use super::split_hold::SplitHold;
 use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
-use super::transfer::{Chunk, ChunkReader, ChunkResponse};
+use super::transfer::{ChunkReader, ChunkResponse, SentChunk};
 use crate::peer::Lane;
+use crate::space;
 
 /// Sends snapshots to one replica, one at a time.
 pub(crate) struct SnapshotSender {
@@ -78,29 +80,39 @@ impl SnapshotSender {
             return Err(SendError::Splitting);
         }
         let limits = Arc::clone(&self.limits);
-        let _permit = limits.try_acquire().ok_or(SendError::Busy)?;
+        let permit = limits.try_acquire().ok_or(SendError::Busy)?;
         let retry_limiter =
             (self.timeouts > 0).then(|| limits.rate_limiter.for_retry(self.timeouts));
         let rate_limiter = retry_limiter.as_ref().unwrap_or(&limits.rate_limiter);
         let expires_at = Instant::now() + self.remote.timing.snapshot_lifetime;
+        let state_bytes = (snapshot.view).size(Column::State, generation_range(snapshot.prefix));
         let mut chunks = ChunkReader::new(snapshot, vote, expires_at);
+        let mut chunk = chunks.next_with(Vec::new());
         loop {
+            let sent = SentChunk { state_bytes, chunk };
+            match self.send_chunk(&sent, rate_limiter, deadline).await? {
+                ChunkResponse::Next => {}
+                ChunkResponse::Installed(vote) | ChunkResponse::HigherVote(vote) => {
+                    return Ok(vote);
+                }
+                ChunkResponse::Rejected(reason) => {
+                    if sent.chunk.number == 0 {
+                        // The receiver waits for space. Do not pin rows or block other snapshots.
+                        drop((chunks, permit));
+                        tokio::time::sleep(space::RETRY_INTERVAL).await;
+                    }
+                    return Err(SendError::Rejected(reason));
+                }
+            }
             if chunks.is_expired() {
                 self.record_timeout(chunks.bytes());
                 return Err(SendError::Expired);
             }
             // The receiver's response to the last chunk always ends the transfer.
-            let Some(chunk) = chunks.next().map_err(SendError::Read)? else {
-                let reason = "the receiver expected more chunks after the last one".to_owned();
-                return Err(SendError::Rejected(reason));
-            };
-            match self.send_chunk(&chunk, rate_limiter, deadline).await? {
-                ChunkResponse::Next => {}
-                ChunkResponse::Installed(vote) | ChunkResponse::HigherVote(vote) => {
-                    return Ok(vote);
-                }
-                ChunkResponse::Rejected(reason) => return Err(SendError::Rejected(reason)),
-            }
+            chunk = chunks.next().map_err(SendError::Read)?.ok_or_else(|| {
+                let reason = "the receiver expected more chunks after the last one";
+                SendError::Rejected(reason.to_owned())
+            })?;
         }
     }
 
@@ -128,7 +140,7 @@ impl SnapshotSender {
 
     async fn send_chunk(
         &self,
-        chunk: &Chunk,
+        chunk: &SentChunk,
         rate_limiter: &ByteThrottle,
         deadline: Duration,
     ) -> Result<ChunkResponse, CallError> {

@@ -7,19 +7,25 @@
 //! retries later with a newer view. A snapshot that timed out at the shared rate is retried with
 //! its own, higher rate; otherwise it would never complete.
 
+use std::sync::Arc;
+
 use roost_base::rate_limiters::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::space::Budget;
 
 /// Maximum number of snapshots that a node sends concurrently; additional snapshots wait. With two,
 /// bandwidth is not wasted while one snapshot waits for its receiver, and each still gets half the
 /// rate.
 pub const SNAPSHOTS_MAX: usize = 2;
 
-/// Rate and concurrency limits shared by all of a node's snapshots.
+/// Rate, concurrency and space limits shared by all of a node's snapshots.
 #[derive(Debug)]
 pub struct SnapshotLimits {
     /// The shared rate limiter.
     pub(crate) rate_limiter: ByteThrottle,
+    /// The disk space for incoming snapshots.
+    pub(crate) space: Arc<Budget>,
     concurrent_max: usize,
     permits: Semaphore,
 }
@@ -41,9 +47,16 @@ impl SnapshotLimits {
     pub fn new(bytes_per_second: u64, concurrent_max: usize) -> Self {
         Self {
             rate_limiter: ByteThrottle::new(bytes_per_second),
+            space: Arc::default(),
             concurrent_max,
             permits: Semaphore::new(concurrent_max),
         }
+    }
+
+    /// Makes incoming snapshots reserve their space from `space`.
+    #[must_use]
+    pub fn with_space(self, space: Arc<Budget>) -> Self {
+        Self { space, ..self }
     }
 
     /// Returns the number of snapshots being sent.

@@ -43,6 +43,13 @@ pub(crate) struct Chunk {
     pub total: Option<Total>,
 }
 
+/// A chunk on its way to another replica.
+pub(crate) struct SentChunk {
+    /// Estimated size of the entire state on disk, in bytes.
+    pub state_bytes: u64,
+    pub chunk: Chunk,
+}
+
 /// The count and checksum of all rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Total {
@@ -132,6 +139,12 @@ impl ChunkReader {
             return Ok(None);
         }
         let rows = self.next_rows()?;
+        Ok(Some(self.next_with(rows)))
+    }
+
+    /// Returns the next chunk with these rows. A transfer starts with an empty one, so that little
+    /// is wasted if the receiver has no space.
+    pub(crate) fn next_with(&mut self, rows: Vec<(Bytes, Option<Bytes>)>) -> Chunk {
         let chunk = Chunk {
             stream: self.stream,
             number: self.number,
@@ -141,7 +154,7 @@ impl ChunkReader {
             total: self.is_done.then_some(self.total),
         };
         self.number += 1;
-        Ok(Some(chunk))
+        chunk
     }
 
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Option<Bytes>)>, Error> {
@@ -295,6 +308,7 @@ pub(crate) fn corrupt_snapshot(detail: &str) -> Error {
     }
 }
 
+fields!(SentChunk: state_bytes, chunk);
 fields!(Total: rows, checksum);
 fields!(Chunk: stream, number, vote, progress, total, rows);
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -13,9 +14,13 @@ use super::copies;
 use super::scan::RequiredFile;
 use crate::blobs::BLOCK_BYTES;
 use crate::router::Router;
+use crate::space::{Request, Work};
 
 /// Maximum number of files that a node fetches concurrently.
 const CONCURRENT_FETCHES_MAX: usize = 8;
+
+/// Time for which a file waits for disk space, before a later scan checks that it is still needed.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the inventory's repairs. Never returns.
 pub(super) async fn run(router: Arc<Router>) {
@@ -28,7 +33,6 @@ pub(super) async fn run(router: Arc<Router>) {
     loop {
         throttle.set_rate(rate());
         while active.len() < CONCURRENT_FETCHES_MAX
-            && !router.context.health.file_space_low()
             && let Some(repair) = router.inventory.next_repair(&active)
         {
             active.insert(repair.file.id);
@@ -50,7 +54,8 @@ pub(super) async fn run(router: Arc<Router>) {
     }
 }
 
-/// Copies a file to the local disk. Returns false if its holders do not provide an intact copy.
+/// Copies a file to the local disk. Returns false if it does not fit, or if its holders do not
+/// provide an intact copy.
 async fn fetch(router: &Router, throttle: &ByteThrottle, file: RequiredFile) -> io::Result<bool> {
     let RequiredFile {
         id,
@@ -64,6 +69,10 @@ async fn fetch(router: &Router, throttle: &ByteThrottle, file: RequiredFile) -> 
     if blobs.run(move |blobs| blobs.has(id, &expected)).await? {
         return Ok(true);
     }
+    let request = Request::new(Work::FileRepair, size);
+    let Ok(_reservation) = router.context.space.reserve(request, SPACE_TIMEOUT).await else {
+        return Ok(false);
+    };
     // Spread the reads across the holders.
     let first_holder = usize::from(digest.first().copied().unwrap_or_default()) % holders.len();
     holders.rotate_left(first_holder);

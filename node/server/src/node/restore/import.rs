@@ -36,6 +36,7 @@ struct State {
 /// Writes the files of one shard.
 struct Files<'a> {
     target: &'a Target,
+    shard: ShardId,
     objects: &'a ShardObjects,
     /// The new cluster's part of the media bucket.
     bucket: Option<Bucket>,
@@ -73,11 +74,14 @@ pub(super) async fn restore_shard(
     let rank = rank.context("the node was emptied during the restore")?;
 
     let mut import = Import::new(Arc::clone(&target.store), machine.shard, members[rank].0)?;
+    let reservation = target.reserve(machine.shard, manifest.state_bytes).await?;
     let mut chunks = objects.open_state(manifest.state_bytes).await?;
     while let Some(chunk) = chunks.next().await? {
         target.throttle.wait(chunk.len()).await;
+        reservation.check()?;
         import.accept(chunk)?;
     }
+    drop(reservation);
     let leap = Leap::restore(plan.restores.last().context("the plan has no restore")?.id);
     let state = State {
         view: import.finish(&members, &machine, leap)?,
@@ -89,6 +93,7 @@ pub(super) async fn restore_shard(
     let bucket = Bucket::open(&target.config.media).context("failed to open media.bucket")?;
     let writer = Files {
         target,
+        shard: state.machine.shard,
         objects: &objects,
         bucket: bucket.map(|bucket| bucket.for_cluster(&plan.cluster_id)),
         fills_bucket: rank == 0,
@@ -182,6 +187,7 @@ impl Files<'_> {
     /// Restores the listed files, and returns them with their actual status.
     async fn restore_all(&self, allows_missing: bool) -> Result<Vec<ManifestFile>> {
         let mut files = self.objects.read_file_list().await?;
+        let _reservation = (self.target.reserve(self.shard, self.missing_bytes(&files))).await?;
         let needed = files
             .iter_mut()
             .filter(|it| it.status() != FileStatus::Deleted);
@@ -205,6 +211,16 @@ impl Files<'_> {
         let writes = stream::iter(writes).buffer_unordered(FILE_CONCURRENCY);
         let () = writes.try_collect().await?;
         Ok(files)
+    }
+
+    /// Returns the size of the files that belong on the disk and are not there yet.
+    fn missing_bytes(&self, files: &[ManifestFile]) -> u64 {
+        let is_local = |it: &&ManifestFile| !it.is_in_bucket && it.status() != FileStatus::Deleted;
+        let missing_bytes = |file: &ManifestFile| {
+            let stat = BlobId::parse(&file.id).and_then(|id| self.target.blobs.stat(id).ok());
+            file.size.saturating_sub(stat.unwrap_or_default().bytes)
+        };
+        files.iter().filter(is_local).map(missing_bytes).sum()
     }
 
     /// Writes a file to the location recorded in its row: the disk or the bucket.

@@ -8,17 +8,19 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use prost::Message;
 use roost_base::audit_log::AuditLog;
 use roost_base::auth::AdminToken;
 use roost_base::config::Config;
-use roost_base::ids::ReplicaId;
+use roost_base::ids::{ReplicaId, ShardId};
 use roost_base::rate_limiters::ByteThrottle;
 use roost_base::versions;
 use roost_cluster::blobs::Blobs;
 use roost_cluster::raft::Import;
+use roost_cluster::space::{Budget, Request, Reservation, Work};
 use roost_proto::peer::restore_request::Step;
 use roost_proto::peer::{RestoreResponse, RestoreShard, RestoredShard};
 use roost_proto::storage::{BootstrapPlan, NodeRecord};
@@ -40,6 +42,9 @@ const FINISH_FILE: &str = "finish";
 /// Maximum number of files that the store keeps open outside a node.
 const OPEN_FILES_MAX: usize = 512;
 
+/// Time for which a shard waits for disk space before the restore fails with the reason.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A data directory that a backup may be restored into.
 pub(crate) struct Target {
     pub(super) config: Config,
@@ -47,6 +52,8 @@ pub(crate) struct Target {
     pub(super) store: Arc<dyn Store>,
     pub(super) blobs: Arc<Blobs>,
     pub(super) throttle: ByteThrottle,
+    /// No other work runs until the node has joined a cluster, so the restore has the whole budget.
+    space: Arc<Budget>,
     /// Held during each step, and while the node joins a cluster.
     lock: Arc<Mutex<()>>,
 }
@@ -77,6 +84,7 @@ impl Target {
             record,
             store,
             blobs,
+            space: Arc::new(Budget::of_data_dir(config)),
             lock: Arc::default(),
         }
     }
@@ -146,6 +154,13 @@ impl Target {
             Self::stop_waiting_in(data_dir)?;
         }
         Ok(response)
+    }
+
+    /// Reserves disk space for a part of a shard, after freeing what earlier attempts have left.
+    pub(super) async fn reserve(&self, shard: ShardId, bytes: u64) -> Result<Reservation> {
+        self.store.reclaim()?;
+        let request = Request::new(Work::Restore(shard), bytes);
+        Ok(self.space.reserve(request, SPACE_TIMEOUT).await?)
     }
 
     /// Waits for the current step, and prevents further ones.

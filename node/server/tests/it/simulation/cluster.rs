@@ -432,6 +432,7 @@ impl Cluster {
         let blobs = Blobs::on_volume(self.volume(index), "/media".into());
         blobs.recover().expect("the volume is readable");
         let context = Arc::new(NodeContext {
+            space: Arc::default(),
             node_id: id,
             record: self.layout.node_record(index),
             current_config: watch::Sender::new(Arc::new(config.clone())),

@@ -25,7 +25,8 @@ pub use self::ranges::{
     inbound_marks, is_user_key, is_write_once, items_of, jobs_until, log_entries, media, media_of,
     memberships_of, outbox_heads, outbox_index_of, outbox_of, receipts_of, replica_log_range,
     replica_of, replica_state_range, replicas, rows_of_user, section_of, senders, senders_of,
-    series_of, time_ordered_rows, topics_of, trims, user_data_row, users, with_prefix,
+    series_of, spans_generations, time_ordered_rows, topics_of, trims, user_data_row, users,
+    with_prefix,
 };
 use super::Column;
 

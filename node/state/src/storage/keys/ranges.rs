@@ -120,6 +120,12 @@ pub fn section_of(column: Column, range: &Range<Bytes>) -> Range<Bytes> {
     }
 }
 
+/// Whether a range of the state column family consists of entire generations.
+#[must_use]
+pub fn spans_generations(range: &Range<Bytes>) -> bool {
+    range.start.len().max(range.end.len()) <= STATE_PREFIX_BYTES
+}
+
 /// Returns a range containing only this key if the row identifies a user in its key or value and
 /// may be deleted while that user's account still exists. This applies to blocks, contacts, topics,
 /// published items, group members, memberships, files and jobs.
