@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Stdio;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
@@ -682,7 +683,7 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
     let bucket = Bucket::start().await?;
     // Clock skew must not delay the deletion of orphans.
     bucket.set_clock_offset(4)?;
-    // Files move to the bucket every second, and are deleted from the disks after 10 s.
+    // Files move to the bucket every second, and are then deleted from the disks.
     let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut cluster = TestCluster::prepare(Setup::nodes(3).toml(settings), |config| config)?;
     bucket.configure(&mut cluster);
@@ -753,7 +754,8 @@ async fn files_are_tiered_to_a_bucket() -> Result<()> {
 }
 
 /// A file stays on the disks while one node has the wrong bucket. Once it has moved, a damaged
-/// object is never served, and counts as lost until it is intact again.
+/// object is never served, and counts as lost until it is intact again. Neither a full bucket nor
+/// a modification time in the future keeps a file without a row from being deleted.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
@@ -809,6 +811,22 @@ async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
         )
         .await?;
     }
+
+    fs::write(&bucket.clock_offset, "0 full")?;
+    accounts.login(&ann)?.upload(&path, BOB, |_, _| ()).await?;
+    let orphan = format!("{:032x}", 1);
+    bucket.put(&status.cluster_id, &orphan, b"orphan").await?;
+    let directory = cluster.local.node(1).data_dir().join("media/0");
+    fs::create_dir_all(&directory)?;
+    let next_year = SystemTime::now() + Duration::from_secs(365 * 86_400);
+    let local_orphan = cluster.directory().join("orphan");
+    fs::File::create(&local_orphan)?.set_modified(next_year)?;
+    fs::rename(local_orphan, directory.join(&orphan))?;
+    poll_until(STEP_TIMEOUT, "both orphans to be deleted", async || {
+        let is_clean = bucket.file_count().await? == 1 && !directory.join(&orphan).exists();
+        Ok(is_clean.then_some(()))
+    })
+    .await?;
     cluster.finish().await
 }
 

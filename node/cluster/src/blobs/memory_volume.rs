@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::{BlobId, Volume};
 
@@ -25,7 +23,6 @@ type Entries = BTreeMap<PathBuf, Arc<Mutex<Inode>>>;
 struct Inode {
     bytes: Vec<u8>,
     synced_bytes: Vec<u8>,
-    modified_at: Option<Instant>,
 }
 
 impl MemoryVolume {
@@ -39,7 +36,6 @@ impl MemoryVolume {
                 let survivor = Inode {
                     bytes: inode.synced_bytes.clone(),
                     synced_bytes: inode.synced_bytes.clone(),
-                    modified_at: inode.modified_at,
                 };
                 entries.insert(path.clone(), Arc::new(survivor.into()));
             }
@@ -97,11 +93,8 @@ impl Volume for MemoryVolume {
         false
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<(u64, Duration)> {
-        let inode = self.inode(path)?;
-        let inode = inode.lock();
-        let age = inode.modified_at.map(|time| time.elapsed());
-        Ok((inode.bytes.len() as u64, age.unwrap_or_default()))
+    fn length(&self, path: &Path) -> io::Result<u64> {
+        Ok(self.inode(path)?.lock().bytes.len() as u64)
     }
 
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -126,7 +119,6 @@ impl Volume for MemoryVolume {
         let end = offset as usize + bytes.len();
         inode.bytes.resize(end.max(inode.bytes.len()), 0);
         inode.bytes[offset as usize..end].copy_from_slice(bytes);
-        inode.modified_at = Some(Instant::now());
         Ok(())
     }
 

@@ -15,7 +15,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use memory_volume::MemoryVolume;
@@ -98,15 +97,6 @@ pub struct BlobStat {
     pub bytes: u64,
     /// Whether the whole file is on disk.
     pub is_complete: bool,
-}
-
-/// A file returned by [`Blobs::list`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlobEntry {
-    /// The file's id.
-    pub id: BlobId,
-    /// Time since the last modification.
-    pub age: Duration,
 }
 
 /// The file store of one node. All methods block; call them through [`Blobs::run`].
@@ -199,9 +189,9 @@ impl Blobs {
     /// # Errors
     /// Fails if a file cannot be read or truncated.
     pub fn recover(&self) -> io::Result<()> {
-        for entry in self.list()? {
-            let part = self.path(entry.id, ".part");
-            if let Some((bytes, _)) = if_exists(self.volume.metadata(&part))? {
+        for id in self.list()? {
+            let part = self.path(id, ".part");
+            if let Some(bytes) = if_exists(self.volume.length(&part))? {
                 self.volume
                     .truncate(&part, bytes - bytes % SYNC_INTERVAL_BYTES)?;
             }
@@ -220,9 +210,9 @@ impl Blobs {
                 is_complete: true,
             });
         }
-        let part = if_exists(self.volume.metadata(&self.path(id, ".part")))?;
+        let part = if_exists(self.volume.length(&self.path(id, ".part")))?;
         Ok(BlobStat {
-            bytes: part.map_or(0, |(bytes, _)| bytes),
+            bytes: part.unwrap_or_default(),
             is_complete: false,
         })
     }
@@ -252,7 +242,7 @@ impl Blobs {
     }
 
     fn read_trailer(&self, path: &Path) -> io::Result<Trailer> {
-        let (length, _) = self.volume.metadata(path)?;
+        let length = self.volume.length(path)?;
         let offset = length
             .checked_sub(TRAILER_BYTES as u64)
             .ok_or_else(incomplete_error)?;
@@ -348,7 +338,7 @@ impl Blobs {
 
     /// Appends the checksums and the trailer to the first `size` bytes, and returns their SHA-256.
     fn append_trailer(&self, part: &Path, size: u64) -> io::Result<Vec<u8>> {
-        if self.volume.metadata(part)?.0 < size {
+        if self.volume.length(part)? < size {
             return Err(incomplete_error());
         }
         self.volume.truncate(part, size)?;
@@ -405,21 +395,27 @@ impl Blobs {
     ///
     /// # Errors
     /// Fails if a directory cannot be read.
-    pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
-        let mut entries = Vec::new();
-        let partitions = if_exists(self.volume.list(&self.directory))?.unwrap_or_default();
-        for partition in partitions.iter().filter(|name| name.parse::<u32>().is_ok()) {
-            let directory = self.directory.join(partition);
-            for name in self.volume.list(&directory)? {
-                let id = SUFFIXES
-                    .iter()
-                    .find_map(|suffix| BlobId::parse(name.strip_suffix(suffix)?));
-                // The file may be deleted concurrently.
-                let metadata = if_exists(self.volume.metadata(&directory.join(name)))?;
-                entries.extend(id.zip(metadata).map(|(id, (_, age))| BlobEntry { id, age }));
-            }
-        }
-        Ok(entries)
+    pub fn list(&self) -> io::Result<Vec<BlobId>> {
+        let partitions: io::Result<Vec<_>> = self.list_partitions()?.into_iter().collect();
+        Ok(partitions?.concat())
+    }
+
+    /// Like [`Blobs::list`], but with a separate result for each directory.
+    ///
+    /// # Errors
+    /// Fails if the top directory cannot be read.
+    pub fn list_partitions(&self) -> io::Result<Vec<io::Result<Vec<BlobId>>>> {
+        let parse = |name: &String| {
+            let mut suffixes = SUFFIXES.iter();
+            suffixes.find_map(|suffix| BlobId::parse(name.strip_suffix(suffix)?))
+        };
+        let list = |partition: &String| {
+            let names = self.volume.list(&self.directory.join(partition))?;
+            Ok(names.iter().filter_map(parse).collect())
+        };
+        let names = if_exists(self.volume.list(&self.directory))?.unwrap_or_default();
+        let partitions = names.iter().filter(|name| name.parse::<u32>().is_ok());
+        Ok(partitions.map(list).collect())
     }
 
     /// Deletes a file, including partial and corrupt copies.
@@ -511,8 +507,7 @@ mod tests {
         assert_eq!(blobs.read(id, 0).unwrap(), content[..BLOCK_BYTES]);
         assert_eq!(blobs.read(id, 1).unwrap(), content[BLOCK_BYTES..]);
         assert!(blobs.read(id, 2).unwrap().is_empty());
-        let entries = blobs.list().unwrap();
-        assert_eq!((entries.len(), entries[0].id), (1, id));
+        assert_eq!(blobs.list().unwrap(), [id]);
         std::fs::write(blobs.path(id, ".bak"), "").unwrap();
         blobs.delete(id).unwrap();
         assert_eq!(blobs.list().unwrap(), []);
@@ -536,6 +531,17 @@ mod tests {
             );
             assert!(!blobs.stat(id).unwrap().is_complete);
         }
+    }
+
+    #[test]
+    fn unreadable_directory_does_not_hide_the_others() {
+        let (_directory, blobs) = blobs();
+        let id = new_id();
+        blobs.write(id, 0, b"photo").unwrap();
+        std::fs::write(blobs.directory.join(PARTITIONS.to_string()), "").unwrap();
+        assert!(blobs.list().is_err());
+        let readable = blobs.list_partitions().unwrap().into_iter().flatten();
+        assert_eq!(Vec::from_iter(readable), [[id]]);
     }
 
     #[test]

@@ -4,15 +4,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::time::Duration;
 
 /// A file system. Operations on a missing file fail with `NotFound`. Until they are synced, changes
 /// to a file or a directory may be lost in a power failure.
 pub trait Volume: std::fmt::Debug + Send + Sync {
     /// Whether operations may block, and therefore need their own thread.
     fn blocks(&self) -> bool;
-    /// Returns a file's length in bytes, and the time since it was last modified.
-    fn metadata(&self, path: &Path) -> io::Result<(u64, Duration)>;
+    /// Returns a file's length in bytes.
+    fn length(&self, path: &Path) -> io::Result<u64>;
     /// Fills `buffer` with the bytes at `offset`.
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Writes bytes at `offset`. Creates the file, but not its directory.
@@ -40,12 +39,8 @@ impl Volume for OsVolume {
         true
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<(u64, Duration)> {
-        let metadata = fs::metadata(path)?;
-        Ok((
-            metadata.len(),
-            metadata.modified()?.elapsed().unwrap_or_default(),
-        ))
+    fn length(&self, path: &Path) -> io::Result<u64> {
+        Ok(fs::metadata(path)?.len())
     }
 
     fn read(&self, path: &Path, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

@@ -9,9 +9,9 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use object_store::buffered::BufWriter;
 use object_store::path::Path;
 use object_store::{
     Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _, parse_url_opts,
@@ -22,15 +22,11 @@ use roost_base::ids::ShardId;
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId, PARTITIONS};
 use roost_cluster::tls;
 use roost_proto::storage::JobId;
-use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::BLOCK_TIMEOUT;
+use super::bucket_writer::Writer;
 
-/// Part size for multipart uploads of larger files. S3 requires at least 5 MiB.
-const PART_BYTES: usize = 8 << 20;
-/// Maximum number of in-flight parts per file.
-const PARTS_MAX: usize = 2;
 /// Maximum number of concurrent requests when deleting a stopped cluster's files.
 const CONCURRENT_DELETES_MAX: usize = 16;
 /// Timeout for one request, unless `AWS_TIMEOUT` overrides it. Uploading several parts concurrently
@@ -261,14 +257,8 @@ impl Bucket {
 
     /// Starts writing a file. The object becomes visible once [`Writer::finish`] returns.
     pub fn write(&self, id: BlobId, origin: Origin) -> Writer {
-        let store = Arc::clone(&self.store);
-        let writer = BufWriter::with_capacity(store, self.path(id), PART_BYTES);
         let attributes = Attributes::from_iter([(ORIGIN, origin.encode())]);
-        Writer(
-            writer
-                .with_max_concurrency(PARTS_MAX)
-                .with_attributes(attributes),
-        )
+        Writer::new(Arc::clone(&self.store), self.path(id), attributes)
     }
 
     /// Returns an object's origin, or `None` if it cannot be read.
@@ -286,14 +276,12 @@ impl Bucket {
     }
 
     /// Deletes a file if it exists.
-    pub(super) async fn delete(&self, id: BlobId) {
+    pub(super) async fn delete(&self, id: BlobId) -> anyhow::Result<()> {
         let path = self.path(id);
-        match timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await {
-            Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
-            failed => tracing::debug!(
-                ?failed,
-                "failed to delete a media file from the bucket; will retry later"
-            ),
+        let deletion = timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await;
+        match deletion.context("failed to delete an object")? {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error).context("failed to delete an object"),
         }
     }
 
@@ -326,18 +314,5 @@ fn is_cluster_object(path: &[String]) -> bool {
         [name] => name == HEARTBEAT_OBJECT,
         [partition, id] => partition.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
         _ => false,
-    }
-}
-
-/// An upload to the bucket in progress.
-pub struct Writer(BufWriter);
-
-impl Writer {
-    pub async fn put(&mut self, block: Bytes) -> Result<(), Error> {
-        self.0.put(block).await
-    }
-
-    pub async fn finish(mut self) -> std::io::Result<()> {
-        self.0.shutdown().await
     }
 }

@@ -18,6 +18,7 @@ use roost_cluster::context::Placement;
 use roost_cluster::replica;
 use roost_cluster::replica::{Replica, reader};
 use roost_cluster::router::files::{copies, pass_interval};
+use roost_cluster::space::Pressure;
 use roost_proto::peer::{FindRequiredMedia, MediaLookupResponse, shard_request, shard_response};
 use roost_proto::storage::{self, NodeState};
 use roost_state::shard::read::MediaPage;
@@ -35,18 +36,16 @@ const SLEEP_INTERVALS_MAX: u32 = 5;
 /// Interval between rounds on a leaving node, whose removal waits until it has no files.
 const LEAVING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the minimum age at which a file may be deleted: ten minutes by default. The upload of a
-/// newer file may have begun after the shard was queried, so the file could wrongly appear
-/// unreferenced.
-fn grace_period(media: &Media) -> Duration {
-    purge_deadline(media) / 6
-}
+/// Minimum interval between rounds while disk space is scarce.
+const SCARCE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns `storage.purge_deadline_ms`.
 pub(super) fn purge_deadline(media: &Media) -> Duration {
     Duration::from_millis(media.context().config.storage.purge_deadline_ms)
 }
 
+/// Maximum number of shards whose files are cleaned up concurrently.
+pub(super) const CONCURRENT_SHARDS_MAX: usize = 16;
 /// Maximum number of files in one query to a shard's leader.
 const QUERY_FILES_MAX: usize = 16_384;
 /// Maximum number of objects that are read back from the bucket concurrently.
@@ -67,12 +66,16 @@ pub(super) async fn run(media: Arc<Media>) {
             LEAVING_INTERVAL.min(interval),
             interval * SLEEP_INTERVALS_MAX,
         );
-        sleep(rest).await;
-        let _ = timeout(
-            interval.saturating_sub(rest),
-            placements.wait_for(is_leaving),
-        )
-        .await;
+        let scheduled = async {
+            sleep(rest).await;
+            let remaining = interval.saturating_sub(rest);
+            let _ = timeout(remaining, placements.wait_for(is_leaving)).await;
+        };
+        tokio::select! {
+            biased;
+            () = scheduled => {}
+            () = wait_until_space_is_scarce(&media) => {}
+        }
         let started = Instant::now();
         if let Err(error) = delete_orphans(&media).await {
             tracing::warn!(%error, "failed to delete unreferenced media files");
@@ -81,57 +84,76 @@ pub(super) async fn run(media: Arc<Media>) {
     }
 }
 
+/// Waits for at least [`SCARCE_SPACE_INTERVAL`], and until the node needs the space of deleted
+/// files (contract C12).
+async fn wait_until_space_is_scarce(media: &Media) {
+    loop {
+        sleep(SCARCE_SPACE_INTERVAL).await;
+        if media.context().space.pressure() != Pressure::None {
+            return;
+        }
+    }
+}
+
 /// Deletes files that are not referenced by any row, and files whose shard has moved to other
-/// nodes. Only a shard's leader can confirm that a file is unreferenced, because the local replica
-/// may lag.
+/// nodes. A directory or a shard that fails does not keep the others from being cleaned up.
+///
+/// A file's row is committed before its first byte is written, and the files are listed before the
+/// rows are read. New files therefore need no grace period, which would depend on the wall clock.
 async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
-    let placement = media.router.placement();
-    let hosts_shard = |shard| hosts_shard(media, shard);
-    let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     let shards = if failpoints::is_enabled(Failpoint::CleanerIgnoresSplits) {
         1
     } else {
-        placement.shards
+        media.router.placement().shards
     };
-    for blob in blobs.run(Blobs::list).await? {
-        let shard = ShardId::of_hash(blob.id.owner_hash(), shards);
-        // No grace period is needed once this node no longer hosts the shard.
-        if blob.age > grace_period(media) || !hosts_shard(shard) {
-            candidates.entry(shard).or_default().push(blob.id);
-        }
+    let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
+    // The error of an unreadable directory is reported at the end, by `refresh_has_files`.
+    let partitions = blobs.run(Blobs::list_partitions).await?;
+    for id in partitions.into_iter().flatten().flatten() {
+        let shard = ShardId::of_hash(id.owner_hash(), shards);
+        candidates.entry(shard).or_default().push(id);
+    }
+    let cleanups = stream::iter(candidates).map(|(shard, ids)| clean_up_shard(media, shard, ids));
+    let moved_files = cleanups.buffer_unordered(CONCURRENT_SHARDS_MAX).concat();
+    delete_moved(media, moved_files.await).await;
+    blobs.run(Blobs::refresh_has_files).await
+}
+
+/// Deletes those of a shard's files that this node does not need, and returns those that have moved
+/// to the bucket. Only the shard's leader can confirm that a file is unreferenced, because the
+/// local replica may lag.
+async fn clean_up_shard(
+    media: &Media,
+    shard: ShardId,
+    mut ids: Vec<BlobId>,
+) -> Vec<(BlobId, storage::Media)> {
+    if hosts_shard(media, shard) {
+        ids = locally_unreferenced(media, shard, ids).await;
     }
     let mut moved_files = Vec::new();
-    for (shard, ids) in candidates {
-        let ids = if hosts_shard(shard) {
-            locally_unreferenced(media, shard, ids).await
-        } else {
-            ids
+    for ids in ids.chunks(QUERY_FILES_MAX) {
+        let Some(response) = query_referenced(media, shard, ids).await else {
+            tracing::warn!(
+                %shard,
+                "shard is not responding or has split; deferring the cleanup of its files"
+            );
+            break;
         };
-        for ids in ids.chunks(QUERY_FILES_MAX) {
-            let Some(response) = query_referenced(media, shard, ids).await else {
-                tracing::warn!(
-                    %shard,
-                    "shard is not responding or has split; deferring the cleanup of its files"
-                );
-                break;
-            };
-            let required = BTreeSet::from_iter(response.ids);
-            let mut referenced = Vec::new();
-            for &id in ids {
-                match response.in_bucket.get(&id.to_string()) {
-                    Some(row) => moved_files.push((id, row.clone())),
-                    None if required.contains(&id.to_string()) => referenced.push(id),
-                    None => delete(media, id).await,
-                }
-            }
-            for ids in referenced.chunks(SEARCH_FILES_MAX) {
-                delete_handed_over(media, shard, ids).await;
+        let required = BTreeSet::from_iter(response.ids);
+        let mut referenced = Vec::new();
+        for &id in ids {
+            match response.in_bucket.get(&id.to_string()) {
+                Some(row) => moved_files.push((id, row.clone())),
+                None if required.contains(&id.to_string()) => referenced.push(id),
+                None => delete(media, id).await,
             }
         }
+        for ids in referenced.chunks(SEARCH_FILES_MAX) {
+            delete_handed_over(media, shard, ids).await;
+        }
     }
-    delete_moved(media, moved_files).await;
-    blobs.run(Blobs::refresh_has_files).await
+    moved_files
 }
 
 /// Deletes the copies of the files that this node can read back intact from the bucket. The leader
@@ -141,8 +163,12 @@ async fn delete_moved(media: &Media, files: Vec<(BlobId, storage::Media)>) {
         return;
     };
     // A slow bucket must not delay the next round's deletions. That round continues the work.
-    let deadline = Instant::now() + grace_period(media);
-    let files = files.into_iter().take_while(|_| Instant::now() < deadline);
+    let started = Instant::now();
+    let time_limit = || match media.context().space.pressure() {
+        Pressure::None => purge_deadline(media) / 6,
+        Pressure::Tight | Pressure::Short => 2 * SCARCE_SPACE_INTERVAL,
+    };
+    let files = (files.into_iter()).take_while(|_| started.elapsed() < time_limit());
     let deletions =
         stream::iter(files).for_each_concurrent(CONCURRENT_CHECKS_MAX, |(id, row)| async move {
             if tiering::verify_object(bucket, id, &row).await.is_some() {

@@ -8,6 +8,7 @@
 
 mod access;
 mod bucket;
+mod bucket_writer;
 mod cleaner;
 mod signed_urls;
 mod tiering;
@@ -267,8 +268,10 @@ impl Media {
             .iter()
             .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
         join_all(calls).await;
-        if let Some(bucket) = &self.bucket {
-            bucket.delete(id).await;
+        if let Some(bucket) = &self.bucket
+            && let Err(error) = bucket.delete(id).await
+        {
+            tracing::debug!("leaving an object to the next sweep: {error:#}");
         }
     }
 

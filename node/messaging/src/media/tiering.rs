@@ -20,68 +20,100 @@ use roost_cluster::router::files::pass_interval;
 use roost_proto::storage::{self, ChangeMedia, change_media, command};
 use tokio::time::{Instant, sleep};
 
-use super::bucket::{Bucket, Origin, Writer};
+use super::bucket::{Bucket, Origin};
+use super::bucket_writer::Writer;
 use super::{File, Media, cleaner};
 use crate::limiter::Caller;
 
 /// Maximum number of files that are moved to the bucket concurrently.
 const CONCURRENT_MOVES_MAX: usize = 4;
 
+/// Maximum number of objects per shard that are deleted concurrently.
+const CONCURRENT_DELETES_MAX: usize = 8;
+
 /// Runs until the node stops.
 pub(super) async fn run(media: Arc<Media>) {
     let Some(bucket) = &media.bucket else {
         return;
     };
-    // Heartbeats must not wait for a round, which can be slow or infrequent.
-    tokio::join!(bucket.write_heartbeats(), run_rounds(&media, bucket));
+    // None of these may wait for another, or depend on its success. In particular, a full bucket
+    // rejects moves until a sweep has deleted something.
+    tokio::join!(
+        bucket.write_heartbeats(),
+        run_moves(&media, bucket),
+        run_sweeps(&media, bucket)
+    );
 }
 
-async fn run_rounds(media: &Media, bucket: &Bucket) {
-    let mut last_sweep = Instant::now();
+async fn run_moves(media: &Media, bucket: &Bucket) {
     loop {
         sleep(pass_interval(media.context())).await;
-        let should_sweep = last_sweep.elapsed() >= cleaner::purge_deadline(media) / 2;
-        if should_sweep {
-            last_sweep = Instant::now();
-        }
-        if let Err(error) = run_round(media, bucket, should_sweep).await {
-            metrics::TIERING_FAILURES.handle().increment(1);
-            tracing::warn!("failed to use the media bucket: {error:#}");
+        if let Err(error) = move_all(media, bucket).await {
+            report_failure(&error);
         }
     }
 }
 
-/// Runs one tiering round. Stops at the first failure, because further requests to the bucket would
-/// probably fail too.
-async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
+/// Moves the complete files of the shards that this node leads. Stops at the first failure, because
+/// further uploads would probably fail too.
+async fn move_all(media: &Media, bucket: &Bucket) -> Result<()> {
     ensure!(
         media.router.placement().agrees_on_bucket(),
         "media.bucket differs between nodes"
     );
     for replica in media.router.replicas.all() {
-        if !replica.is_serving() {
-            continue;
+        if replica.is_serving() {
+            update_files(media, bucket, &replica, None).await?;
         }
-        let mut objects = None;
-        if should_sweep {
-            let listing = bucket
-                .list(replica.shard(), media.router.placement().shards)
-                .await;
-            objects = Some(listing.context("failed to list objects")?);
-        }
-        update_files(media, bucket, &replica, objects.as_ref()).await?;
-        delete_orphan_objects(
-            bucket,
-            &replica,
-            objects.unwrap_or_default().into_keys().collect(),
-        )
-        .await?;
     }
     Ok(())
 }
 
+/// Sweeps each shard twice per purge deadline, and as soon as this node leads it. Restarts and
+/// leader changes therefore cannot postpone a sweep.
+async fn run_sweeps(media: &Media, bucket: &Bucket) {
+    let deadline = cleaner::purge_deadline(media);
+    let mut due_at: BTreeMap<ShardId, Instant> = BTreeMap::new();
+    loop {
+        sleep(pass_interval(media.context())).await;
+        let now = Instant::now();
+        due_at.retain(|_, at| *at > now);
+        let mut replicas = media.router.replicas.all();
+        replicas.retain(|replica| replica.is_serving() && !due_at.contains_key(&replica.shard()));
+        let sweeps = replicas.into_iter().map(|replica| async move {
+            let result = sweep(media, bucket, &replica).await;
+            let result = result.with_context(|| format!("shard {}", replica.shard()));
+            let delay = match result.inspect_err(report_failure) {
+                Ok(()) => deadline / 2,
+                Err(_) => deadline / 12,
+            };
+            (replica.shard(), now + delay)
+        });
+        let sweeps = stream::iter(sweeps).buffer_unordered(cleaner::CONCURRENT_SHARDS_MAX);
+        due_at.extend(sweeps.collect::<Vec<_>>().await);
+    }
+}
+
+/// Deletes a shard's objects that have no row, and then checks the rows against the objects.
+async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+    let placement = media.router.placement();
+    let objects = bucket.list(replica.shard(), placement.shards).await;
+    let objects = objects.context("failed to list objects")?;
+    let deleted = delete_orphan_objects(bucket, replica, objects.keys().copied().collect()).await;
+    // An object that is not in this node's bucket may be in another node's.
+    if placement.agrees_on_bucket() {
+        update_files(media, bucket, replica, Some(&objects)).await?;
+    }
+    deleted
+}
+
+fn report_failure(error: &anyhow::Error) {
+    metrics::TIERING_FAILURES.handle().increment(1);
+    tracing::warn!("failed to use the media bucket: {error:#}");
+}
+
 /// Moves the complete files of the shard that this replica leads to the bucket. Given the sizes of
-/// the shard's `objects`, also records those that have disappeared or reappeared.
+/// the shard's `objects`, instead records those that have disappeared or reappeared.
 async fn update_files(
     media: &Media,
     bucket: &Bucket,
@@ -103,7 +135,7 @@ async fn update_files(
             };
             let is_listed = objects.map(|objects| objects.get(&id) == Some(&row.size));
             let checksums = match (row.is_in_bucket, row.is_lost, is_listed) {
-                (false, false, _) => {
+                (false, false, None) => {
                     let record = row.upload_record.unwrap_or_default();
                     let writer = bucket.write(id, Origin { record, recoveries });
                     copy_to_bucket(media, writer, id, &row).await?
@@ -228,7 +260,8 @@ fn is_deleted(replica: &Replica, id: BlobId, origin: Origin) -> Result<bool> {
 }
 
 /// Deletes a shard's objects whose rows no longer exist. Spares those of uploads that the shard has
-/// never seen, because its nodes may have been started from outdated disks.
+/// never seen, because its nodes may have been started from outdated disks. Tries every object
+/// before it reports a failure.
 async fn delete_orphan_objects(
     bucket: &Bucket,
     replica: &Replica,
@@ -238,21 +271,21 @@ async fn delete_orphan_objects(
     if objects.is_empty() {
         return Ok(());
     }
-    match replica.find_orphan_media(objects).await {
-        Ok(orphans) => {
-            for id in orphans {
-                match bucket.origin(id).await {
-                    Some(origin) if is_deleted(replica, id, origin)? => bucket.delete(id).await,
-                    Some(_) => tracing::warn!(%shard, "an object is newer than the shard's data"),
-                    // The next sweep tries again.
-                    None => {}
-                }
-            }
+    let orphans = replica.find_orphan_media(objects).await?;
+    let deletions = orphans.into_iter().map(|id| async move {
+        let origin = bucket.origin(id).await;
+        if is_deleted(
+            replica,
+            id,
+            origin.context("failed to read an object's metadata")?,
+        )? {
+            return bucket.delete(id).await;
         }
-        // This is not a failure of the bucket, so the round continues with the other shards.
-        Err(error) => {
-            tracing::warn!(%shard, %error, "deferring the cleanup of the shard's objects");
-        }
-    }
-    Ok(())
+        tracing::warn!(%shard, "an object is newer than the shard's data");
+        Ok(())
+    });
+    let results = stream::iter(deletions).buffer_unordered(CONCURRENT_DELETES_MAX);
+    results
+        .fold(Ok(()), |first: Result<()>, next| async { first.and(next) })
+        .await
 }

@@ -35,9 +35,9 @@ pub(super) async fn run(router: Arc<Router>) {
         // Start anywhere, so that frequent restarts do not exempt some files.
         let start = rand::random_range(0..=files.len());
         files.rotate_left(start);
-        for file in files {
+        for id in files {
             throttle.set_rate(rate());
-            if let Err(error) = scrub(&router, &throttle, file.id).await {
+            if let Err(error) = scrub(&router, &throttle, id).await {
                 tracing::warn!(%error, "failed to verify a media file");
             }
         }

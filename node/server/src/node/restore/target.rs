@@ -265,8 +265,8 @@ impl Target {
             Import::discard(&*self.store, replica)?;
         }
         self.store.sync()?;
-        for file in self.blobs.list()? {
-            self.blobs.delete(file.id)?;
+        for id in self.blobs.list()? {
+            self.blobs.delete(id)?;
         }
         remove_if_exists(AuditLog::new(&self.config.data_dir).path())?;
         Ok(fs::remove_file(self.path(PLAN_FILE))?)
