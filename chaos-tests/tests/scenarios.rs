@@ -37,7 +37,7 @@ scenarios! {
     operations = "history+shard-split+mixed-versions+backup-restore",
     processes_and_clocks = "processes+clocks+known-loss-cases",
     root_combined = "pair+triple",
-    root_disks_and_memory = "memory+disks",
+    root_disks_and_memory = "memory+disks+disk-space",
     wan = "wan",
 }
 

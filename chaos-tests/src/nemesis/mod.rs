@@ -18,6 +18,7 @@ pub mod half_of_nodes_down;
 pub mod kill_after_accept;
 pub mod membership;
 pub mod memory_pressure;
+pub mod nearly_full_disk;
 pub mod netem;
 pub mod network;
 pub mod process;

@@ -12,7 +12,7 @@ pub struct ShardSplit {
 }
 
 /// Returns the number of user shards, or 0 if the cluster does not respond.
-async fn shard_count(ctx: &FaultContext) -> Result<u32> {
+pub(super) async fn shard_count(ctx: &FaultContext) -> Result<u32> {
     let status = ctx.cluster.admin()?.status().await;
     Ok(status.map_or(0, |status| status.shards.len() as u32 - 1))
 }

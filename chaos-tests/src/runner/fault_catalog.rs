@@ -23,6 +23,7 @@ use crate::nemesis::half_of_nodes_down::HalfDown;
 use crate::nemesis::kill_after_accept::{KnownLossCase, LossCase};
 use crate::nemesis::membership::{Change, MembershipChange};
 use crate::nemesis::memory_pressure::MemoryLimit;
+use crate::nemesis::nearly_full_disk::{NearlyFullDisk, Work};
 use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};
 use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
 use crate::nemesis::process::{Kill, KillTarget, PauseLeader, RollingRestart};
@@ -54,6 +55,7 @@ impl FaultSpec {
             "backup-restore" => {
                 return "C8, and every message queued at the backup snapshot is restored";
             }
+            "snapshot-no-space" | "split-no-space" => return "C12: the copy waits for space",
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
         }
@@ -243,6 +245,18 @@ pub const FAULTS: &[FaultSpec] = &[
         description: "a leader's disk is full",
         requirements: DISKS,
         constructor: || Box::<DiskFull>::default(),
+    },
+    FaultSpec {
+        name: "snapshot-no-space",
+        description: "a node with a nearly full disk needs a snapshot of every shard",
+        requirements: DISKS,
+        constructor: || Box::new(NearlyFullDisk::new(Work::Snapshot)),
+    },
+    FaultSpec {
+        name: "split-no-space",
+        description: "the number of shards doubles while a node's disk is nearly full",
+        requirements: DISKS,
+        constructor: || Box::new(NearlyFullDisk::new(Work::Split)),
     },
     FaultSpec {
         name: "disk-hangs",

@@ -148,6 +148,11 @@ const SETS: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
+        "disk-space",
+        "snapshots and splits on nearly full disks",
+        &["snapshot-no-space", "split-no-space"],
+    ),
+    (
         "corruption",
         "data corruption on disk or in transit, and a wiped disk",
         &[
