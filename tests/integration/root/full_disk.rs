@@ -136,7 +136,8 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
         .send_all(CAROL, "kept", &bodies, STEP_TIMEOUT)
         .await?;
 
-    fixture.disk(first_node).fill_below(RESERVE_PERCENT)?;
+    // Well below the reserve, because the node frees what it can.
+    fixture.disk(first_node).fill_below(RESERVE_PERCENT / 2)?;
     fixture
         .cluster
         .record_fault(format!("node {first_node} is below its disk reserve"));
