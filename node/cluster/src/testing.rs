@@ -123,6 +123,7 @@ pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<
         shards: 1,
         time_ms: NOON_MS,
         time_ahead_ms: 0,
+        clock_step_ms: 0,
         limits: Some(limits()),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands

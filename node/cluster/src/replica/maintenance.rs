@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
 /// Interval between checks for a day that has left the dedup window. Such a day starts a sweep,
 /// which then advances by one command per round. Like the window, it is measured in shard time.
-const SWEEP_INTERVAL_MS: u64 = 600_000;
+/// The check is a command, which also records that an idle shard is serving.
+const SWEEP_INTERVAL_MS: u64 = roost_state::shard::BATCH_INTERVAL_MAX_MS;
 /// Maximum number of users per expiry command.
 const USERS_MAX: usize = 256;
 /// Maximum number of pages of users that one maintenance task processes per round.

@@ -90,6 +90,7 @@ mod tests {
             shards: 1,
             time_ms: 5,
             time_ahead_ms: 6,
+            clock_step_ms: 7,
             limits,
             commands: commands
                 .iter()
@@ -102,6 +103,7 @@ mod tests {
             shards: 1,
             time_ms: 5,
             time_ahead_ms: 6,
+            clock_step_ms: 7,
             limits,
             commands: commands
                 .map(|command| Command {

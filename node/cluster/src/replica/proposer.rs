@@ -362,11 +362,12 @@ impl ProposerTask {
     /// Encodes the proposals as one log entry, and also returns the marks that it carries.
     fn encode_entry(&self, proposals: Vec<Proposal>) -> (Bytes, Cleanup) {
         let levels = proposals.iter().map(|proposal| proposal.feature_level);
-        let time = self.clock.now();
+        let (time, clock_step_ms) = self.clock.batch_time();
         let rules = (self.rules)();
         let batch = EncodedBatch {
             time_ms: time.shard_ms,
             time_ahead_ms: time.ahead_ms,
+            clock_step_ms,
             limits: Some(rules.limits),
             shards: rules.shards,
             // The node that sent a command may have learned about a higher feature level before

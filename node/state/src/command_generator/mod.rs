@@ -155,6 +155,8 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
         shards: 1,
         time_ms,
         time_ahead_ms: 0,
+        // Without a step, nearly every gap is an outage.
+        clock_step_ms: [0, DAY_MS, DAY_MS, 2 * DAY_MS][(time_ms / HOUR_MS % 4) as usize],
         limits: Some(Limits {
             history_ms,
             restricts_app_users: time_ms / DAY_MS % 4 == 3,

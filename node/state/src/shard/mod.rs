@@ -38,6 +38,7 @@ pub use engine::row_cache::RowCache;
 pub use engine::state_machine::{BatchOutcome, Machine, UserShard};
 pub use engine::timers::{PIN_TTL_MS, expires_ms, is_external};
 pub use engine::txn::Txn;
+pub use engine::uptime::BATCH_INTERVAL_MAX_MS;
 pub use groups::file_recipients::recipient_hash;
 pub use groups::group_state::to_group_member;
 pub use groups::management::NAMES_MAX;

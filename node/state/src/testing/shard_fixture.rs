@@ -8,7 +8,7 @@ use roost_proto::storage::*;
 use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendResponse, Status};
 
 use crate::shard::read::Reader;
-use crate::shard::{BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
+use crate::shard::{BATCH_INTERVAL_MAX_MS, BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
 use crate::storage::keys::{StatePrefix, generation_range};
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as WriteBatch, Column, Read as _, Store};
@@ -30,6 +30,8 @@ pub struct Shard {
     pub now_ms: u64,
     /// Amount by which `now_ms` is ahead of the time reported to clients.
     pub ahead_ms: u64,
+    /// `Batch.clock_step_ms` of the next batch.
+    pub clock_step_ms: u64,
     pub effects: Effects,
     /// The writes of the last batch.
     pub last_writes: Vec<crate::storage::Op>,
@@ -57,6 +59,7 @@ impl Shard {
             limits: limits(),
             now_ms: NOON_MS,
             ahead_ms: 0,
+            clock_step_ms: 0,
             effects: Effects::default(),
             last_writes: Vec::new(),
             disk: None,
@@ -67,6 +70,7 @@ impl Shard {
         let batch = Batch {
             time_ms: self.now_ms,
             time_ahead_ms: self.ahead_ms,
+            clock_step_ms: std::mem::take(&mut self.clock_step_ms),
             limits: Some(self.limits),
             feature_level: 1,
             shards: self.machine.shards,
@@ -180,11 +184,26 @@ impl Shard {
     }
 
     /// Advances time as if the shard had a leader that proposes a batch periodically.
-    pub fn advance_days(&mut self, days: u64) {
-        for _ in 0..days {
-            self.now_ms += DAY_MS;
+    pub fn serve_for(&mut self, duration_ms: u64) {
+        let end_ms = self.now_ms + duration_ms;
+        while self.now_ms < end_ms {
+            self.now_ms = end_ms.min(self.now_ms + BATCH_INTERVAL_MAX_MS);
             self.apply(Vec::new());
         }
+    }
+
+    /// Like [`Shard::serve_for`], but with only one batch per day.
+    pub fn advance_days(&mut self, days: u64) {
+        for _ in 0..days {
+            self.step_clock(DAY_MS);
+        }
+    }
+
+    /// Sets the clock of a running leader forward.
+    pub fn step_clock(&mut self, step_ms: u64) {
+        self.now_ms += step_ms;
+        self.clock_step_ms = step_ms;
+        self.apply(Vec::new());
     }
 
     /// Runs the dedup sweep to completion.

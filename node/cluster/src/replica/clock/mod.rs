@@ -96,6 +96,8 @@ pub struct ShardClock {
     is_confirmed: Box<dyn Fn(u64) -> bool + Send + Sync>,
     last_reading: Mutex<Option<ClockState>>,
     settled: AtomicBool,
+    /// Shard time of the last batch of this term, if the clock had settled by then.
+    last_batch: Mutex<Option<(u64, Instant)>>,
 }
 
 impl ShardClock {
@@ -111,6 +113,7 @@ impl ShardClock {
             is_confirmed: Box::new(is_confirmed),
             last_reading: Mutex::new(None),
             settled: AtomicBool::new(false),
+            last_batch: Mutex::new(None),
         }
     }
 
@@ -123,6 +126,22 @@ impl ShardClock {
             ahead_half_ms: 2 * stored_time.ahead_ms,
         });
         self.settled.store(false, Ordering::Relaxed);
+        *self.last_batch.lock() = None;
+    }
+
+    /// Returns the time for the next batch, and its `Batch.clock_step_ms`. Catching up with the
+    /// wall clock at the start of a term is not a step, because that time has really passed.
+    pub(super) fn batch_time(&self) -> (Time, u64) {
+        let was_settled = self.is_settled();
+        let time = self.now();
+        let current = was_settled.then(|| (time.shard_ms, Instant::now()));
+        let previous = std::mem::replace(&mut *self.last_batch.lock(), current);
+        let expected_ms = previous.map(|(shard_ms, at)| shard_ms + millis(at.elapsed()));
+        let step_ms = expected_ms.map(|expected_ms| time.shard_ms.saturating_sub(expected_ms));
+        (
+            time,
+            step_ms.filter(|ms| *ms > UNCONFIRMED_STEP_MS).unwrap_or(0),
+        )
     }
 
     /// Whether agreed time has matched the wall clock in this term. In a new cluster, or after a
@@ -281,6 +300,23 @@ mod tests {
             previous = now;
         }
         assert!((2 * HOUR_MS).abs_diff(elapsed_ms) < 120_000, "{elapsed_ms}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_without_a_leader_or_quorum_is_not_a_clock_step() {
+        const HOUR_MS: u64 = 3_600_000;
+        let wall = Arc::new(AtomicU64::new(NOW_MS));
+        let is_confirmed = Arc::new(AtomicBool::new(false));
+        let clock = clock(&wall, &is_confirmed);
+        clock.begin_term(time_at(NOW_MS - HOUR_MS));
+        assert_eq!(clock.batch_time(), (time_at(NOW_MS - HOUR_MS), 0));
+        is_confirmed.store(true, Ordering::Relaxed);
+        assert_eq!(clock.batch_time(), (time_at(NOW_MS), 0));
+        wall.fetch_add(HOUR_MS, Ordering::Relaxed);
+        tokio::time::advance(Duration::from_millis(HOUR_MS)).await;
+        assert_eq!(clock.batch_time().1, 0);
+        wall.fetch_add(HOUR_MS, Ordering::Relaxed);
+        assert_eq!(clock.batch_time().1, HOUR_MS);
     }
 
     /// A host without a hardware clock starts with its clock in the past until it reaches a time

@@ -160,6 +160,7 @@ impl State {
         let batch = storage::Batch {
             time_ms: totals.time_ms,
             time_ahead_ms: totals.time_ahead_ms,
+            clock_step_ms: 0,
             feature_level: totals.feature_level,
             shards: self.machine.shards,
             limits: self.limits,

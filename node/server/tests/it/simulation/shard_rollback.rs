@@ -316,6 +316,7 @@ impl World {
             }],
             feature_level: roost_base::versions::FEATURE_LEVEL,
             time_ahead_ms: 0,
+            clock_step_ms: 0,
             shards: SHARDS,
             cleanup: None,
         };

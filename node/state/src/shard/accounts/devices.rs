@@ -22,7 +22,7 @@ use super::{
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::rejection::{done, rejected, rejected_with};
-use crate::shard::engine::timers;
+use crate::shard::engine::{timers, uptime};
 use crate::shard::queue::notices::DeviceChange;
 use crate::shard::queue::{acks, delivery_tracking, entries, history, notices, receipt_inbox};
 use crate::storage::Error;
@@ -252,6 +252,7 @@ pub(crate) fn touch(ctx: &mut ApplyContext<'_, '_>, touch: &TouchDevice) -> Resu
     }
     if cancels_push || device.last_seen_day < today {
         device.last_seen_day = today;
+        device.active_until = uptime::end_of_today(&ctx.applied);
         ctx.txn.put_user(user_id, user);
     }
     Ok(done())
@@ -269,9 +270,8 @@ pub(crate) fn remove_idle(
     user.idle_device_job = None;
     let recency = |device: &Device| (device.last_seen_day, device.device);
     let newest = user.devices.iter().map(recency).max();
-    let is_idle = |device: &Device| {
-        Some(recency(device)) != newest && idle_deadline_ms(ctx, device) <= ctx.now()
-    };
+    let is_idle =
+        |device: &Device| Some(recency(device)) != newest && until_idle_ms(ctx, device) == 0;
     let idle_devices: Vec<Device> = user
         .devices
         .extract_if(.., |device| is_idle(device))
@@ -427,6 +427,7 @@ fn new_device(
         key_hash: key_hash.clone(),
         cursor_seq: user.trimmable_seq,
         last_seen_day: ctx.today(),
+        active_until: uptime::end_of_today(&ctx.applied),
         ..Device::default()
     }
 }
@@ -465,12 +466,10 @@ fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, use
             user.idle_device_job = None;
         }
         None if is_needed => {
-            let deadlines = user
-                .devices
-                .iter()
-                .map(|device| idle_deadline_ms(ctx, device));
-            let tomorrow_ms = ctx.now().saturating_add(DAY_MS);
-            let due_ms = deadlines.min().unwrap_or(0).max(tomorrow_ms);
+            // After an outage, the job is early and schedules itself again.
+            let delays = user.devices.iter().map(|device| until_idle_ms(ctx, device));
+            let delay_ms = delays.min().unwrap_or(0).max(DAY_MS);
+            let due_ms = ctx.now().saturating_add(delay_ms);
             let job = job::Job::RemoveIdleDevices(user_id.to_owned());
             user.idle_device_job = Some(timers::add(ctx, due_ms, job));
         }
@@ -478,11 +477,11 @@ fn schedule_idle_check(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, use
     }
 }
 
-/// Returns the time at which a device becomes idle unless it connects first. Time before
-/// `AppliedState.resumed_ms` does not count, because the shard cannot know whether the device was
-/// in use then.
-fn idle_deadline_ms(ctx: &ApplyContext<'_, '_>, device: &Device) -> u64 {
-    let seen_until_ms = (u64::from(device.last_seen_day) + 1) * DAY_MS;
-    let seen_until_ms = seen_until_ms.max(ctx.applied.resumed_ms);
-    seen_until_ms.saturating_add(ctx.limits.device_idle_max_ms)
+/// Returns the uptime after which a device becomes idle unless it connects first.
+fn until_idle_ms(ctx: &ApplyContext<'_, '_>, device: &Device) -> u64 {
+    uptime::remaining_ms(
+        &ctx.applied,
+        device.active_until,
+        ctx.limits.device_idle_max_ms,
+    )
 }

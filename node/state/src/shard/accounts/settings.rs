@@ -13,6 +13,7 @@ use roost_proto::v1::{Code, Error as Rejection};
 use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::engine::results::Verdict;
+use crate::shard::engine::uptime;
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
@@ -32,18 +33,17 @@ const FORMER_DEVICES_MAX: usize = 32;
 const LOCK_BACKOFF_MS: u64 = 60 * 1000;
 const LOCK_BACKOFF_MAX_MS: u64 = DAY_MS;
 
-/// Number of full days without a connected device after which a registration lock lapses.
-const LOCK_IDLE_DAYS: u32 = 7;
+/// Uptime without a connected device after which a registration lock lapses.
+const LOCK_IDLE_MS: u64 = 7 * DAY_MS;
 
 /// Delay before an account's first registration lock takes effect. Anyone with brief access to one
 /// of the account's devices can set the lock, so during this time the phone number's owner can
-/// recover the account with just a PIN.
+/// recover the account with just a PIN. An outage extends it.
 pub(crate) const LOCK_ACTIVATION_DELAY_MS: u64 = 7 * DAY_MS;
 
-/// Number of full days without a connected device after which registering the phone number creates
-/// a fresh account. Carriers reassign numbers after a few months, or after 45 days in some
-/// countries.
-const ABANDONED_DAYS: u32 = 45;
+/// Uptime without a connected device after which registering the phone number creates a fresh
+/// account. Carriers reassign numbers after a few months, or after 45 days in some countries.
+pub(crate) const ABANDONED_MS: u64 = 45 * DAY_MS;
 
 /// Validates and returns the device that requests an account change. Returns `None` for an
 /// administrator (device 0).
@@ -188,7 +188,7 @@ pub(crate) fn set_lock(
         lock_since_ms: match (is_set, was_active) {
             (false, _) => 0,
             (true, true) => old_row.lock_since_ms,
-            (true, false) => ctx.now(),
+            (true, false) => uptime::waited_ms(&ctx.applied),
         },
         ..clear_attempts(old_row)
     };
@@ -223,7 +223,7 @@ pub(crate) fn verify_lock(
     if !is_active && (is_correct || purpose == LockPurpose::Change) {
         return Ok(Verdict::Accepted(()));
     }
-    if !is_active || idle_days(ctx, user, &row) > LOCK_IDLE_DAYS {
+    if !is_active || is_inactive(ctx, user, &row, LOCK_IDLE_MS) {
         // Remove the lock, because the phone number's owner may not know the code: someone else may
         // have set it, or the number may have been reassigned.
         row.lock_hash = bytes::Bytes::new();
@@ -269,7 +269,7 @@ pub(crate) fn record_last_device_removed(
     user_id: UserRef<'_>,
 ) -> Result<(), Error> {
     let row = AccountSettings {
-        last_device_removed_day: ctx.today(),
+        active_until: uptime::end_of_today(&ctx.applied),
         ..load(ctx, user_id)?
     };
     put(ctx, user_id, &row);
@@ -286,7 +286,7 @@ pub(crate) fn is_abandoned(
         return Ok(false);
     };
     let row = load(ctx, user_id)?;
-    Ok(idle_days(ctx, &user, &row) > ABANDONED_DAYS)
+    Ok(is_inactive(ctx, &user, &row, ABANDONED_MS))
 }
 
 /// Blocks or unblocks another user.
@@ -378,21 +378,26 @@ pub(crate) fn record_former_devices(
     Ok(())
 }
 
-/// Returns the number of days since any of the account's devices was connected.
-fn idle_days(ctx: &ApplyContext<'_, '_>, user: &User, row: &AccountSettings) -> u32 {
-    let last_seen = user.devices.iter().map(|device| device.last_seen_day).max();
-    let last_day = last_seen.unwrap_or(0).max(row.last_device_removed_day);
-    ctx.today().saturating_sub(last_day)
+/// Whether none of the account's devices has been connected for `period_ms` of uptime.
+fn is_inactive(
+    ctx: &ApplyContext<'_, '_>,
+    user: &User,
+    row: &AccountSettings,
+    period_ms: u64,
+) -> bool {
+    let devices = user.devices.iter().map(|device| device.active_until);
+    let mut starts = devices.chain([row.active_until]);
+    starts.all(|start| uptime::remaining_ms(&ctx.applied, start, period_ms) == 0)
 }
 
 /// Whether the account has a registration lock that has taken effect.
 fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountSettings) -> bool {
     let active_from_ms = row.lock_since_ms.saturating_add(LOCK_ACTIVATION_DELAY_MS);
-    !row.lock_hash.is_empty() && ctx.now() >= active_from_ms
+    !row.lock_hash.is_empty() && uptime::waited_ms(&ctx.applied) >= active_from_ms
 }
 
-/// Clears the record of failed attempts. `last_device_removed_day` is kept, because without it an
-/// account without devices would appear abandoned.
+/// Clears the record of failed attempts. `active_until` is kept, because without it an account
+/// without devices would appear abandoned.
 fn clear_attempts(row: AccountSettings) -> AccountSettings {
     AccountSettings {
         registration_attempts: None,

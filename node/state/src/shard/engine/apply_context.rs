@@ -10,6 +10,7 @@ use roost_proto::v1::{Code, Receipt};
 
 use super::effects::Effects;
 use super::txn::Txn;
+use super::uptime;
 use crate::storage::Error;
 use crate::storage::keys::{Key, StatePrefix};
 
@@ -48,11 +49,7 @@ impl<'t, 's> ApplyContext<'t, 's> {
             .hot(&Key::AppliedState(txn.prefix()))?
             .unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
-        // A leader proposes a batch at least every ten minutes, so a gap of a day means an outage,
-        // a restore from an old backup, or a clock jump.
-        if batch.time_ms.saturating_sub(applied.time_ms) > DAY_MS {
-            applied.resumed_ms = batch.time_ms;
-        }
+        uptime::record_gap(&mut applied, batch);
         applied.time_ms = applied.time_ms.max(batch.time_ms);
         applied.time_ahead_ms = batch.time_ahead_ms;
         applied.feature_level = level_after(&applied, batch)?;

@@ -14,3 +14,4 @@ pub(crate) mod state_machine;
 pub(crate) mod timer_jobs;
 pub(crate) mod timers;
 pub(crate) mod txn;
+pub(crate) mod uptime;

@@ -279,7 +279,7 @@ fn settings_json(settings: AccountSettings) -> Value {
         groups_added_by_strangers: _,
         chat_states: _,
         // The progress of the shard's own work.
-        last_device_removed_day: _,
+        active_until: _,
         media_job: _,
         last_scanned_media_id: _,
         next_media_expiry_ms: _,

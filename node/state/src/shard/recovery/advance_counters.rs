@@ -38,7 +38,9 @@ use roost_proto::storage::{AppliedState, GroupRow, OutboxHead, User};
 
 use super::seq_gaps::Leap;
 use super::{reconcile, seq_gaps};
+use crate::shard::accounts::settings::ABANDONED_MS;
 use crate::shard::engine::txn::Txn;
+use crate::shard::engine::uptime;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
@@ -57,6 +59,7 @@ pub(crate) fn renumber_batch(
     if after.is_none() {
         renumber_shard(txn, shards, leap)?;
     }
+    let applied: AppliedState = txn.hot(&Key::AppliedState(prefix))?.unwrap_or_default();
     let rows = txn.scan(keys::users(prefix, after)).take(STEP_USERS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let is_full_batch = rows.len() == STEP_USERS_MAX;
@@ -67,6 +70,8 @@ pub(crate) fn renumber_batch(
         };
         let mut user: User = value::decode("user", &key, row)?;
         seq_gaps::apply_leap(&mut user, leap);
+        // An abandoned account stays so, or the number's next owner would inherit it.
+        uptime::restart(&applied, &mut user, ABANDONED_MS);
         txn.put_user(user_id, user);
         let group_key = Key::Group(prefix, user_id);
         if let Some(mut row) = txn.row::<GroupRow>(&group_key)? {
@@ -89,7 +94,6 @@ fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Erro
         .skipped_device_count
         .saturating_add(leap.device_distance());
     applied.next_job += distance;
-    applied.resumed_ms = applied.time_ms;
     applied.trim_pause = None;
     reconcile::start_after_leap(txn, &mut applied, leap);
     let shards = if applied.shards > 0 {

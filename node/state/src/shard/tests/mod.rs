@@ -25,3 +25,4 @@ mod row_cache;
 mod sent_copies;
 mod sign_up;
 mod splits;
+mod uptime;

@@ -855,6 +855,7 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
         shards: 1,
         time_ms,
         time_ahead_ms: 0,
+        clock_step_ms: 0,
         limits: Some(limits),
         feature_level: 1,
         commands: commands.collect(),

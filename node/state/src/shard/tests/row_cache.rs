@@ -61,6 +61,7 @@ fn row_cache_does_not_affect_state() {
                 shards: 1,
                 time_ms: cached.now_ms,
                 time_ahead_ms: 0,
+                clock_step_ms: 0,
                 limits: Some(cached.limits),
                 feature_level: 1,
                 commands: commands

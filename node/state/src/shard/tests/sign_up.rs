@@ -15,7 +15,7 @@ use crate::storage::keys::Key;
 use crate::storage::{Column, value};
 use crate::testing::shard_fixture::*;
 
-const PHONE: &str = "+4915112345678";
+pub(super) const PHONE: &str = "+4915112345678";
 const MINUTE_MS: u64 = 60_000;
 
 fn pin_request(number: u8, network: u64) -> Command {
@@ -28,7 +28,7 @@ fn pin_request(number: u8, network: u64) -> Command {
 }
 
 /// Builds a registration with device key `key`. [`register`] fills in the correct PIN.
-fn with_correct_pin(number: u8, key: u8) -> Register {
+pub(super) fn with_correct_pin(number: u8, key: u8) -> Register {
     Register {
         user: PHONE.into(),
         request_secret_hash: vec![number; 32].into(),
@@ -50,7 +50,7 @@ fn with_wrong_pin(number: u8, attempt: u64) -> Register {
 }
 
 /// Returns the device number, or the error code and retry delay.
-fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64)> {
+pub(super) fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64)> {
     if register.pin_hash.is_empty() {
         register.pin_hash = pin_hash(shard, &register.request_secret_hash);
     }
@@ -79,7 +79,7 @@ fn device_result(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
     }
 }
 
-fn request_pin(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
+pub(super) fn request_pin(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
     match shard.apply_one(pin_request(number, network)) {
         outcome::Outcome::Pin(_) => Ok(()),
         outcome::Outcome::Rejected(error) if error.code() == Code::TooManyRequests => {
@@ -94,7 +94,7 @@ fn jobs(shard: &Shard) -> Vec<(JobId, Job)> {
 }
 
 /// Returns a shard with a registered account that has one device and no pending requests.
-fn registered_shard() -> Shard {
+pub(super) fn registered_shard() -> Shard {
     let mut shard = Shard::new();
     assert_eq!(request_pin(&mut shard, 0, 1), Ok(()));
     assert_eq!(register(&mut shard, with_correct_pin(0, 1)), Ok(1));
@@ -103,7 +103,7 @@ fn registered_shard() -> Shard {
     shard
 }
 
-fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command {
+pub(super) fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command {
     Command::SetRegistrationLock(SetRegistrationLock {
         user: PHONE.into(),
         by_device,
@@ -116,7 +116,7 @@ fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command
 fn locked_shard() -> Shard {
     let mut shard = registered_shard();
     assert_eq!(shard.execute(set_lock(1, "right", "")), Ok(false));
-    shard.now_ms += LOCK_ACTIVATION_DELAY_MS;
+    shard.advance_days(LOCK_ACTIVATION_DELAY_MS / DAY_MS);
     touch_device(&mut shard);
     shard
 }
@@ -368,7 +368,7 @@ fn lock_expires_after_one_week_of_inactivity() {
         let mut shard = locked_shard();
         // Removing the device must not release the lock immediately.
         assert_eq!(shard.execute(remove_device(PHONE, "phone")), Ok(false));
-        shard.now_ms += days * DAY_MS;
+        shard.advance_days(days);
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         let response = register(&mut shard, with_correct_pin(1, 9));
         match days {
@@ -412,7 +412,10 @@ fn first_lock_notifies_devices_and_activates_after_one_week() {
             .collect();
         assert_eq!(lock_changes, [("stranger".to_owned(), true)]);
 
-        shard.now_ms += delay_ms;
+        // The owner cannot object during an outage.
+        shard.now_ms += 9 * DAY_MS;
+        shard.apply(Vec::new());
+        shard.serve_for(delay_ms);
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
         assert_eq!(register(&mut shard, with_correct_pin(1, 9)), response);
         if response.is_ok() {
@@ -462,7 +465,7 @@ fn registration_after_long_inactivity_resets_account() {
             assert_eq!(shard.execute(command), Ok(false));
             shard.relay_outbox();
         }
-        shard.now_ms += days * DAY_MS;
+        shard.advance_days(days);
         let late_item = SendItem {
             sent_at_ms: shard.now_ms,
             ..item(1)
